@@ -47,6 +47,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not reach all members."
           description: litefs_py_member_reachable says which. One more lost may be one too many.
+      - alert: LitefsPyOneCopy
+        expr: max by (cluster) (litefs_py_witness_one_copy) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Some data is on only one of the two nodes.
+          description: Bring the other node back, and keep both running until litefs-py status no longer says so.
+      - alert: LitefsPyWitnessUnusable
+        expr: litefs_py_witness_usable == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot borrow the witness's vote."
+          description: The loss of the other node would stop all writes. litefs-py status says why.
       - alert: LitefsPyNotReady
         expr: litefs_py_ready == 0 or litefs_py_serving == 0
         for: 2m

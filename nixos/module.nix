@@ -194,6 +194,7 @@ in
 {
   imports = [
     ./apps.nix
+    ./witness.nix
     (lib.mkAliasOptionModule
       [ "services" "litefs-py" "users" ]
       [ "services" "litefs-py" "applications" ]

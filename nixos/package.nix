@@ -30,6 +30,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
       ../images/packaging/litefs-py-seed.service
       ../images/packaging/litefs-py-stop.service
       ../images/packaging/litefs-py-upgrade.service
+      ../images/packaging/litefs-py-witness.service
       ../images/packaging/litefs-py.target
       ../images/packaging/exec.conf
       # Cargo.toml names some of them, and three members of the workspace are here.

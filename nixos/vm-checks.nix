@@ -42,8 +42,11 @@ let
       (pkgs.python3.withPackages (packages: [ packages.litefs-django ]))
     ];
     systemd.tmpfiles.rules = [ "L+ /opt/project - - - - ${../python/examples/django}" ];
-    # The port of the scenario `application`.
-    networking.firewall.allowedTCPPorts = [ 3000 ];
+    # The ports of the scenarios `application` and `witness`.
+    networking.firewall.allowedTCPPorts = [
+      3000
+      4322
+    ];
   };
 
   # The same program under another path, which looks like an upgrade to a unit.

@@ -40,6 +40,7 @@ UNITS = [
     "litefs-py-seed.service",
     "litefs-py-stop.service",
     "litefs-py-upgrade.service",
+    "litefs-py-witness.service",
     "litefs-py.target",
 ]
 COMPLETIONS = {

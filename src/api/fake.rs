@@ -105,6 +105,7 @@ fn primary() -> Status {
         catch_up_failures: Vec::new(),
         applications: Vec::new(),
         drained: Vec::new(),
+        witness: None,
         safety: Safety::default(),
         members: vec![member(1, MemberRole::Leader), member(2, MemberRole::Voter)],
         indeterminate: Vec::new(),
@@ -244,6 +245,10 @@ impl Engine for FakeEngine {
                 MemberRequest::UpgradeFiles => {
                     Ok(Told::Files { upgrade: litefs_py_base::members::FilesUpgrade::Done })
                 }
+                MemberRequest::AddWitness { address, .. } => {
+                    Ok(Told::Witness { address, note: None })
+                }
+                MemberRequest::RemoveWitness => Err(MemberRefusal::Unknown("no witness".into())),
                 MemberRequest::RotateCa => Ok(Told::Accepted { what: "it goes on".into() }),
             }
         })

@@ -97,6 +97,36 @@ pub(super) async fn set_address(
     }
 }
 
+#[derive(Default, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WitnessBody {
+    address: String,
+    /// The token that `litefs-py witness` prints.
+    token: String,
+}
+
+/// `POST /witness` with `{"address": "10.0.0.9:4322", "token": "lfsw1…"}`.
+pub(super) async fn add_witness(
+    engine: Shared,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+    body: Body,
+) -> Response {
+    match read::<WitnessBody>(&query, body).await {
+        Ok((_, WitnessBody { address, token })) => {
+            ask(engine, &query, MemberRequest::AddWitness { address, token }).await
+        }
+        Err((code, why)) => error(code, &why),
+    }
+}
+
+/// `DELETE /witness`.
+pub(super) async fn remove_witness(
+    engine: Shared,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+) -> Response {
+    ask(engine, &query, MemberRequest::RemoveWitness).await
+}
+
 /// `GET /tokens`: lists the tokens without their secrets.
 pub(super) async fn tokens(
     engine: Shared,

@@ -20,7 +20,7 @@ use super::process::{Process, to_float};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role, Safety, SafetyArea,
-    SafetyLevel,
+    SafetyLevel, WitnessStatus,
 };
 
 const OPENMETRICS: &str = "application/openmetrics-text";
@@ -211,6 +211,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     family(to, "member_unfit", help, MetricType::Gauge, unfit)?;
     let help = "Settings that have to be equal on all nodes, and are not";
     gauge(to, "config_differences", help, s.config_differences.len() as u64)?;
+    witness(to, s.witness.as_ref().filter(|witness| witness.votes))?;
     backups(to, &s.backups)?;
     applications(to, &s.name, &s.applications)?;
     let behind =
@@ -225,6 +226,20 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         MetricType::Gauge,
         build,
     )
+}
+
+fn witness(to: &mut DescriptorEncoder, witness: Option<&WitnessStatus>) -> fmt::Result {
+    let mut each = |name, help, value: fn(&WitnessStatus) -> bool| {
+        let series =
+            witness.map(|one| ([("witness", one.address.as_str())], u64::from(value(one))));
+        family(to, name, help, MetricType::Gauge, series)
+    };
+    each("witness_usable", "1 when this node could borrow a vote that nobody holds", |witness| {
+        witness.problem.is_none()
+    })?;
+    each("witness_one_copy", "1 while some data is on only one of the two nodes", |witness| {
+        witness.has_one_copy
+    })
 }
 
 fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result {

@@ -234,6 +234,7 @@ fn router(
         .route("/approvals", get(applications::approvals))
         .route("/applications/{name}/reports", post(applications::report))
         .route("/applications/{name}/connections", post(applications::connect))
+        .route("/witness", post(members::add_witness).delete(members::remove_witness))
         .route("/tokens", get(members::tokens).post(members::create_token))
         .route("/tokens/{id}", delete(members::revoke_token))
         .route("/ca", get(members::ca))

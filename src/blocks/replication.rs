@@ -23,6 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Quorums {
     /// All members but this node.
     pub others: Vec<NodeId>,
+    /// Rule 98: a witness's vote does not count here, because it says nothing about the partner's blocks.
     pub voters: QuorumSet,
 }
 
@@ -38,11 +39,13 @@ struct Offer {
 
 impl Blocks {
     /// Rule 63: returns when a quorum has synced the block. The other nodes get it too, unless they are slow. Failed
-    /// attempts are repeated for `retry_time`, and the call ends as soon as `is_hopeless` says so.
+    /// attempts are repeated for `retry_time`, and the call ends as soon as `is_hopeless` says so. `voters` may change
+    /// meanwhile, when this node borrows a witness's vote.
     pub async fn replicate(
         self: &Arc<Self>,
         (block, content, is_new): (Block, Content, bool),
-        quorums: Quorums,
+        others: Vec<NodeId>,
+        voters: impl Fn() -> QuorumSet + Send + Sync + 'static,
         retry_time: Duration,
         is_hopeless: impl Fn() -> bool + Send + 'static,
     ) -> Result<(), BlockError> {
@@ -51,12 +54,12 @@ impl Blocks {
             let offer =
                 Arc::new(Offer { block, content, is_new, deadline: Instant::now() + retry_time });
             let (tell, mut answers) = mpsc::unbounded_channel();
-            for node in quorums.others.iter().copied().chain([me.me]) {
+            for node in others.into_iter().chain([me.me]) {
                 tokio::spawn(Arc::clone(&me).offer_to(node, Arc::clone(&offer), tell.clone()));
             }
             drop(tell);
             let (mut stored, mut full) = (BTreeSet::new(), BTreeSet::new());
-            while !quorums.voters.is_met(|node| stored.contains(&node)) {
+            while !voters().is_met(|node| stored.contains(&node)) {
                 match timeout(RETRY_DELAY, answers.recv()).await {
                     Ok(Some((node, true))) => stored.insert(node),
                     Ok(Some((node, false))) => full.insert(node),
@@ -64,7 +67,7 @@ impl Blocks {
                     Ok(None) if !full.is_empty() => return Err(BlockError::NoRoomOnQuorum),
                     Ok(None) | Err(_) => return Err(BlockError::NoQuorum),
                 };
-                if !quorums.voters.is_met(|node| !full.contains(&node)) {
+                if !voters().is_met(|node| !full.contains(&node)) {
                     return Err(BlockError::NoRoomOnQuorum);
                 }
             }

@@ -39,7 +39,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return Ok(());
     }
     let (exit, when) = if check.needs_more_members {
-        (Exit::Unavailable, "while the cluster has fewer than three members")
+        (
+            Exit::Unavailable,
+            "while the cluster has fewer than three members, and no witness that votes",
+        )
     } else {
         (Exit::TryAgain, "now")
     };

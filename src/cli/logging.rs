@@ -67,7 +67,7 @@ fn targets(level: LogLevel) -> Targets {
 
 /// systemd.exec(5): `$JOURNAL_STREAM` holds the device and inode of the journal's end of standard
 /// error; it is inherited by processes whose standard error is another, so they are compared.
-fn stderr_is_the_journal() -> bool {
+pub fn stderr_is_the_journal() -> bool {
     let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
     let Ok(file) = std::fs::metadata("/proc/self/fd/2") else { return false };
     stream == format!("{}:{}", file.dev(), file.ino())

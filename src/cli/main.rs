@@ -51,6 +51,7 @@ mod unpack;
 mod upgrade;
 mod views;
 mod watch;
+mod witness;
 
 #[cfg(test)]
 mod tests;
@@ -77,6 +78,8 @@ struct Cli {
 enum Command {
     /// Run a node until it gets SIGTERM or Ctrl-C, or its terminal is closed.
     Node(node::Args),
+    /// Run a witness, with which either of two nodes can work while the other one is down. It needs no root.
+    Witness(witness::Args),
     /// Set up the first node of a new cluster.
     Init(join::InitArgs),
     /// Set up a node that joins an existing cluster with a token.
@@ -89,7 +92,7 @@ enum Command {
     Upgrade(upgrade::Args),
     /// Create, list and revoke the tokens that let nodes join.
     Token(token::Args),
-    /// List, add, remove, promote and demote members, or change their addresses.
+    /// List, add, remove, promote and demote members, change their addresses, or add and remove a witness.
     Member(member::Args),
     /// Recover the cluster from one node after the quorum is permanently lost.
     Recover(recover::Args),
@@ -174,6 +177,7 @@ impl Cli {
             Command::Node(args) => {
                 node::run(&args, |config| litefs_py_node::run(config, logging::set_level))
             }
+            Command::Witness(args) => witness::run(&args),
             Command::Init(args) => join::init(&args),
             Command::Join(args) => join::join(&args),
             Command::Seed(args) => seed::run(&args),

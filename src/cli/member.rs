@@ -48,6 +48,18 @@ enum Command {
     Promote(Named),
     /// Make a voter a learner, or cancel the promotion of a learner while it waits.
     Demote(Named),
+    /// Add a witness, with which either of two nodes can work alone. Repeat the command to change its address.
+    AddWitness {
+        /// The address at which the nodes reach `litefs-py witness`, as `host:port`.
+        address: String,
+        /// The token that the witness has printed.
+        #[arg(long, env = "LITEFS_PY_WITNESS_TOKEN", hide_env_values = true)]
+        token: String,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Remove the witness, whether it is running or not.
+    RemoveWitness(CommonArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -93,6 +105,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             None,
             "is a learner now",
         )?,
+        Command::AddWitness { address, token, common } => {
+            let body = serde_json::json!({"address": address, "token": token});
+            change(common, Method::POST, "/witness", Some(&body), "was added")?
+        }
+        Command::RemoveWitness(common) => {
+            change(common, Method::DELETE, "/witness", None, "was removed")?
+        }
     };
     print(&text)
 }
@@ -138,6 +157,10 @@ fn change(
     }
     Ok(match told {
         Told::Done { name, id } => format!("{name} (number {id}) {done}\n"),
+        Told::Witness { address, note } => {
+            let note = note.map(|note| format!("; {note}")).unwrap_or_default();
+            format!("the witness at {address} {done}{note}\n")
+        }
         Told::Accepted { what } => format!("{what}\n"),
         other => json(&other)?,
     })

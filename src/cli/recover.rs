@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use super::config_file::load_config;
-use super::output::{json, or_dash, print, size, table};
+use super::output::{json, or_dash, print, size, table, tell};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::config::Config;
 use litefs_py_node::{BlockCount, DataFolder, Recovered, recover, who_answers};
@@ -30,6 +30,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(Exit::Io, error.to_string());
     let folder = DataFolder::open_stopped(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| failed(&error))?;
+    let now = SystemTime::now();
     if args.i_accept_data_loss {
         // The node cannot ask without its certificates, and they may be lost, too.
         let asked = block_on(async { Ok(who_answers(&config, &folder).await.ok()) })?;
@@ -43,12 +44,25 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
+        let look = || recover(&config, &folder, false, now).map_err(|error| failed(&error));
+        if !answer.is_empty() && look()?.witness.is_some() {
+            let why = format!(
+                "{} answers, and may go on with the witness's vote. Start this node; or, if that one has lost its data, \
+                 stop it first",
+                answer.join(", ")
+            );
+            return Err(Failure::new(Exit::Unavailable, why));
+        }
     }
-    let now = SystemTime::now();
     let recovered =
         recover(&config, &folder, args.i_accept_data_loss, now).map_err(|error| failed(&error))?;
     print(&if args.json { json(&recovered)? } else { shown(&config, &recovered) })?;
     if args.i_accept_data_loss {
+        if let Err(error) = block_on(async { Ok(recovered.release_witness().await) })? {
+            tell(&format!(
+                "{error}; empty the witness's data directory before a lost node can start again"
+            ));
+        }
         return Ok(());
     }
     Err(Failure::new(
@@ -94,6 +108,10 @@ fn shown(config: &Config, recovered: &Recovered) -> String {
     );
     text += &table(["DATABASE", "POSITION", ">PAGES", ">SIZE"], &rows);
     text.extend(recovered.blocks.as_ref().map(large_files));
+    if recovered.witness.is_some() {
+        text += "The other node has to be off, because it could go on alone with the witness's vote. A recovery removes the \
+                 witness; add it again afterwards.\n";
+    }
     let end = match (&recovered.lost[..], recovered.done) {
         ([], _) => "It knows of no other member.\n".to_owned(),
         (lost, false) => format!("These would be removed for good: {}.\n", lost.join(", ")),

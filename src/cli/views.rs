@@ -8,7 +8,7 @@ use super::output::{or_dash, size, table, time, utc};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage,
-    Status,
+    Status, WitnessStatus,
 };
 
 /// A write lock that is held for longer is shown with the program that holds it.
@@ -131,6 +131,17 @@ pub fn members(status: &Status) -> String {
         })
         .collect();
     table(["NAME", "ROLE", "STATE", "ADDRESS", ">MATCHED", ">LAG", ">RTT", ">SYNC"], &rows)
+        + &status.witness.as_ref().map(witness).unwrap_or_default()
+}
+
+fn witness(witness: &WitnessStatus) -> String {
+    let vote = match &witness.holder {
+        Some(holder) => format!("its vote is lent to {holder}"),
+        None if witness.votes => "it votes".to_owned(),
+        None => "it has no vote, because it votes only beside two nodes that reach it".to_owned(),
+    };
+    let problem = witness.problem.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+    format!("witness {}: {vote}{problem}\n", witness.address)
 }
 
 pub fn milliseconds(ms: u64) -> String {

@@ -148,6 +148,17 @@ mod tests {
     use super::*;
     use crate::tables::{Permissions, Piece, ROOT};
 
+    #[test]
+    fn rule_97_a_block_that_was_sent_during_a_loan_is_not_published_after_it() {
+        let sql = rusqlite::Connection::open_in_memory().unwrap();
+        let tables = Tables::new(&sql, 1, 0);
+        tables.create(Format::Two).unwrap();
+        let sent_with = tables.next_voters().unwrap().number;
+        assert!(tables.check_voters(sent_with).is_ok());
+        tables.raise_voters_number().unwrap();
+        assert!(tables.check_voters(sent_with).is_err());
+    }
+
     /// Rule 67.
     #[test]
     fn a_range_that_has_changed_during_the_packing_stays_as_it_is() {

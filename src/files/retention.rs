@@ -117,6 +117,14 @@ impl Files {
         self.queue.submit(Kind::Small, move |tables| tables.set_next_voters(&voters)).await
     }
 
+    /// Rule 97: blocks that were sent so far have to be sent again before they are published.
+    pub async fn outdate_sent_blocks(&self) -> Result<()> {
+        if !self.has_format_two()? {
+            return Ok(());
+        }
+        self.queue.submit(Kind::Small, |tables| tables.raise_voters_number()).await
+    }
+
     fn has_format_two(&self) -> Result<bool> {
         let read = || self.tree.read(|tables| Ok(tables.format() >= Format::Two));
         Ok(self.exists() && (self.tree.format() >= Format::Two || read()?))

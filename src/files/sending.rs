@@ -64,15 +64,21 @@ impl Files {
             Ok((tables.register_block(sha256, bytes)?, tables.next_voters()?))
         };
         let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
-        let (mut quorums, databases) = (self.quorums(), Arc::clone(&self.tree.databases));
-        if !next.nodes.is_empty() {
-            quorums.voters.join(next.nodes);
-        }
+        let databases = Arc::clone(&self.tree.databases);
+        let group = Arc::clone(&databases.shared().group);
+        let others = group.others();
+        let voters = move || {
+            let mut voters = group.write_quorum_set();
+            if !next.nodes.is_empty() && next.nodes != group.quorum_set().voters() {
+                voters.join(next.nodes.clone());
+            }
+            voters
+        };
         let retry_time = databases.shared().settings.now().commit_timeout;
         let is_hopeless = move || !databases.hears_majority();
         self.tree
             .blocks
-            .replicate((block, content, is_new), quorums, retry_time, is_hopeless)
+            .replicate((block, content, is_new), others, voters, retry_time, is_hopeless)
             .await?;
         Ok(SentBlock { id: block.id, voters_number: next.number })
     }

@@ -27,8 +27,9 @@ const TOKEN_SECONDS_MAX: u64 = 31 * 24 * 3600;
 
 /// These requests are decided with [`Membership::busy`] held.
 fn changes_a_member(wish: &MemberRequest) -> bool {
-    use MemberRequest::{Add, Demote, Promote, Remove, SetAddress};
+    use MemberRequest::{Add, AddWitness, Demote, Promote, Remove, RemoveWitness, SetAddress};
     matches!(wish, Add { .. } | Remove { .. } | Promote { .. } | Demote { .. } | SetAddress { .. })
+        || matches!(wish, AddWitness { .. } | RemoveWitness)
 }
 
 impl Membership {
@@ -117,6 +118,8 @@ impl Membership {
             MemberRequest::Promote { name } => self.set_part(&name, Part::Voter).await,
             MemberRequest::Demote { name } => self.set_part(&name, Part::Learner).await,
             MemberRequest::SetAddress { name, address } => self.set_address(&name, address).await,
+            MemberRequest::AddWitness { address, token } => self.add_witness(address, &token).await,
+            MemberRequest::RemoveWitness => self.remove_witness().await,
             MemberRequest::RotateCa => self.start_rotation().await,
             MemberRequest::CaStatus => self.ca_status().await,
             MemberRequest::UpgradeFiles => self.upgrade_files().await,
@@ -201,11 +204,11 @@ impl Membership {
             Part::Learner if !votes && !waits => {
                 return Err(MemberRefusal::Conflict(format!("{name} is a learner already")));
             }
-            Part::Voter => self.check_quorum_with(&known, id, name)?,
+            Part::Voter if !votes => self.check_quorum_with(&known, id, name)?,
             Part::Learner | Part::Removed if votes => {
                 self.check_quorum_without(&known, id, name)?;
             }
-            Part::Learner | Part::Removed => {}
+            Part::Voter | Part::Learner | Part::Removed => {}
         }
         if id == self.me && part != Part::Voter {
             // Another node has to lead first. The caller then asks that one.

@@ -8,9 +8,11 @@ use bytes::Bytes;
 use super::certificates::Shown;
 use super::leaders::{Handover, Report};
 use super::membership::Membership;
+use super::witness;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::check_member;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
+use litefs_py_logic::cluster::Registration;
 use litefs_py_mesh::{
     Codec, Empty, Endpoint, HandlerError, JoinAnswer, JoinRequest, Json, Postcard, Text,
 };
@@ -40,6 +42,9 @@ pub type HereCall = Endpoint<73, Text, Empty>;
 /// Why do changes of the members wait? Earlier versions do not know this call.
 pub type WaitingCall = Endpoint<74, Empty, Postcard<BTreeMap<NodeId, String>>>;
 
+/// Could you use this witness? If not, why? Earlier versions do not know this call.
+pub type WitnessCall = Endpoint<75, Json<Registration>, Json<Option<String>>>;
+
 /// I hand the leadership over, and this is why.
 pub type HandOverCall = Endpoint<80, Json<Handover>, Empty>;
 
@@ -66,7 +71,7 @@ impl Codec for SwitchoverRequest {
 
 impl Membership {
     /// The numbers of the calls that [`Membership::answer`] answers.
-    pub const METHODS: [u8; 10] = [
+    pub const METHODS: [u8; 11] = [
         SwitchoverCall::NUMBER,
         AdministerCall::NUMBER,
         IdentityCall::NUMBER,
@@ -75,6 +80,7 @@ impl Membership {
         JoinCall::NUMBER,
         HereCall::NUMBER,
         WaitingCall::NUMBER,
+        WitnessCall::NUMBER,
         HandOverCall::NUMBER,
         HistoryCall::NUMBER,
     ];
@@ -117,6 +123,10 @@ impl Membership {
                 HereCall::write_answer(&())
             }
             WaitingCall::NUMBER => WaitingCall::write_answer(&self.wait_reasons.lock()),
+            WitnessCall::NUMBER => {
+                let probed = witness::probe(&WitnessCall::read_request(request)?).await;
+                WitnessCall::write_answer(&probed.err().map(|why| why.to_string()))
+            }
             HandOverCall::NUMBER => {
                 self.leaders.handover_announced(from, HandOverCall::read_request(request)?);
                 HandOverCall::write_answer(&())

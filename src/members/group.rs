@@ -215,6 +215,10 @@ impl Group for NodeGroup {
         self.roster.now().quorum_set()
     }
 
+    fn works_alone(&self) -> bool {
+        self.raft.get().is_some_and(|raft| raft.works_alone())
+    }
+
     fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.mesh.peer_state(node) == Some(PeerEventKind::Up)
     }

@@ -34,6 +34,7 @@ mod steps;
 mod switchover;
 mod tasks;
 mod tls_files;
+mod witness;
 
 pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tell_mesh};
 pub use certificates::Certificates;

@@ -107,10 +107,10 @@ impl Membership {
         self.removed.send_replace(Some(why));
     }
 
-    /// Whether a majority of the voters is connected to this node.
+    /// Whether a majority of the voters is connected to this node, or it casts the witness's vote.
     pub fn reaches_majority(&self) -> bool {
         let voters = self.raft.membership().borrow().voters.clone();
-        self.mesh.reaches_majority(&voters)
+        self.raft.works_alone() || self.mesh.reaches_majority(&voters)
     }
 
     /// Whether this node leads, and has applied the first entry of its term.

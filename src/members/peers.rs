@@ -8,18 +8,20 @@ use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 
 use super::roster::{Known, Roster};
-use litefs_py_base::NodeId;
+use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_mesh::{CallError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport};
+use litefs_py_raft::RaftNode;
 
 #[derive(Clone)]
 pub struct Peers {
     pub(super) mesh: Mesh,
     pub(super) roster: Arc<Roster>,
+    raft: Arc<RaftNode>,
 }
 
 impl Peers {
-    pub fn new(mesh: Mesh, roster: Arc<Roster>) -> Self {
-        Self { mesh, roster }
+    pub fn new(mesh: Mesh, roster: Arc<Roster>, raft: Arc<RaftNode>) -> Self {
+        Self { mesh, roster, raft }
     }
 
     pub fn me(&self) -> NodeId {
@@ -41,6 +43,14 @@ impl Peers {
 
     pub fn voters_except(&self, node: NodeId) -> Vec<NodeId> {
         self.roster.other_voters(node)
+    }
+
+    /// For what a quorum keeps outside the log: whose answers this node needs, and the other voters that it can ask now.
+    pub fn quorum_to_ask(&self) -> (QuorumSet, Vec<NodeId>) {
+        let (me, known) = (self.me(), self.known());
+        let others = known.voters.iter().copied().filter(|node| *node != me && self.is_up(*node));
+        let quorum = if self.raft.works_alone() { QuorumSet::of([me]) } else { known.quorum_set() };
+        (quorum, others.collect())
     }
 
     /// Whether the node is this one, or is connected to it.

@@ -14,7 +14,7 @@ use litefs_py_logic::cluster::{Change, Node, Part};
 use litefs_py_raft::{self as raft, RaftError};
 
 /// How long one change of Raft's membership may take.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A learner may vote once it lacks at most this many entries.
 const LAG_MAX_ENTRIES: u64 = 256;
 
@@ -47,7 +47,10 @@ impl Membership {
             let step = steps::next(self.raft.state().registry().nodes(), &present);
             let changed = match step {
                 Some(step) => self.take(step).await.map(|()| true),
-                None => self.change_voters(&present, &mut reasons).await,
+                None => match self.change_voters(&present, &mut reasons).await {
+                    Ok(false) => Ok(self.adjust_witness().await),
+                    changed => changed,
+                },
             };
             match &changed {
                 Ok(true) => continue,

@@ -209,6 +209,8 @@ mod tests {
             voters: ids.iter().map(|id| NodeId(*id)).collect(),
             joint: false,
             next_voters: BTreeSet::new(),
+            witness: None,
+            pair: BTreeSet::new(),
             index: Some(index),
         }
     }

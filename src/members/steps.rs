@@ -108,6 +108,8 @@ mod tests {
             voters: ids(voters),
             joint: false,
             next_voters: ids(voters),
+            witness: None,
+            pair: BTreeSet::new(),
             index: None,
         }
     }

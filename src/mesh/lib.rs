@@ -41,6 +41,7 @@ mod listen;
 mod members;
 mod node;
 mod outgoing;
+mod pinned;
 mod purpose;
 pub mod relay;
 mod shared;
@@ -63,7 +64,7 @@ pub use identity::ca::{
     write_private, write_public,
 };
 use identity::names::IdentityNameError;
-pub use identity::token::{JoinToken, TokenError, ca_sha256, secret_sha256};
+pub use identity::token::{JoinToken, TokenError, as_typed, ca_sha256, secret_sha256};
 pub use joining::exchange::{JoinError, ask_to_join};
 pub use joining::messages::{
     Admission, CLOCK_OFF, JoinAnswer, JoinHandler, JoinRequest, Member, NoJoins,
@@ -73,6 +74,7 @@ pub use listen::Listening;
 pub use members::Peer;
 pub use node::{Mesh, MeshConfig};
 pub use outgoing::{agent_for, certificate_advice};
+pub use pinned::{PinnedServer, connect_pinned, self_signed};
 pub use purpose::Purpose;
 pub use shared_identity::{SharedIdentity, SharedTls};
 pub use tls::is_signed_by;

@@ -39,6 +39,7 @@ mod settings;
 mod signals;
 mod standing;
 pub mod wiring;
+mod witness;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -207,7 +208,7 @@ async fn start(
         mesh.clone(),
         tasks.clone(),
     );
-    let peers = Peers::new(mesh.clone(), roster);
+    let peers = Peers::new(mesh.clone(), roster, Arc::clone(&raft));
     let membership = Membership::new(
         config.clone(),
         peers.clone(),
@@ -241,6 +242,7 @@ async fn start(
     let handlers = rpc::handlers(&parts, service, services.clone());
     let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
     parts.membership.check_for_duplicate().await?;
+    witness::start(&parts, &services);
     spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);
     Ok((parts, services, listening))
 }

@@ -73,7 +73,7 @@ impl Parts {
         }
         // When all nodes stop at once, there is soon no majority left.
         let no_majority = async {
-            while self.membership.reaches_majority() {
+            while self.membership.reaches_majority() && !self.raft.works_alone() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };

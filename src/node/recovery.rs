@@ -15,11 +15,13 @@ use litefs_py_backup::Claims;
 use litefs_py_base::config::Config;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_logic::cluster::Registration;
 use litefs_py_members::{
     self as members, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh,
 };
 use litefs_py_mesh::PeerEventKind;
 use litefs_py_raft::{Member, StagedFolder, Survivor, go_on_alone, look};
+use litefs_py_witness::{Client, WitnessError};
 
 /// How long the other members may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,6 +42,17 @@ pub struct Recovered {
     /// The other members, by name.
     pub lost: Vec<String>,
     pub done: bool,
+    /// The witness, which a recovery removes too.
+    #[serde(skip)]
+    pub witness: Option<Registration>,
+}
+
+impl Recovered {
+    /// Empties the witness's record, so that a lost node that returns cannot borrow its vote.
+    pub async fn release_witness(&self) -> Result<(), WitnessError> {
+        let Some(Registration { id, address, token }) = &self.witness else { return Ok(()) };
+        Client::new(address, token).release(*id).await
+    }
 }
 
 /// Reports what a stopped node holds. With `go`, also makes it the only member, and records that in `recoveries`,
@@ -78,6 +91,7 @@ pub fn recover(
         blocks: tree.map(|tree| count_blocks(folder, tree.position.checksum)),
         lost: lost.map(|(_, member)| member.name.clone()).collect(),
         done: go,
+        witness: survivor.witness.clone(),
     };
     if go {
         let known = known_alone(config, &survivor);

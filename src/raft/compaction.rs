@@ -20,6 +20,7 @@ use crate::log::Log;
 use crate::log::staged::StagedFiles;
 use crate::state::machine::{Raft, SharedMachine};
 use crate::state::pins::Pins;
+use crate::types::witness_of;
 
 /// How long openraft may take to note that the state is durable.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,7 +93,9 @@ impl Compactor {
         // Nodes that still need entries hold them, up to the limit in bytes.
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.iter().flatten().map(|(_, matched)| matched);
+        let witness = witness_of(metrics.membership_config.membership()).map(|id| id.0);
+        let nodes = metrics.replication.iter().flatten().filter(|(id, _)| Some(**id) != witness);
+        let matched = nodes.map(|(_, matched)| matched);
         let slowest = matched.map(|matched| matched.as_ref().map_or(0, |id| id.index)).min();
         let needed = slowest.unwrap_or(u64::MAX).min(self.pins.purgeable());
         let most = self.log.purgeable(self.bounds().most).unwrap_or(0);

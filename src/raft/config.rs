@@ -7,7 +7,9 @@ use std::time::Duration;
 use super::RaftError;
 use super::log::LogConfig;
 use super::types::Members;
+use super::witness::Dial;
 use litefs_py_base::NodeId;
+use litefs_py_witness::Client;
 
 /// openraft's timers are longer than the configured ones by these times ([`super::group::elections`]). They limit how late
 /// an answer may be, and hold an election if that module fails to.
@@ -37,6 +39,7 @@ pub struct RaftConfig {
     pub election: (Duration, Duration),
     pub log: LogConfig,
     pub compaction: Compaction,
+    pub dial: Dial,
     /// Called when the disk failed or Raft stopped by itself. The process must end, and recover
     /// when it is started again (Rule 7).
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
@@ -74,6 +77,7 @@ impl RaftConfig {
             election: (Duration::from_millis(150), Duration::from_millis(300)),
             log: LogConfig::default(),
             compaction: Compaction::default(),
+            dial: Arc::new(|witness| Arc::new(Client::new(&witness.address, &witness.token))),
             on_fatal: Arc::new(|why| tracing::error!(why, "Raft failed; the process must stop")),
         }
     }

@@ -43,6 +43,8 @@ pub enum RaftError {
     Membership(String),
     #[error("node {0} does not vote in this group")]
     NoVoter(NodeId),
+    #[error("{0}")]
+    Witness(String),
     #[error("cannot make the replicated state durable: {0}")]
     Compaction(String),
 }

@@ -12,7 +12,7 @@
 //! - **caught-up**: only a node whose log has all committed entries can be elected (§5.4.1).
 //! - **bounded-answer**: every wait for another node ends after a known time.
 //! - **converges**: a node that was away gets the entries that it lacks, or a snapshot.
-//! - Rules 6, 7, 10, 11 and 19, where the code names them.
+//! - Rules 6, 7, 10, 11, 19 and those of the [`witness`], where the code names them.
 //!
 //! The crate uses `store` for databases that arrive as files, and
 //! `ltx` for compressed pages and their checksums. No other crate uses openraft. Everything on disk
@@ -46,6 +46,7 @@ mod tests;
 mod transfer_progress;
 mod types;
 mod wire;
+mod witness;
 
 pub use config::{Compaction, RaftConfig};
 pub use error::{ProposeError, RaftError};
@@ -67,3 +68,4 @@ pub use transfer_progress::DatabaseTransfer;
 pub use transfer_progress::Stage;
 pub use types::{Member, Members};
 use wire::WireError;
+pub use witness::{Dial, WitnessReport};

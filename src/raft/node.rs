@@ -44,6 +44,7 @@ use crate::snapshot::pages::inbox::Inbox;
 use crate::staged_name::StagedName;
 use crate::state_file::StateFile;
 use crate::transfer_progress::DatabaseTransfer;
+use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, panics};
 use litefs_py_logic::cluster::{Change, Command, Refused, State};
 use litefs_py_mesh::Mesh;
@@ -60,16 +61,16 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// This node of the Raft group. Clones are the same node.
 #[derive(Clone)]
 pub struct RaftNode {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
-struct Inner {
-    id: NodeId,
-    raft: Raft,
-    log: Log,
+pub(crate) struct Inner {
+    pub id: NodeId,
+    pub raft: Raft,
+    pub log: Log,
     machine: Arc<SharedMachine>,
-    links: Arc<dyn Links>,
-    services: Arc<Services>,
+    pub links: Arc<dyn Links>,
+    pub services: Arc<Services>,
     staged: Arc<dyn StagedFiles>,
     compactor: Arc<Compactor>,
     /// The first members, until the group is founded with them.
@@ -140,19 +141,22 @@ impl RaftNode {
         )?;
         align_log(&log, &now)?;
         let pins = Arc::new(Pins::default());
+        begin_replay(&replica, &now).await?;
+        let machine = Arc::new(SharedMachine::new(Arc::clone(&replica), file, log.clone(), now));
+        let proxy = Proxy::new(log.clone());
         let services = Arc::new(Services {
-            elections: Elections::new(&config, &links, &log, &joining, held),
+            elections: Elections::new(&config, &links, &log, &joining, &proxy, held),
             raft: OnceLock::new(),
             joining: Arc::clone(&joining),
             log: log.clone(),
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
-            inbox: Inbox::new(&config.folder, Arc::clone(&replica), Arc::default()),
+            inbox: Inbox::new(&config.folder, replica, Arc::default()),
             health: ReplicationHealth::default(),
             pacer: Arc::default(),
             read_index: ReadIndex::new(config.id, Arc::clone(&links)),
+            proxy,
+            witness: WitnessLink::new(&config, &machine),
         });
-        begin_replay(&replica, &now).await?;
-        let machine = Arc::new(SharedMachine::new(replica, file, log.clone(), now));
         let network = network_of(&services, &pins);
         let raft =
             Raft::new(config.id.0, settings, network, log.clone(), Machine(Arc::clone(&machine)))
@@ -217,7 +221,7 @@ impl RaftNode {
     /// # Errors
     /// Raft has stopped.
     pub async fn is_alone(&self) -> Result<bool, RaftError> {
-        let voters = View::of(&self.inner.raft).await?.quorum.voters();
+        let voters = View::of(&self.inner.raft).await?.quorum(None).voters();
         let first = self.inner.first_members.lock();
         let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
         Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
@@ -345,7 +349,8 @@ impl RaftNode {
         let deadline = Instant::now() + within;
         let ask = async {
             if self.inner.leadership.borrow().me_leading {
-                return self.inner.services.read_index.read(&self.inner.raft).await;
+                let Services { read_index, proxy, .. } = &*self.inner.services;
+                return read_index.read(&self.inner.raft, proxy).await;
             }
             let leader = self.leader().ok_or(RaftError::NoLeader)?;
             let left = deadline.saturating_duration_since(Instant::now());
@@ -390,6 +395,7 @@ impl RaftNode {
     /// once, without waiting for the lease to expire. A broken connection alone does not prove that
     /// a process is dead.
     pub fn peer_died(&self, node: NodeId) {
+        self.inner.services.witness.note_death(node);
         let may_lead = self.inner.services.joining.is_member();
         if may_lead && self.leader() == Some(node) && node != self.inner.id {
             tokio::spawn(campaign::campaign(self.inner.raft.clone(), self.inner.id.0, node.0));
@@ -428,7 +434,7 @@ impl RaftNode {
     }
 
     /// Makes exactly these members the voters; on the leader. `keep_others`: former voters stay as
-    /// learners.
+    /// learners. A witness that is not among them loses its vote, until [`Self::adjust_witness`].
     ///
     /// # Errors
     /// This node does not lead, one of them is not a member, or another change is not finished.
@@ -579,6 +585,7 @@ fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
         pacer: Arc::clone(&services.pacer),
         pins: Arc::clone(pins),
         transfers: Arc::clone(&services.inbox.transfers),
+        proxy: Arc::clone(&services.proxy),
     }
 }
 

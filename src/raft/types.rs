@@ -41,6 +41,31 @@ pub struct Member {
     pub address: String,
 }
 
+impl Member {
+    /// No node can have this name (`check_member`).
+    const WITNESS: &str = "(witness)";
+
+    /// The member that stands for the witness's vote. No message is sent to it, so it has no address.
+    pub(crate) fn witness() -> Self {
+        Self { name: Self::WITNESS.to_owned(), address: String::new() }
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.name == Self::WITNESS
+    }
+}
+
+/// The number of the witness, if it is a member.
+pub fn witness_of(membership: &Membership) -> Option<NodeId> {
+    membership.nodes().find(|(_, member)| member.is_witness()).map(|(id, _)| NodeId(*id))
+}
+
+/// The members without the witness.
+pub fn nodes_of(membership: &Membership) -> Members {
+    let nodes = membership.nodes().filter(|(_, member)| !member.is_witness());
+    nodes.map(|(id, member)| (NodeId(*id), member.clone())).collect()
+}
+
 /// The members of a group by their numbers.
 pub type Members = BTreeMap<NodeId, Member>;
 

@@ -15,7 +15,8 @@ use litefs_py_base::config::{self, Config};
 use litefs_py_base::{date, durable};
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 
-pub const FORMAT: u32 = 1;
+/// Format 2 has a witness. A seed without one keeps format 1, which earlier versions read.
+pub const FORMAT: u32 = 2;
 
 /// Where the files that the backup's settings name are put.
 pub const SECRETS_DIRECTORY: &str = "/etc/litefs-py";
@@ -38,6 +39,15 @@ pub struct Seed {
     /// By their names in [`SECRETS_DIRECTORY`].
     pub(crate) secrets: BTreeMap<String, Content>,
     pub applications: BTreeMap<String, Application>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<Witness>,
+}
+
+/// A witness that runs already. It gets no seed, because that would let its machine join the cluster.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Witness {
+    pub address: String,
+    pub token: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

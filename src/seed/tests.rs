@@ -196,13 +196,26 @@ fn a_project_that_no_machine_could_add_is_refused() {
 
 /// Every release must read the seeds of all earlier ones. The fixture's key belongs to no cluster, and has expired.
 #[test]
+fn only_a_seed_with_a_witness_has_format_2() {
+    let token = format!("lfsw1.{}.{}", "a".repeat(64), "b".repeat(32));
+    let witness = |address: &str, token: &str| {
+        with(&format!("witness:\n  address: {address}\n  token: {token}"))
+    };
+    let seed = Seed::decode(&witness("pi.lan:4322", &token).unwrap().encode().unwrap()).unwrap();
+    assert_eq!((seed.format, seed.witness.map(|it| it.token)), (2, Some(token.clone())));
+    assert_eq!(with("").unwrap().format, 1);
+    assert!(witness("http://pi.lan", &token).err().unwrap().starts_with("line 7,"));
+    assert!(witness("pi.lan", &token[..80]).err().unwrap().starts_with("line 8,"));
+}
+
+#[test]
 fn the_format_of_version_1_is_unchanged() {
     let stored = include_str!("../../tests/fixtures/seed-v1/litefs-py.seed");
     let seed = Seed::decode(stored).unwrap();
     assert_eq!(seed.encode().unwrap(), stored);
     assert!(seed.has_expired() && seed.tls().is_ok() && seed.settings().is_ok());
     assert!(matches!(Seed::decode(&stored[..stored.len() / 2]), Err(SeedError::Damaged(_))));
-    assert!(matches!(Seed::decode(r#"{"format": 2}"#), Err(SeedError::LaterVersion)));
+    assert!(matches!(Seed::decode(r#"{"format": 3}"#), Err(SeedError::LaterVersion)));
 }
 
 #[test]

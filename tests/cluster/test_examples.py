@@ -65,6 +65,7 @@ ELSEWHERE = {
     "litefs-py run gitea": "make torture PART=applications runs Gitea under a guard",
     "docker compose run": "wants Docker; make torture PART=added runs it, by node_in_compose.py",
     "services.litefs-py.apps": "tests/packaging/test_nix_services.py evaluates it",
+    "litefs-py witness": "wants a cluster of two nodes; test_witness.py runs these commands",
     "ssh -L": "wants a machine with a browser",
     "backend writes": "wants HAProxy",
     "scrape_configs:": "wants Prometheus",

@@ -46,6 +46,7 @@ LABELS = {
     "certificate",
     "target",
     "application",
+    "witness",
     "le",
 }
 
@@ -164,7 +165,8 @@ def test_openmetrics_is_served_on_request(cluster):
 
 def test_manual_dashboard_and_alerts_use_existing_metrics(metrics):
     """Each name that they use exists; each metric is in the manual, and in the dashboard."""
-    there = set(metrics.kinds)
+    # test_witness.py has a cluster with a witness.
+    there = {*metrics.kinds, "litefs_py_witness_usable", "litefs_py_witness_one_copy"}
     tables = "".join(
         x for x in (DOCS / "monitoring.md").read_text().splitlines(True) if x[0] == "|"
     )

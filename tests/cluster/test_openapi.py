@@ -6,11 +6,12 @@ import json
 import pytest
 from jsonschema import Draft202012Validator
 
-from harness import ROOT, run, wait_for
+from harness import PROGRAM, ROOT, run, wait_for
 from harness.backups import Target, backing_up
 from harness.event_stream import Subscriber
 from harness.guards import LONG_LEASE, Guard, wait_for_state
 from harness.processes import TIMEOUT_FACTOR
+from harness.witness import Witness
 
 # OpenAPI 3.1's own schema, by the OpenAPI Initiative (Apache License 2.0).
 SPECIFICATION = json.loads((ROOT / "tests/fixtures/openapi-3.1.json").read_text())
@@ -110,6 +111,7 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
         nodes[0].node.sql("gone.db", "CREATE TABLE t(x)")
         run("rm", nodes[0].node.db("gone.db"))
         applications(nodes[0], cluster)
+        witness(nodes[0], tmp_path)
         members_and_tokens(nodes[0], cluster)
         cluster.command("switchover", "--dir", cluster.folder)
         types = set(document["components"]["schemas"]["EventType"]["enum"])
@@ -176,6 +178,16 @@ def applications(node, cluster):
     report = {"guard": 1, "options": options, "instance": {"type": "unknown"}, "is_leaving": False}
     assert node.ask("POST", path + "/reports", report, name="other") == 200
     assert node.ask("POST", path + "/reports", report, name="-") == 400
+
+
+def witness(node, tmp_path):
+    with Witness(tmp_path / "witness", PROGRAM) as running:
+        body = {"address": running.address, "token": running.token}
+        assert node.ask("POST", "/witness", body | {"token": "x"}) == 412
+        assert node.ask("POST", "/witness", body) == 200
+        wait_for(lambda: node.ask("GET", "/cluster") and node.answer["witness"], 30)
+        assert node.ask("DELETE", "/witness") == 200
+        assert node.ask("DELETE", "/witness") == 404
 
 
 def members_and_tokens(node, cluster):

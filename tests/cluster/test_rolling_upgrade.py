@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from harness import PROGRAM, DevCluster, Writer, run, wait_for
+from harness.backups import refusal
 from harness.guards import Guard, status_of
 from harness.node import Daemon
+from harness.witness import Witness, witness_of
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
 
@@ -127,3 +129,16 @@ def test_no_application_starts_while_a_member_is_too_old(nodes):
         assert ("upgrade" if has_files else "mount.files") in Guard(node, "web").refusal()
     assert "upgrade all members" in Guard(older, "web").refusal()
     assert not any(status_of(node, "web") for node in newer)
+
+
+def test_no_witness_is_added_while_a_member_is_too_old(nodes, tmp_path):
+    *newer, older = nodes
+    older.spawn(EARLIER)
+    start_all(newer, PROGRAM)
+    wait_for(older.is_ready, 60, older)
+    with Witness(tmp_path / "witness", PROGRAM) as witness:
+        for leader in (older, newer[0]):
+            switch = [PROGRAM, "switchover", "--to", leader.name, "--config", newer[0].config]
+            wait_for(lambda: leader.is_primary() or not run(*switch, check=False), 60, leader)  # noqa: B023
+            assert "upgrade" in refusal(witness.add_to(newer[1], check=False))
+    assert not any(map(witness_of, newer))

@@ -28,6 +28,7 @@ from here, and the others from their modules:
     faulty_disk.py       a disk that is slow, hangs or is full
     stuck_mount.py       a mount that reads no more requests
     slow_links.py        a distant machine, and a router with long queues
+    witness.py           `litefs-py witness`
     exit_codes.py        the exit codes of litefs-py
 
 Ways to start nodes:

@@ -15,7 +15,9 @@ from harness.programs import PROGRAM
 class DevCluster(Cluster):
     node_type = Node
 
-    def __init__(self, folder, nodes=3, program=None, settings=None, user=None, flat=False):
+    def __init__(
+        self, folder, nodes=3, program=None, settings=None, user=None, flat=False, witness=False
+    ):
         """`settings` maps lines of each node's configuration to their replacements, before the first start. `user`
         is the uid and gid that run the cluster instead of root. With `flat`, the mount takes only databases
         (`--flat`)."""
@@ -23,7 +25,7 @@ class DevCluster(Cluster):
         self.count, self.program = nodes, Path(program or PROGRAM)
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
-        self.options = ["--flat"] if flat else []
+        self.options = ["--flat"] * flat + ["--witness"] * witness
         self.dev_log = self.folder.with_suffix(".dev.log")
 
     def command(self, *arguments, check=True, deadline=LONG):

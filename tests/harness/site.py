@@ -12,6 +12,7 @@ from harness.guards import Guard, get
 from harness.machine import Machine
 from harness.partitions import PartitionedNetwork
 from harness.processes import LONG, children, end_process, is_alive, run, spawn, wait_for
+from harness.witness import Witness, wait_until_vote_is_free
 
 NAMES = ["n1", "n2", "n3"]
 # The floating address, and the ports of the forwarder and of the application on every machine.
@@ -87,12 +88,15 @@ class SiteMachine(Machine):
 class Site(Cluster):
     """Use it in a mount namespace of its own."""
 
-    def __init__(self, folder, program):
+    def __init__(self, folder, program, witness=False):
+        """With `witness`, the last machine runs a witness instead of a node."""
         self.network = PartitionedNetwork([*NAMES, "client"])
+        names = NAMES[:-1] if witness else NAMES
         super().__init__(
-            folder, [SiteMachine(folder, name, program, self.network) for name in NAMES]
+            folder, [SiteMachine(folder, name, program, self.network) for name in names]
         )
         self.guards = []
+        self.witness = Witness.on(self.network, NAMES[-1], folder, program) if witness else None
 
     def start(self):
         self.network.make()
@@ -103,6 +107,9 @@ class Site(Cluster):
         for machine in others:
             machine.become_member(first)
         self.wait_ready()
+        if self.witness:
+            self.witness.start().add_to(first)
+            wait_until_vote_is_free(self.nodes)
         return self
 
     def guard(self, machine, name, *options, address=f"{ADDRESS}/24", **more):
@@ -151,8 +158,12 @@ class Site(Cluster):
             machine.signal(signal.SIGKILL, set(machine.pids()) - own)
             run("ip", "-n", machine.name, "address", "flush", "dev", "eth0", "dynamic")
         self.wait_caught_up()
+        if self.witness:
+            wait_until_vote_is_free(self.nodes)
 
     def clear(self):
+        if self.witness:
+            self.witness.stop()
         for machine in self.nodes:
             if Path(f"/run/netns/{machine.name}").exists():
                 machine.signal(signal.SIGKILL)

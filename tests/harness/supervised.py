@@ -18,6 +18,7 @@ from harness.exit_codes import CONFIG
 from harness.node import Daemon
 from harness.partitions import PartitionedNetwork
 from harness.processes import TIMEOUT_FACTOR, run, wait_until
+from harness.witness import Witness
 
 CLUSTER = "torture"
 # A killed daemon that still exists after this many seconds is waiting for its own mount (mapped shared memory
@@ -71,7 +72,9 @@ class SupervisedCluster(Cluster):
         super().__init__(folder, nodes)
         self.everybody = [*self.nodes, self.guest]
         self.guest.wanted = False
-        self.network = PartitionedNetwork(names)
+        self.network = PartitionedNetwork([*names, "witness"] if count == 2 else names)
+        # Two nodes get a witness, which the test starts and adds.
+        self.witness = Witness.on(self.network, "witness", folder, program) if count == 2 else None
         self.program, self.events, self.settings = program, events, settings
         self.lock = threading.RLock()
         self.backup = folder / "backup"

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 from harness import LOG_SCHEMA, is_alive, run, wait_for
+from harness.backups import refusal
 from harness.processes import TIMEOUT_FACTOR
+from harness.witness import Witness, witness_of
 
 # The number of rounds under load. `make torture` runs more.
 ROUNDS = int(os.environ.get("LITEFS_PY_ROUNDS", "6"))
@@ -350,6 +352,12 @@ def test_the_whole_cluster_starts_again(cluster, db):
     new = [change for change in after if change["term"] > before[-1]["term"]]
     # The cluster keeps the last 100 changes, and the tests before this one may have made more.
     assert after == (before + new)[-100:]
+
+
+def test_a_witness_is_refused(cluster, tmp_path):
+    with Witness(tmp_path, cluster.program) as witness:
+        assert "engine: embedded" in refusal(witness.add_to(cluster.followers()[0], check=False))
+        assert witness_of(cluster.leader()) == {}
 
 
 def test_another_engine_is_refused(cluster):

@@ -20,6 +20,31 @@ tests:
             exp_annotations:
               summary: The cluster is not safe, because of its files.
               description: litefs-py status lists the problems.
+  - name: one node works alone, and then loses the witness
+    interval: 30s
+    input_series:
+      - series: 'litefs_py_witness_one_copy{instance="a", witness="pi:4322"}'
+        values: 1x20
+      - series: 'litefs_py_witness_usable{instance="a", witness="pi:4322"}'
+        values: 1x10 0x10
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: LitefsPyOneCopy
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: Some data is on only one of the two nodes.
+              description: Bring the other node back, and keep both running until litefs-py status no longer says so.
+      - eval_time: 3m
+        alertname: LitefsPyWitnessUnusable
+        exp_alerts: []
+      - eval_time: 9m
+        alertname: LitefsPyWitnessUnusable
+        exp_alerts:
+          - exp_labels: { instance: a, witness: "pi:4322", severity: warning }
+            exp_annotations:
+              summary: a cannot borrow the witness's vote.
+              description: The loss of the other node would stop all writes. litefs-py status says why.
   - name: two clusters; one has a leader, the other none
     interval: 30s
     input_series:

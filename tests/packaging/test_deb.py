@@ -23,6 +23,7 @@ FILES = {
     "/usr/lib/systemd/system/litefs-py-seed.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-stop.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-upgrade.service": "-rw-r--r--",
+    "/usr/lib/systemd/system/litefs-py-witness.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py.target": "-rw-r--r--",
     "/usr/lib/systemd/system-preset/80-litefs-py.preset": "-rw-r--r--",
     "/usr/lib/sysusers.d/litefs-py.conf": "-rw-r--r--",

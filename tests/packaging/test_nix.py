@@ -344,6 +344,18 @@ def test_the_firewall_opens_the_port_where_others_reach_the_machine(evaluate):
     assert evaluate(module(f"openFirewall = true; {JOIN} {listen}"))["ports"] == [6000]
 
 
+def test_a_witness_needs_no_node(evaluate):
+    witness = "{ enable = true; port = 5000; openFirewall = true; }"
+    told = evaluate(f'{{ networking.hostName = "pi"; services.litefs-py.witness = {witness}; }}')
+    assert (told["failed"], told["ports"]) == ([], [5000])
+    assert told["services"] == {
+        "litefs-py-witness": {
+            "wantedBy": ["multi-user.target"],
+            "environment": {"LITEFS_PY_WITNESS_LISTEN": ":5000"},
+        }
+    }
+
+
 def test_the_old_option_users_still_works(evaluate):
     told = evaluate(module('users = [ "myapp" ];'))
     assert told["services"]["myapp"]["requires"] == ["litefs-py.target"]

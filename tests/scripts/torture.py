@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, replace
+from functools import partial
 
 from reports import Counts, Result, count_cargo, count_closing_line, count_junit, report
 from runner import LOGS, ROOT, Step, run_step
@@ -31,8 +32,9 @@ from steps import (
 
 RESULTS = ROOT / "target" / "torture" / "parts"
 BUILD = ["cargo", "build", "--locked", "--release"]
-# The number of simulation seeds in one part.
-SEEDS = 1250
+# The number of simulation seeds, and of those in one part. The seeds with a witness begin later, and take longer.
+ALL_SEEDS, SEEDS = 10_000, 1250
+WITNESS_SEED, WITNESS_SEEDS = 1_000_000, 625
 
 
 def cargo(name: str, *arguments: str, **environment: str) -> Step:
@@ -104,12 +106,12 @@ def pythons() -> Step:
     return step
 
 
-def simulation(number: int) -> Step:
-    seeds = f"{number * SEEDS}..{(number + 1) * SEEDS}"
+def simulation(name: str, first: int, count: int) -> Step:
+    seeds = f"{first}..{first + count}"
     # A seed that passed on other source code proves nothing about this one.
     results = ROOT / "target" / "torture" / f"simulation-{source()[:12]}.jsonl"
     arguments = ["--test", "simulation", "--", "--seeds", seeds, "--results", str(results)]
-    return cargo(f"simulation-{number + 1}", *arguments, "--minutes", "38")
+    return cargo(name, *arguments, "--minutes", "38")
 
 
 def series(name: str, nodes: int, seeds: str, *options: str) -> Step:
@@ -192,12 +194,16 @@ PARTS: dict[str, Callable[[], Step]] = {
     "programs-tcl": lambda: pytest("programs-tcl", "tests/sqlite_programs/test_tcl_files.py"),
     "nemesis-3": lambda: series("nemesis-3", 3, "1-4"),
     "nemesis-5": lambda: series("nemesis-5", 5, "1-4"),
+    "nemesis-witness": lambda: series("nemesis-witness", 2, "1-4"),
     "nemesis-flat": lambda: script(
         "nemesis-flat", "tests/torture/run.py", "--flat", "--seed=1", "--seconds=300"
     ),
     "nemesis-versions": lambda: beside_earlier(series("nemesis-versions", 3, "11-12")),
     "nemesis-litefs": lambda: series("nemesis-litefs", 3, "1-4", "--litefs"),
     "operator": lambda: script("operator", "tests/torture/operator_run.py", "--rounds=4"),
+    "operator-witness": lambda: script(
+        "operator-witness", "tests/torture/operator_run.py", "--witness", "--rounds=4"
+    ),
     "half-faults": lambda: script("half-faults", "tests/torture/half_faults.py", "--minutes=30"),
     "litefs": lambda: litefs("litefs", 100),
     "power": lambda: power("power", "--ignored"),
@@ -226,7 +232,10 @@ PARTS: dict[str, Callable[[], Step]] = {
     "mutants-1": lambda: script("mutants-1", "tests/scripts/mutants.py", "--part", "1/2"),
     "mutants-2": lambda: script("mutants-2", "tests/scripts/mutants.py", "--part", "2/2"),
 }
-PARTS |= {f"simulation-{n + 1}": lambda n=n: simulation(n) for n in range(8)}
+for prefix, first, count in (("simulation", 0, SEEDS), ("witness", WITNESS_SEED, WITNESS_SEEDS)):
+    for number in range(ALL_SEEDS // count):
+        name = f"{prefix}-{number + 1}"
+        PARTS[name] = partial(simulation, name, first + number * count, count)
 PARTS |= {f"django-{n + 1}": lambda n=n: django(n + 1) for n in range(4)}
 
 

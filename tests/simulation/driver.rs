@@ -13,6 +13,8 @@ use serde_json::Value;
 /// The seeds of `make verify`.
 const SHORT: std::ops::Range<u64> = 0..200;
 
+const SHORT_WITH_WITNESS: u64 = 16;
+
 /// Further seeds, which once failed.
 const KEPT: [u64; 15] =
     [213, 228, 230, 280, 349, 951, 1347, 2218, 2686, 3771, 5063, 5230, 6926, 7581, 8247];
@@ -203,6 +205,7 @@ fn many(asked: &Asked) {
     let mut seeds: Vec<u64> = (asked.first..asked.end).collect();
     if (asked.first..asked.end) == SHORT {
         seeds.extend(KEPT);
+        seeds.extend((0..SHORT_WITH_WITNESS).map(|seed| crate::witness::FIRST_SEED + seed));
     }
     let before: BTreeMap<u64, Value> =
         before.into_iter().filter(|(seed, _)| seeds.contains(seed)).collect();

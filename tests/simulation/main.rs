@@ -1,12 +1,14 @@
 //! A whole cluster in one process, on a simulated clock, network and disk, from one seed.
 //!
 //! ```text
-//! cargo test --test simulation                      215 seeds, and some of them twice
+//! cargo test --test simulation                      231 seeds, and some of them twice
 //! cargo test --test simulation -- --seeds 1000..2000   these seeds, once
 //! cargo test --test simulation -- --seed 17 --verbose  one seed, with what happens
 //! cargo test --test simulation -- --seeds 0..5000 --results FILE --minutes 35
 //!                                                   in parts: what held is not run again
 //! ```
+//!
+//! The seeds from 1000000 on have two nodes and a witness.
 //!
 //! With `SIMULATION_WITHOUT=sync` syncs do nothing, and with `=cache` the kernel never invalidates a page. Some seeds
 //! have to fail then.
@@ -38,6 +40,7 @@ mod report;
 mod requests;
 mod run;
 mod vfs;
+mod witness;
 
 /// Prints a line, from any thread.
 pub fn say(line: &str) {

@@ -35,11 +35,13 @@ use crate::kernel::Kernel;
 use crate::net::{Life, Net, NetLinks};
 use crate::os::threads;
 use crate::requests::Daemon;
+use crate::witness::SimWitness;
 
 /// What all nodes of a run have in common.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub nodes: usize,
+    pub has_witness: bool,
     pub settings: Settings,
     pub compaction: Compaction,
     pub segment: u64,
@@ -172,6 +174,10 @@ impl Group for SimGroup {
 
     fn others(&self) -> Vec<NodeId> {
         self.others.clone()
+    }
+
+    fn works_alone(&self) -> bool {
+        self.raft.get().is_some_and(|raft| raft.works_alone())
     }
 
     fn reaches(&self, _: NodeId) -> bool {
@@ -386,7 +392,9 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let arbiter = Arc::clone(&writes.arbiter);
     let (fatal, mut failed) = watch::channel(None);
     let member = |id: &NodeId| (*id, Member { name: format!("n{}", id.0), address: String::new() });
+    let witness = Arc::new(SimWitness(Arc::clone(&links)));
     let config = RaftConfig {
+        dial: Arc::new(move |_| witness.clone()),
         bootstrap: Some(ids.iter().map(member).collect()),
         peers: ids.iter().copied().filter(|id| *id != me).collect(),
         log: LogConfig { segment: plan.segment, cache: plan.segment / 2, ..LogConfig::default() },
@@ -437,6 +445,9 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         stop: Arc::new(Mutex::new(Some(stop))),
     };
     sim.up.lock().unwrap().insert(life.node, up.clone());
+    if plan.has_witness {
+        crate::witness::begin(&up);
+    }
     wiring::begin_to_serve(&databases).await?;
     if !databases.lost().is_empty() {
         sim.ledger.lock().unwrap().damaged(life.node, &format!("n{}: databases lost", life.node));

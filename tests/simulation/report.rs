@@ -47,6 +47,7 @@ pub fn print(
         ("reader_busy", COUNTS.reader_busy.load(Ordering::Relaxed)),
         ("rolled_back", COUNTS.rolled_back.load(Ordering::Relaxed)),
         ("files", COUNTS.files.load(Ordering::Relaxed)),
+        ("loans", COUNTS.loans.load(Ordering::Relaxed)),
         ("instances", COUNTS.instances.load(Ordering::Relaxed)),
         ("cached_locks", COUNTS.cached_locks.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),

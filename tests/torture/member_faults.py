@@ -92,6 +92,9 @@ def removed(world, rng):
 
 def leave(world, operator, node, dead):
     """A dead node learns of its removal when it is restarted."""
+    if dead and world.daemons.witness:
+        # Only the holder of the vote can remove its partner.
+        operator.ask("member", "can-stop", node.name, "--wipe", but=node)
     if dead:
         world.daemons.kill(node, hold=True)
     world.daemons.is_to_leave(node)

@@ -27,6 +27,7 @@ import final
 import judge
 import nemesis
 import timeline
+import witness_faults
 from applications import Applications, database, plan
 from disk_faults import STILL, STILL_TABLES
 from events import Events
@@ -110,6 +111,8 @@ class Run:
         threading.Thread(target=self.watch_memory, daemon=True).start()
         if not self.daemons.gets_ready(CONVERGENCE):
             raise SystemExit(f"the cluster does not start; see {self.folder}/nodes/*/log")
+        if self.daemons.witness:
+            witness_faults.add_witness(self.daemons)
         if self.has_events:
             # One stays with each node through all its faults, and one moves from node to node.
             nodes = self.daemons.nodes
@@ -120,6 +123,8 @@ class Run:
         for subscriber in self.subscribers:
             subscriber.close()
         self.daemons.stop()
+        if self.daemons.witness:
+            self.daemons.witness.stop()
         for event in self.events.of("hung-at-stop"):
             self.problem("hung at its stop", str(event))
         self.scan_logs()
@@ -330,7 +335,7 @@ def parse():
     parser.add_argument("--seed", type=int, default=None, help="default: a random one")
     parser.add_argument("--seconds", type=float, default=100, help="of faults, all rounds together")
     parser.add_argument("--round", type=float, default=100, help="seconds of one round")
-    parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
+    parser.add_argument("--nodes", type=int, choices=(2, 3, 5), default=3, help="2: and a witness")
     parser.add_argument("--faults", default="", help=f"of {', '.join(FAULTS)}")
     parser.add_argument(
         "--faults-min", type=int, default=0, help="of a round, however long they take"
@@ -348,7 +353,9 @@ def parse():
     first = [name for name in options.first.split(",") if name]
     if unknown := set(named + without + first) - set(FAULTS):
         parser.error(f"no such faults: {', '.join(unknown)}")
-    picked = named or list(FAULTS)
+    picked = named or [
+        name for name in FAULTS if options.nodes == 2 or name not in witness_faults.NAMES
+    ]
     impossible = left_out()
     if options.flat or EARLIER:
         impossible |= dict.fromkeys(file_faults.NAMES, "needs files, and this version on all nodes")

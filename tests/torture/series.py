@@ -77,7 +77,7 @@ def joined(reports, is_litefs):
 
 def main():
     parser = argparse.ArgumentParser(description="Several runs of run.py.")
-    parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
+    parser.add_argument("--nodes", type=int, choices=(2, 3, 5), default=3)
     parser.add_argument("--seeds", type=seeds, required=True, help="such as 1-4")
     parser.add_argument("--seconds", type=int, required=True, help="of faults, each run")
     parser.add_argument("--litefs", action="store_true", help="the other engine: litefs_run.py")

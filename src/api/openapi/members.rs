@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::operation::{Operation, Paths, path_parameters, timeout};
 use crate::access::Access;
 use crate::answer::ErrorBody;
-use crate::members::{AddBody, AddressBody, TokenBody};
+use crate::members::{AddBody, AddressBody, TokenBody, WitnessBody};
 use litefs_py_base::engine::MemberStatus;
 use litefs_py_base::members::Told;
 
@@ -25,8 +25,8 @@ pub fn describe(paths: &mut Paths) {
         answers: vec![(200, "The members.", Some(json!({"type": "array", "items": members})))],
     });
     let (add, token) = (paths.schema::<AddBody>(), paths.schema::<TokenBody>());
-    let address = paths.schema::<AddressBody>();
-    let changes: [Change; 11] = [
+    let (address, witness) = (paths.schema::<AddressBody>(), paths.schema::<WitnessBody>());
+    let changes: [Change; 13] = [
         ("post", "/members", "add_member", "Add a node that has a certificate already", Some(add)),
         (
             "delete",
@@ -44,6 +44,8 @@ pub fn describe(paths: &mut Paths) {
             "Change a node's address",
             Some(address),
         ),
+        ("post", "/witness", "add_witness", "Add a witness, or change its address", Some(witness)),
+        ("delete", "/witness", "remove_witness", "Remove the witness", None),
         ("get", "/tokens", "tokens", "The tokens, without their secrets", None),
         ("post", "/tokens", "create_token", "Create a token that lets one node join", Some(token)),
         ("delete", "/tokens/{id}", "revoke_token", "Revoke a token", None),

@@ -81,6 +81,16 @@ function showMembers() {
       certificate(report?.certificates_expire_seconds.node), certificate(report?.certificates_expire_seconds.ca),
     ];
   });
+  const { witness } = view.status;
+  if (witness) {
+    const state =
+      !witness.reachable ? ["unreachable", "bad"]
+      : witness.problem ? ["unusable", "bad"]
+      : witness.holder ? [`its vote is lent to ${witness.holder}`, "warn"]
+      : witness.votes ? ["ready", "good"]
+      : ["no vote", "quiet"];
+    rows.push([null, "witness", state, witness.address, ...Array(6).fill(null)]);
+  }
   const columns = ["Name", "Role", "State", "Address", "Lag", "Version", "Up for", "Free disk", "Certificate", "CA"];
   showTable("members", columns, rows);
 }

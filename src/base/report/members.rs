@@ -40,6 +40,12 @@ pub enum MemberRequest {
         name: String,
         address: String,
     },
+    /// Add a witness, or change the address of the present one.
+    AddWitness {
+        address: String,
+        token: String,
+    },
+    RemoveWitness,
     /// Replace the cluster's CA.
     RotateCa,
     /// Report the progress of the CA's replacement.
@@ -68,6 +74,12 @@ pub enum Told {
     Done {
         name: String,
         id: NodeId,
+    },
+    /// The witness at this address was added or removed.
+    Witness {
+        address: String,
+        /// What is left to do, or to know.
+        note: Option<String>,
     },
     /// The change has begun, and continues by itself.
     Accepted {

@@ -89,9 +89,30 @@ pub struct Status {
     /// The nodes that run no applications, because an operator has drained them.
     #[serde(default)]
     pub drained: Vec<String>,
+    /// The witness, if one was added.
+    #[serde(default)]
+    pub witness: Option<WitnessStatus>,
     /// Whether the cluster is safe, according to what the members reported in the last few seconds.
     #[serde(default)]
     pub safety: Safety,
+}
+
+/// The witness, as this node saw it in the last few seconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts of a report")]
+pub struct WitnessStatus {
+    pub address: String,
+    /// It votes only while exactly two nodes do.
+    pub votes: bool,
+    pub reachable: bool,
+    /// The node that has borrowed the witness's vote. The other one cannot take over until it is returned.
+    pub holder: Option<String>,
+    /// This node commits without its partner.
+    pub works_alone: bool,
+    /// Why this node could not borrow the vote, even if nobody held it.
+    pub problem: Option<String>,
+    /// Some acknowledged data is on only one of the two nodes, or may be.
+    pub has_one_copy: bool,
 }
 
 /// The blocks, which hold the content of large files.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::Args;
 use super::files::replace;
 use crate::supervision::NodeProgram;
 use crate::{Exit, Failure, file_failure};
@@ -25,6 +26,8 @@ const PORTS: std::ops::Range<u16> = 15_000..32_000;
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedLayout {
     nodes: Vec<SavedNode>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    witness_port: Option<u16>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,6 +45,7 @@ struct SavedNode {
 pub struct Layout {
     dir: PathBuf,
     nodes: Vec<Node>,
+    pub witness_port: Option<u16>,
     /// Held while this process runs the cluster.
     _lock: Option<File>,
 }
@@ -78,7 +82,7 @@ impl Node {
     }
 
     pub fn program(&self) -> NodeProgram {
-        NodeProgram { config: self.config(), log: Some(self.log()) }
+        NodeProgram::node(&self.config(), Some(self.log()))
     }
 
     pub fn log(&self) -> PathBuf {
@@ -94,24 +98,25 @@ impl Layout {
             let why = "there is no cluster; litefs-py dev --dir makes one";
             Failure::new(Exit::Usage, format!("{}: {why}", dir.display()))
         })?;
-        Ok(Self { nodes: nodes(&dir, &saved), dir, _lock: None })
+        Ok(Self { nodes: nodes(&dir, &saved), witness_port: saved.witness_port, dir, _lock: None })
     }
 
     /// Opens or creates a cluster's directory, and locks it against a second start.
-    pub fn prepare(
-        dir: &Path,
-        count: Option<u8>,
-        engine: EngineKind,
-        files: bool,
-    ) -> Result<Self, Failure> {
+    pub fn prepare(args: &Args) -> Result<Self, Failure> {
+        let dir = &args.dir;
         fs::create_dir_all(dir).map_err(|error| file_failure("make", dir, &error))?;
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
         let lock = lock(&dir)?;
         let saved = match read_saved(&dir)? {
             Some(saved) => saved,
-            None => make(&dir, count.unwrap_or(NODES_DEFAULT), engine, files)?,
+            None => make(&dir, args)?,
         };
-        if let Some(count) = count
+        if args.witness && saved.witness_port.is_none() {
+            let why =
+                "the cluster there has no witness; leave --witness out, or use another directory";
+            return Err(Failure::new(Exit::Usage, format!("{}: {why}", dir.display())));
+        }
+        if let Some(count) = args.nodes
             && saved.nodes.len() != usize::from(count)
         {
             let why = format!(
@@ -121,7 +126,12 @@ impl Layout {
             );
             return Err(Failure::new(Exit::Usage, why));
         }
-        Ok(Self { nodes: nodes(&dir, &saved), dir, _lock: Some(lock) })
+        Ok(Self {
+            nodes: nodes(&dir, &saved),
+            witness_port: saved.witness_port,
+            dir,
+            _lock: Some(lock),
+        })
     }
 
     pub fn dir(&self) -> &Path {
@@ -184,10 +194,13 @@ fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
         .collect()
 }
 
-fn make(dir: &Path, count: u8, engine: EngineKind, files: bool) -> Result<SavedLayout, Failure> {
+fn make(dir: &Path, args: &Args) -> Result<SavedLayout, Failure> {
+    let (engine, files) = (args.engine, !args.flat);
+    let count = args.nodes.unwrap_or(NODES_DEFAULT - u8::from(args.witness));
     let each = if engine == EngineKind::Litefs { 3 } else { 2 };
-    let ports = free_ports(each * usize::from(count))?;
+    let ports = free_ports(each * usize::from(count) + 1)?;
     let saved = SavedLayout {
+        witness_port: ports.last().copied().filter(|_| args.witness),
         nodes: (1..=count)
             .zip(ports.chunks_exact(each))
             .map(|(number, ports)| SavedNode {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::arguments::duration;
-use super::{Failure, block_on, output};
+use super::{Exit, Failure, block_on, output};
 use litefs_py_base::config::EngineKind;
 
 mod control;
@@ -21,6 +21,7 @@ mod messages;
 pub mod mounts;
 mod ready;
 mod supervisor;
+mod witness;
 
 pub use layout::{Layout, Node};
 
@@ -30,9 +31,12 @@ pub struct Args {
     /// The cluster's directory. It is created at the first start, and reused by later ones.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// How many nodes a new cluster has (default: 3).
+    /// How many nodes a new cluster has (default: 3, or 2 with a witness).
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: Option<u8>,
+    /// Give a new cluster a witness.
+    #[arg(long)]
+    witness: bool,
     /// The engine of a new cluster.
     #[arg(long, value_parser = engine, default_value = "embedded")]
     engine: EngineKind,
@@ -50,7 +54,7 @@ pub struct Args {
 enum Command {
     /// Restart a node of the cluster that is running in the directory.
     Restart {
-        /// The node, such as n1.
+        /// The node, such as n1, or `witness`.
         name: String,
     },
 }
@@ -72,7 +76,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     block_on(async {
         match &args.command {
             None => {
-                let layout = Layout::prepare(&args.dir, args.nodes, args.engine, !args.flat)?;
+                if args.witness && args.engine != EngineKind::Embedded {
+                    return Err(Failure::new(Exit::Usage, "a witness needs --engine embedded"));
+                }
+                let layout = Layout::prepare(args)?;
                 supervisor::run(&layout, args.timeout).await
             }
             Some(Command::Restart { name }) => {

@@ -12,6 +12,7 @@ use super::control::{self, Restart};
 use super::files::remove;
 use super::layout::{Layout, Node};
 use super::messages::say;
+use super::witness::{self, Witness};
 use super::{mounts, ready};
 use crate::client::{Address, Client};
 use crate::supervision::{End, FdStore, Process};
@@ -64,7 +65,8 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
         })
     });
     let slots = slots.collect::<Result<Vec<_>, Failure>>()?;
-    let mut cluster = Cluster { layout, timeout, keep_time: keep_time(), slots };
+    let witness = Witness::of(layout)?;
+    let mut cluster = Cluster { layout, timeout, keep_time: keep_time(), slots, witness };
     remove(&layout.ready_file())?;
     detach_all(layout);
     let result = tokio::select! {
@@ -121,6 +123,7 @@ struct Cluster<'a> {
     /// [`KEEP_TIME`], or what a test has set.
     keep_time: Duration,
     slots: Vec<Slot<'a>>,
+    witness: Option<Witness>,
 }
 
 impl Cluster<'_> {
@@ -135,11 +138,18 @@ impl Cluster<'_> {
     async fn begin(&mut self) -> Result<tokio::sync::mpsc::Receiver<Restart>, Failure> {
         let requests = control::listen(self.layout)?;
         say(&format!("starting {} nodes in {}", self.slots.len(), self.layout.dir().display()));
+        if let Some(witness) = &mut self.witness {
+            witness.start().await?;
+        }
         for slot in &mut self.slots {
             slot.process = Some(Process::start(&slot.node.program(), &slot.fd_store)?);
         }
         let all: Vec<usize> = (0..self.slots.len()).collect();
         self.until_ready(&all).await?;
+        if let (Some(witness), Some(first)) = (&self.witness, self.slots.first()) {
+            witness.add_once(first.node).await?;
+            say(&format!("witness  {}", witness.address));
+        }
         self.write_ready()?;
         for slot in &self.slots {
             say(&format!(
@@ -186,6 +196,10 @@ impl Cluster<'_> {
     }
 
     async fn restart(&mut self, name: &str) -> Result<u32, Failure> {
+        if let Some(witness) = self.witness.as_mut().filter(|_| name == witness::NAME) {
+            let pid = witness.start().await?;
+            return self.write_ready().map(|()| pid);
+        }
         let Some(index) = self.slots.iter().position(|slot| slot.node.name == name) else {
             let names: Vec<&str> = self.slots.iter().map(|slot| slot.node.name.as_str()).collect();
             let why = format!("there is no node {name:?}; the nodes are: {}", names.join(", "));
@@ -217,13 +231,15 @@ impl Cluster<'_> {
         slot.ended = None;
         self.until_ready(&[index]).await?;
         self.write_ready()?;
-        let writes = if self.has_majority() { "" } else { "; writes wait until a quorum runs" };
+        let may_write = self.has_majority() || self.witness.is_some();
+        let writes = if may_write { "" } else { "; writes wait until a quorum runs" };
         say(&format!("{name} serves again{writes}"));
         Ok(pid)
     }
 
-    fn has_majority(&mut self) -> bool {
-        let running = self.processes().filter(|process| process.ended().is_none()).count();
+    fn has_majority(&self) -> bool {
+        let nodes = self.slots.iter().filter_map(|slot| slot.process.as_ref());
+        let running = nodes.filter(|process| process.ended().is_none()).count();
         running >= QuorumSet::size(self.slots.len())
     }
 
@@ -273,7 +289,7 @@ impl Cluster<'_> {
     fn write_ready(&self) -> Result<(), Failure> {
         let nodes =
             self.slots.iter().filter_map(|slot| Some((slot.node, slot.process.as_ref()?.pid)));
-        ready::write(&self.layout.ready_file(), nodes)
+        ready::write(&self.layout.ready_file(), nodes, self.witness.as_ref())
     }
 
     /// Sends SIGTERM to all nodes at once, and SIGKILL after the timeout or a second signal.
@@ -299,7 +315,8 @@ impl Cluster<'_> {
     }
 
     fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
-        self.slots.iter_mut().filter_map(|slot| slot.process.as_mut())
+        let witness = self.witness.as_mut().and_then(|witness| witness.process.as_mut());
+        self.slots.iter_mut().filter_map(|slot| slot.process.as_mut()).chain(witness)
     }
 
     async fn until_ended(&mut self) {

@@ -20,6 +20,7 @@ use crate::output::tell;
 use crate::target::Target;
 use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
 use litefs_py_base::engine::{MemberRole, Status};
+use litefs_py_base::members::Told;
 use litefs_py_base::text;
 use litefs_py_guard::{systemctl, tool};
 use litefs_py_seed::exchange::{self, Host, State, Step};
@@ -194,9 +195,28 @@ fn advance(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, 
             status.members.iter().any(|it| it.id == status.id && it.role != MemberRole::Learner);
         status.not_ready.is_empty() && votes
     };
-    if !status.as_ref().is_ok_and(has_joined) {
+    let Some(status) = status.ok().filter(has_joined) else {
         return Ok(Some("waiting until the node is ready and votes".to_owned()));
-    }
+    };
+    // A witness that is down holds up no application.
+    let witness = add_witness(own, &status);
+    let waiting = add_applications(own, progress)?;
+    witness.map(|()| waiting)
+}
+
+fn add_witness(own: &OwnMachine, status: &Status) -> Result<(), Failure> {
+    let Some(witness) = own.seed.witness.as_ref().filter(|_| status.witness.is_none()) else {
+        return Ok(());
+    };
+    let body = serde_json::json!(witness);
+    let added =
+        block_on(async { own.target.client().await?.post::<Told>("/witness", Some(&body)).await });
+    added.map(drop).map_err(|Failure { exit, message }| {
+        Failure::new(exit, format!("cannot add the witness: {message}; it is tried again"))
+    })
+}
+
+fn add_applications(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
     let missing = seeded::missing(&own.seed, &own.target)?;
     let Some((first, _)) = missing.first() else { return Ok(None) };
     let earlier = own.seed.machines.iter().take_while(|other| **other != own.machine);

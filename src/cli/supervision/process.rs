@@ -41,12 +41,18 @@ pub struct ChildArgs {
     command: Vec<OsString>,
 }
 
-/// A node that runs as a child of this process.
+/// A node or a witness that runs as a child of this process.
 #[derive(Debug, Clone)]
 pub struct NodeProgram {
-    pub config: PathBuf,
+    pub arguments: Vec<OsString>,
     /// The file for its output. With `None`, it inherits the output of this process.
     pub log: Option<PathBuf>,
+}
+
+impl NodeProgram {
+    pub fn node(config: &Path, log: Option<PathBuf>) -> Self {
+        Self { arguments: vec!["node".into(), "--config".into(), config.into()], log }
+    }
 }
 
 /// Asks the kernel to kill this process when the parent's thread ends, and then executes the node. This is a separate
@@ -144,8 +150,7 @@ impl Process {
             .arg(format!("--descriptors={descriptors}"))
             .arg("--")
             .arg(program)
-            .args(["node", "--config"])
-            .arg(&node.config)
+            .args(&node.arguments)
             .stdin(stdin)
             .stdout(out.map_err(|error| failed(&error))?)
             .stderr(errors.map_err(|error| failed(&error))?)

@@ -36,7 +36,7 @@ pub fn run(config: &Path) -> Result<(), Failure> {
     let fd_store = FdStore::start(&folder).map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot listen in {}: {error}", folder.display()))
     })?;
-    let program = NodeProgram { config: config.to_owned(), log: None };
+    let program = NodeProgram::node(config, None);
     block_on(supervise(&program, &fd_store))
 }
 

@@ -71,6 +71,16 @@ pub trait Group: Send + Sync + 'static {
         QuorumSet::of(self.others().into_iter().chain([self.me()]))
     }
 
+    /// Whether this node casts a witness's vote, and so needs no other node.
+    fn works_alone(&self) -> bool {
+        false
+    }
+
+    /// The nodes of which a quorum has to store what this node writes now.
+    fn write_quorum_set(&self) -> QuorumSet {
+        if self.works_alone() { QuorumSet::of([self.me()]) } else { self.quorum_set() }
+    }
+
     /// Whether this node can call `node`, as far as it knows. That says nothing about the other direction.
     fn reaches(&self, node: NodeId) -> bool;
 

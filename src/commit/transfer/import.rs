@@ -181,7 +181,7 @@ impl AllDatabases {
                     Err(why) => without.push(format!("{}: {why}", self.name_of(*node))),
                 }
             }
-            if !group.quorum_set().is_met(|node| holders.contains(&node)) {
+            if !group.write_quorum_set().is_met(|node| holders.contains(&node)) {
                 let why =
                     format!("no quorum received the file ({}); try again", without.join("; "));
                 return Err(unavailable(name, &why));

@@ -143,6 +143,10 @@ impl Tables<'_> {
         if number == self.next_voters()?.number { Ok(()) } else { Err(FileError::VotersChanged) }
     }
 
+    pub fn raise_voters_number(&self) -> Result<()> {
+        self.run("UPDATE block_totals SET voters_number = voters_number + 1", []).map(drop)
+    }
+
     pub fn set_next_voters(&self, nodes: &BTreeSet<NodeId>) -> Result<()> {
         let ids: Vec<_> = nodes.iter().map(|node| node.0.cast_signed()).collect();
         let set = "UPDATE block_totals SET voters = ?1, voters_number = voters_number + 1 WHERE voters <> ?1";

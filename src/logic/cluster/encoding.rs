@@ -9,6 +9,7 @@
 //!   state of a cluster without tokens or membership changes.
 //! - Version 3 adds the lease of LiteFS. It is written only if there is one.
 //! - Version 4 adds the applications. It is written only if there are any.
+//! - Version 5 adds the witness. It is written only if there is one.
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ use super::{Lease, Registry, State};
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
+const WITHOUT_WITNESS: u32 = 4;
 const WITHOUT_APPLICATIONS: u32 = 3;
 const WITHOUT_LEASE: u32 = 2;
 const WITHOUT_REGISTRY: u32 = 1;
@@ -46,8 +48,10 @@ pub enum DecodeError {
 impl State {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let version = if *self.applications != Applications::default() {
+        let version = if self.witness.is_some() {
             VERSION
+        } else if *self.applications != Applications::default() {
+            WITHOUT_WITNESS
         } else if self.lease != Lease::default() {
             WITHOUT_APPLICATIONS
         } else if self.registry != Registry::default() {
@@ -68,8 +72,11 @@ impl State {
         if version >= WITHOUT_APPLICATIONS {
             bytes = postcard::to_extend(&self.lease, bytes).unwrap_or_default();
         }
-        if version >= VERSION {
+        if version >= WITHOUT_WITNESS {
             bytes = postcard::to_extend(&self.applications, bytes).unwrap_or_default();
+        }
+        if version >= VERSION {
+            bytes = postcard::to_extend(&self.witness, bytes).unwrap_or_default();
         }
         let crc = crc_fast::crc32_iscsi(bytes.get(HEADER..).unwrap_or_default());
         if let Some(place) = bytes.get_mut(12..HEADER) {
@@ -111,12 +118,17 @@ impl State {
         } else {
             (Lease::default(), rest)
         };
-        let (applications, rest) = if version >= VERSION {
+        let (applications, rest) = if version >= WITHOUT_WITNESS {
             postcard::take_from_bytes(rest).map_err(content)?
         } else {
             (Arc::default(), rest)
         };
-        let state = State { databases, verdicts, applied, registry, lease, applications };
+        let (witness, rest) = if version >= VERSION {
+            postcard::take_from_bytes(rest).map_err(content)?
+        } else {
+            (None, rest)
+        };
+        let state = State { databases, verdicts, applied, registry, lease, applications, witness };
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
@@ -285,6 +297,20 @@ mod tests {
     ];
 
     #[test]
+    fn version_5_is_written_only_while_there_is_a_witness() {
+        use crate::cluster::{Change, Registration};
+        let (mut state, entry) = (state(), state().applied());
+        let witness = Registration { id: 7, address: "w:1".into(), token: "t".into() };
+        state.change(entry, &Change::Witness(Some(witness))).unwrap();
+        let bytes = state.encode();
+        assert_eq!(bytes[11], 5);
+        assert!(bytes.ends_with(b"\x01\x07\x03w:1\x01t"));
+        assert_eq!(State::decode(&bytes), Ok(state.clone()));
+        state.change(entry, &Change::Witness(None)).unwrap();
+        assert_eq!(state.encode(), VERSION_1);
+    }
+
+    #[test]
     fn other_bytes_are_refused_with_the_reason() {
         let good = state().encode();
         assert_eq!(State::decode(&good), Ok(state()));
@@ -293,8 +319,8 @@ mod tests {
         bytes[0] = b'X';
         assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
         let mut bytes = good.clone();
-        bytes[11] = 5;
-        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(5)));
+        bytes[11] = 6;
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(6)));
 
         let mut body = good[HEADER..].to_vec();
         body.push(0);

@@ -25,6 +25,7 @@ mod lease;
 mod registry;
 mod state;
 mod verdicts;
+mod witness;
 mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
@@ -34,6 +35,7 @@ pub(crate) use registry::Registry;
 pub use registry::{Change, Node, Part, Resize, TokenState};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
+pub use witness::Registration;
 pub use write_locks::{
     Action, CRASH_RETURN_TIME, RESERVATION, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
     WriteLocksStatus,

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationChange;
-use super::{Authority, LeaseChange, Refused};
+use super::{Authority, LeaseChange, Refused, Registration};
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, Position};
 
 /// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
@@ -124,6 +124,8 @@ pub enum Change {
     Resize(Resize),
     /// Changes an application. It must not be proposed until every member supports applications.
     Application(ApplicationChange),
+    /// Adds, moves or removes the witness. It must not be proposed until every member supports witnesses.
+    Witness(Option<Registration>),
 }
 
 /// Lets the page size of a database change with the transaction that is made on `base`.
@@ -222,7 +224,9 @@ impl Registry {
                 Ok(())
             }
             // `State::change` handles these itself.
-            Change::Lease(_) | Change::Resize(_) | Change::Application(_) => Ok(()),
+            Change::Lease(_) | Change::Resize(_) | Change::Application(_) | Change::Witness(_) => {
+                Ok(())
+            }
         }
     }
 

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::Applications;
 use super::verdicts::NodeVerdicts;
-use super::{Change, Command, Commit, Lease, Refusal, Refused, Registry, Resize, Verdict};
+use super::{
+    Change, Command, Commit, Lease, Refusal, Refused, Registration, Registry, Resize, Verdict,
+};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
 
 /// A database, as the cluster knows it.
@@ -51,8 +53,8 @@ impl Effect {
     }
 }
 
-/// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, and the
-/// applications.
+/// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, the
+/// applications and the witness.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -61,6 +63,7 @@ pub struct State {
     pub(super) registry: Registry,
     pub(super) lease: Lease,
     pub(super) applications: Arc<Applications>,
+    pub(super) witness: Option<Registration>,
 }
 
 impl State {
@@ -115,6 +118,11 @@ impl State {
         &self.applications
     }
 
+    #[must_use]
+    pub fn witness(&self) -> Option<&Registration> {
+        self.witness.as_ref()
+    }
+
     /// The newest transaction of this node that has a verdict.
     #[must_use]
     pub fn last_transaction_of(&self, node: NodeId) -> Option<TransactionId> {
@@ -134,6 +142,10 @@ impl State {
             Change::Resize(resize) => self.resize(resize),
             Change::Application(change) => {
                 Arc::make_mut(&mut self.applications).change(entry.index, change)
+            }
+            Change::Witness(witness) => {
+                self.witness.clone_from(witness);
+                Ok(())
             }
             change => self.registry.change(change),
         }

@@ -86,6 +86,13 @@ pub fn der_sha256(der: &[u8]) -> [u8; 32] {
     Sha256::digest(der).into()
 }
 
+/// Removes what mail programs, chats and shells add to a token, even in its middle.
+#[must_use]
+pub fn as_typed(text: &str) -> String {
+    let is_added = |one: &char| one.is_whitespace() || !one.is_ascii() || "\"'`<>".contains(*one);
+    text.chars().filter(|one| !is_added(one)).collect()
+}
+
 fn unhex<const N: usize>(part: &'static str, text: &str) -> Result<[u8; N], TokenError> {
     if text.len() != 2 * N {
         return Err(TokenError::Length { part, found: text.len(), expected: 2 * N });
@@ -110,11 +117,7 @@ impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        // Mail programs, chats and shells add such characters, even in the middle. A token has none
-        // of them.
-        let is_added =
-            |one: &char| one.is_whitespace() || !one.is_ascii() || "\"'`<>".contains(*one);
-        let text: String = text.chars().filter(|one| !is_added(one)).collect();
+        let text = as_typed(text);
         let rest = text.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('.'));
         let rest = rest.ok_or(TokenError::Prefix)?;
         let parts: Vec<&str> = rest.split('.').collect();

@@ -70,7 +70,7 @@ impl Machines {
                 }
             }
         }
-        if known.quorum_set().is_met(|id| answered.contains(&id)) {
+        if self.peers.quorum_to_ask().0.is_met(|id| answered.contains(&id)) {
             return Ok(all);
         }
         Err(unavailable("no quorum has answered; are the nodes up, and do they run this version?"))

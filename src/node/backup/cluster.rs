@@ -146,9 +146,10 @@ impl Cluster for LedCluster {
 
     fn compare_clocks(&self) -> Result<(), BackupError> {
         let peers = self.peers.clone();
+        let witness_ms = self.raft.witness_unix_ms().map(|ms| ms.saturating_sub(signed_unix_ms()));
         let offset_ms = self.wait(async move {
-            let voters = peers.known().voters.len();
-            let mut others_ms = Vec::new();
+            let mut others_ms = Vec::from_iter(witness_ms);
+            let voters = peers.known().voters.len() + others_ms.len();
             let take = |their_ms: i64| {
                 others_ms.push(their_ms - signed_unix_ms());
                 agreed_offset_ms(&others_ms, voters).is_some()
@@ -233,7 +234,7 @@ async fn drain(raft: &RaftNode, databases: &AllDatabases) {
 }
 
 /// Sends these claims and this node's own to a quorum, and merges theirs.
-async fn exchange_claims(
+pub async fn exchange_claims(
     peers: &Peers,
     file: &Arc<ClaimsFile>,
     more: Claims,
@@ -255,9 +256,9 @@ async fn ask_majority<T: Serialize + DeserializeOwned>(
     request: &Request,
     mut take: impl FnMut(T) -> bool,
 ) -> Result<(), PeerError> {
-    let (me, quorum) = (peers.me(), peers.known().quorum_set());
-    let asked = quorum.voters().into_iter().filter(|node| *node != me && peers.is_up(*node));
+    let (me, (quorum, asked)) = (peers.me(), peers.quorum_to_ask());
     let mut answers: FuturesUnordered<_> = asked
+        .into_iter()
         .map(|node| async move { (node, ask(peers, node, request, ANSWER_TIMEOUT).await) })
         .collect();
     let is_quorum = |nodes: &[NodeId]| quorum.is_met(|node| nodes.contains(&node));

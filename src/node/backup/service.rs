@@ -9,7 +9,7 @@ use futures::future::{join_all, select_ok};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::cluster::LedCluster;
+use super::cluster::{LedCluster, exchange_claims};
 use super::drills::Drills;
 use super::peers::{ANSWER_TIMEOUT, BackupCall, ClaimsFile, PeerError, Request, ask};
 use super::repair::read_from_any;
@@ -144,6 +144,11 @@ impl Backups {
                 .map(|(target, uploader)| self.drills.schedule(&target.url, uploader, &*cluster)),
         )
         .await;
+    }
+
+    /// Gives a quorum the claims that this node knows. Returns whether that has succeeded.
+    pub async fn share_claims(&self) -> bool {
+        exchange_claims(&self.peers, &self.claims, Claims::default()).await.is_ok()
     }
 
     /// Also learns the leader's claims, which a node that has joined since would lack.

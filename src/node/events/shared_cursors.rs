@@ -72,16 +72,14 @@ impl SharedCursors {
     }
 
     /// Gives the other voters this node's cursors, and learns theirs. Fails without a majority.
-    async fn exchange(self: &Arc<Self>) -> Result<(), CursorError> {
+    pub async fn exchange(self: &Arc<Self>) -> Result<(), CursorError> {
         let ours = self.store().await?;
-        let (me, quorum) = (self.peers.me(), self.peers.known().quorum_set());
-        let asked =
-            quorum.voters().into_iter().filter(|node| *node != me && self.peers.is_up(*node));
+        let (me, (quorum, asked)) = (self.peers.me(), self.peers.quorum_to_ask());
         let ask = async |node| {
             Some((node, CursorsCall::call(&self.peers, node, &ours, ANSWER_TIMEOUT).await.ok()?))
         };
         let answers: BTreeMap<_, _> =
-            join_all(asked.map(ask)).await.into_iter().flatten().collect();
+            join_all(asked.into_iter().map(ask)).await.into_iter().flatten().collect();
         for theirs in answers.values() {
             self.now.lock().merge(theirs);
         }

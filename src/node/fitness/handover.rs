@@ -85,7 +85,10 @@ impl Handover {
         let syncs_promptly = |node: NodeId| {
             self.peers.is_up(node) && fitness.disk_of(node).is_none_or(|disk| !disk.is_slow())
         };
-        if !QuorumSet::of(raft.voters.iter().copied()).is_met(syncs_promptly) {
+        let can_borrow = self.raft.witness().is_some_and(|witness| {
+            witness.votes && witness.problem.is_none() && witness.holder != Some(self.peers.me())
+        });
+        if !can_borrow && !QuorumSet::of(raft.voters.iter().copied()).is_met(syncs_promptly) {
             return None;
         }
         let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());

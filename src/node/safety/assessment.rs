@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use super::condition::{Conditions, NoCondition};
+use super::witness;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
@@ -54,18 +55,19 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
 }
 
 fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut found = witness::assess(status, conditions);
     if status.leader.is_none() || !status.quorum.ok {
         found.push((Failing, format!("{} reaches no leader with a quorum", status.name)));
     }
     let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
-    let voter_count = voters.clone().count();
+    let witnesses = usize::from(witness::votes(status));
+    let voter_count = voters.clone().count() + witnesses;
     if voter_count < 3 {
         let text = "with fewer than three voters, the loss of one machine stops all writes";
         found.push((AtRisk, text.to_owned()));
     }
     let working = voters.filter(|one| !one.disk.as_ref().is_some_and(DiskCondition::is_stalled));
-    if voter_count > 0 && working.count() < QuorumSet::size(voter_count) {
+    if voter_count > 0 && working.count() + witnesses < QuorumSet::size(voter_count) {
         found.push((Failing, "the voters whose disks work are no quorum".to_owned()));
     }
     for member in &status.members {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::engine::{BlockStatus, UpgradeStage};
+use litefs_py_base::engine::{BlockStatus, UpgradeStage, WitnessStatus};
 use litefs_py_base::report::size;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -21,6 +21,8 @@ pub struct Condition {
     /// Its machine has claimed the turn to be upgraded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStage>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<WitnessStatus>,
 }
 
 impl Condition {

@@ -7,5 +7,6 @@ mod stop_check;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 pub use survey::{ConditionCall, Survey};

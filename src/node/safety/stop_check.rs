@@ -1,6 +1,7 @@
 //! Decides whether the cluster can do without a member.
 
 use super::condition::{Condition, Conditions};
+use super::witness;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{MemberRole, Status, StopCheck};
@@ -10,7 +11,8 @@ use litefs_py_base::report::size;
 pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
-    let quorum = QuorumSet::size(voters.len());
+    let needs_witness = witness::votes(status) && voters.contains(&name);
+    let quorum = if needs_witness { 1 } else { QuorumSet::size(voters.len()) };
     let (mut ready, mut not_ready) = (Vec::new(), Vec::new());
     for other in voters.iter().copied().filter(|voter| *voter != name) {
         match conditions.ready(other) {
@@ -27,6 +29,9 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     } else {
         // One copy keeps the files readable until the member is back.
         reasons.extend(lacking(&ready, 1));
+    }
+    if needs_witness {
+        reasons.extend(ready.iter().filter_map(|(other, one)| witness::obstacle(other, one)));
     }
     if wipe {
         reasons.extend(conditions.of(name).ok().and_then(|own| own.describe_unpublished(name)));
@@ -46,7 +51,7 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     reasons.extend(others.map(|(other, stage)| stage.describe(other)));
     let members = status.members.iter().map(|member| member.name.clone());
     let unknown = members.filter(|member| conditions.of(member).is_err()).collect();
-    let needs_more_members = voters.contains(&name) && status.members.len() < 3;
+    let needs_more_members = voters.contains(&name) && status.members.len() < 3 && !needs_witness;
     StopCheck { can_stop: reasons.is_empty(), reasons, needs_more_members, upgrades, unknown }
 }
 

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::assessment::{assess, count_copies};
 use super::condition::{Condition, Conditions, NoCondition};
 use super::stop_check::check_stop;
+use super::witness;
 use crate::applications::ApplicationService;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
@@ -111,6 +112,7 @@ impl Survey {
         for member in status.members.iter().filter(|member| !member.reachable) {
             conditions.0.insert(member.name.clone(), Err(NoCondition::Unreachable));
         }
+        witness::count_copies(&mut status, &conditions);
         status.safety = assess(&status, &conditions);
         status.blocks = count_copies(&status, &conditions);
         status
@@ -170,13 +172,21 @@ impl Survey {
 
     async fn measure(&self, request: Request) -> Result<Condition, NoCondition> {
         let engine = self.engine.get().and_then(Weak::upgrade).ok_or(NoCondition::NoAnswer)?;
-        let behind =
-            if request.barrier { engine.barrier(BARRIER_TIMEOUT).await.err() } else { None };
+        let (mut behind, mut is_witness_late) = (None, false);
+        if request.barrier {
+            let witness = timeout(BARRIER_TIMEOUT, self.raft.refresh_witness());
+            let (barrier, witness) = tokio::join!(engine.barrier(BARRIER_TIMEOUT), witness);
+            (behind, is_witness_late) = (barrier.err(), witness.is_err());
+        }
         let turn = Arc::clone(&self.measuring).lock_owned().await;
         let (raft, files) = (Arc::clone(&self.raft), Arc::clone(&self.files));
         let (warnings, data_dir) = (self.applications.warnings(), self.data_dir.clone());
         let measure = move || {
             let (_turn, status) = (turn, engine.status());
+            let mut witness = status.witness;
+            if let Some(witness) = witness.as_mut().filter(|_| is_witness_late) {
+                witness.problem = Some("the witness does not answer".to_owned());
+            }
             let is_joining = !raft.may_vote();
             let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
                 .or_else(|| {
@@ -192,6 +202,7 @@ impl Survey {
                 blocks,
                 unpublished_files: status.unpublished_files.len(),
                 warnings,
+                witness,
                 upgrade: Turn::read(&data_dir).map_err(failed)?.map(|turn| turn.stage),
             })
         };

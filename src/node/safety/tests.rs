@@ -6,7 +6,9 @@ use super::stop_check::check_stop;
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::engine::SafetyArea::{Applications, Backup, Files, Quorum};
 use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
-use litefs_py_base::engine::{BlockStatus, DiskCondition, MemberRole, Status, UpgradeStage};
+use litefs_py_base::engine::{
+    BlockStatus, DiskCondition, MemberRole, SafetyLevel, Status, UpgradeStage, WitnessStatus,
+};
 
 struct Cluster {
     status: Status,
@@ -160,4 +162,75 @@ fn a_stop_check_reports_upgrades_and_silent_members() {
     cluster.silence("n3", NoCondition::Unreachable);
     let check = check_stop(&cluster.status, &cluster.conditions, "n4", false);
     assert_eq!((check.can_stop, check.unknown), (true, vec!["n3".to_owned()]));
+}
+
+impl Cluster {
+    fn with_witness() -> Self {
+        let mut cluster = Self::of(2);
+        let witness = WitnessStatus { votes: true, reachable: true, ..WitnessStatus::default() };
+        cluster.member("n1").witness = Some(witness.clone());
+        cluster.member("n2").witness = Some(witness);
+        cluster
+    }
+
+    fn witness_of(&mut self, name: &str) -> &mut WitnessStatus {
+        self.member(name).witness.as_mut().unwrap()
+    }
+
+    /// The level, the first problem, and whether data has one copy.
+    fn verdict(&mut self) -> (SafetyLevel, String, bool) {
+        self.status.witness = self.member("n1").witness.clone();
+        super::witness::count_copies(&mut self.status, &self.conditions);
+        let safety = assess(&self.status, &self.conditions);
+        let first = safety.problems.first().map(|problem| problem.text.clone());
+        (
+            safety.level,
+            first.unwrap_or_default(),
+            self.status.witness.as_ref().unwrap().has_one_copy,
+        )
+    }
+}
+
+#[test]
+fn either_of_two_nodes_may_stop_only_if_the_other_can_borrow_the_vote() {
+    let mut cluster = Cluster::with_witness();
+    assert_eq!(cluster.verdict(), (Safe, String::new(), false));
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[true; 2]; 2]);
+    cluster.witness_of("n2").problem = Some("no answer".into());
+    assert_eq!(cluster.verdict(), (AtRisk, "n2 cannot borrow a vote: no answer".into(), false));
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false; 2], [true; 2]]);
+    assert!(!check_stop(&cluster.status, &cluster.conditions, "n1", false).needs_more_members);
+}
+
+#[test]
+fn data_has_one_copy_until_the_partner_has_the_log_and_the_blocks() {
+    let mut cluster = Cluster::with_witness();
+    for name in ["n1", "n2"] {
+        cluster.witness_of(name).holder = Some("n2".into());
+    }
+    cluster.witness_of("n2").works_alone = true;
+    let (level, text, has_one_copy) = cluster.verdict();
+    assert!(level == AtRisk && text.starts_with("n2 works alone") && has_one_copy, "{text}");
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[true; 2], [false; 2]]);
+
+    cluster.witness_of("n2").works_alone = false;
+    let (level, text, has_one_copy) = cluster.verdict();
+    assert!(level == AtRisk && text.starts_with("n2 has not returned") && !has_one_copy, "{text}");
+
+    for name in ["n1", "n2"] {
+        cluster.witness_of(name).holder = None;
+    }
+    cluster.member("n1").blocks.missing_bytes = 1;
+    assert_eq!(cluster.verdict(), (AtRisk, "some large files have one copy".into(), true));
+    assert_eq!(cluster.can_stop("n2"), [false; 2]);
+}
+
+#[test]
+fn a_stale_node_says_what_the_operator_can_do() {
+    let mut cluster = Cluster::with_witness();
+    cluster.witness_of("n1").holder = Some("n2".into());
+    cluster.silence("n2", NoCondition::Unreachable);
+    cluster.status.leader = None;
+    let (level, text, has_one_copy) = cluster.verdict();
+    assert!(level == Failing && text.ends_with("litefs-py recover") && has_one_copy, "{text}");
 }

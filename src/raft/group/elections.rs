@@ -34,6 +34,7 @@ use crate::log::Log;
 use crate::spare_streams::SpareStreams;
 use crate::state::machine::Raft;
 use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
+use crate::witness::Proxy;
 use litefs_py_base::NodeId;
 use litefs_py_base::panics;
 
@@ -47,6 +48,7 @@ pub struct Elections {
     links: Arc<dyn Links>,
     log: Log,
     joining: Arc<Joining>,
+    proxy: Arc<Proxy>,
     is_held: AtomicBool,
     /// How many pre-votes this node has granted to candidates that rank before it.
     concessions: AtomicU64,
@@ -59,6 +61,7 @@ impl Elections {
         links: &Arc<dyn Links>,
         log: &Log,
         joining: &Arc<Joining>,
+        proxy: &Arc<Proxy>,
         is_held: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -68,6 +71,7 @@ impl Elections {
             links: Arc::clone(links),
             log: log.clone(),
             joining: Arc::clone(joining),
+            proxy: Arc::clone(proxy),
             is_held: AtomicBool::new(is_held),
             concessions: AtomicU64::new(0),
         })
@@ -95,7 +99,14 @@ impl Elections {
     }
 
     async fn watch_leader(self: Arc<Self>, raft: Raft) {
-        while self.campaign_when_due(&raft).await.is_ok() {}
+        loop {
+            tokio::select! {
+                biased;
+                // An attempt that waits for a dead partner can succeed now.
+                () = self.proxy.next_start() => {}
+                attempt = self.campaign_when_due(&raft) => if attempt.is_err() { return },
+            }
+        }
     }
 
     async fn campaign_when_due(&self, raft: &Raft) -> Result<(), RaftError> {
@@ -108,7 +119,7 @@ impl Elections {
             } else if silence < lease {
                 lease.saturating_sub(silence)
             } else {
-                let voters = view.quorum.voters().into_iter().map(|voter| voter.0);
+                let voters = view.quorum(None).voters().into_iter().map(|voter| voter.0);
                 for voter in voters.filter(|voter| ![self.id, view.vote.node].contains(voter)) {
                     self.spare_streams.prepare(voter);
                 }
@@ -137,7 +148,7 @@ impl Elections {
 
     /// openraft elects a single voter without a timer.
     fn may_campaign(&self, view: &View) -> bool {
-        let voters = view.quorum.voters();
+        let voters = view.quorum(None).voters();
         !view.is_leader
             && voters.contains(&NodeId(self.id))
             && voters.len() > 1
@@ -155,11 +166,12 @@ impl Elections {
             let call = PreVoteCall::call(&*self.links, voter, &request, ANSWER_TIMEOUT);
             Some((voter, call.await.ok()?.granted))
         };
+        let quorum = view.quorum(self.proxy.voter());
         let mut agreed = BTreeSet::from([NodeId(self.id)]);
         let mut answers: FuturesUnordered<_> =
-            view.quorum.voters().difference(&agreed).copied().map(ask).collect();
+            quorum.voters().difference(&agreed).copied().map(ask).collect();
         let mut deadline = Instant::now() + ANSWER_TIMEOUT;
-        while !view.quorum.is_met(|node| agreed.contains(&node)) {
+        while !quorum.is_met(|node| agreed.contains(&node)) {
             match timeout_at(deadline, answers.next()).await {
                 Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
                 // That voter may agree in a moment, so the attempt does not wait long for a leader that never answers.

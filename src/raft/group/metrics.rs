@@ -13,7 +13,7 @@ use super::status::{Leadership, PeerProgress, RaftStatus, Role};
 use crate::RaftError;
 use crate::membership::Membership;
 use crate::state::machine::Raft;
-use crate::types::{Types, entry_id};
+use crate::types::{Types, entry_id, nodes_of};
 use litefs_py_base::{EntryId, NodeId, panics};
 
 /// Waits until the metrics fulfil a condition. Fails if openraft has stopped.
@@ -144,7 +144,10 @@ pub fn status(raft: &Raft, log_bytes: u64) -> RaftStatus {
         (_, ServerState::Follower) => Role::Follower,
         (_, ServerState::Learner) => Role::Learner,
     };
-    let peers = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
+    let members = nodes_of(membership);
+    let is_node = |id: &u64| members.contains_key(&NodeId(*id));
+    let peers = metrics.replication.iter().flatten();
+    let peers = peers.filter(|(id, _)| **id != metrics.id && is_node(id));
     let peers = peers.map(|(id, matched)| {
         let lag = last.map_or(0, |last| last + 1)
             - matched.as_ref().map_or(0, |id| id.index + 1).min(last.map_or(0, |last| last + 1));
@@ -162,7 +165,7 @@ pub fn status(raft: &Raft, log_bytes: u64) -> RaftStatus {
         log_bytes,
         quorum_age,
         peers: peers.collect(),
-        members: membership.nodes().map(|(id, m)| (NodeId(*id), m.clone())).collect(),
-        voters: membership.voter_ids().map(NodeId).collect(),
+        voters: membership.voter_ids().filter(is_node).map(NodeId).collect(),
+        members,
     }
 }

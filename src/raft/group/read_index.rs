@@ -26,6 +26,7 @@ use crate::links::Links;
 use crate::state::machine::Raft;
 use crate::types::entry_id;
 use crate::wire::{WireAppend, WireAppended, WireVote};
+use crate::witness::Proxy;
 use litefs_py_base::{EntryId, NodeId, QuorumSet};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,11 +55,13 @@ impl ReadIndex {
     }
 
     /// The read index of this node, if it leads.
-    pub async fn read(&self, raft: &Raft) -> Result<EntryId, RaftError> {
+    pub async fn read(&self, raft: &Raft, proxy: &Proxy) -> Result<EntryId, RaftError> {
         let index = unconfirmed_index(raft).await?;
         let vote = WireVote { term: index.term, node: self.me.0, committed: true };
         let mut server = raft.server_metrics();
-        let quorum = View::of(raft).await?.quorum;
+        // While this node holds the witness's vote, no other leader can be elected without its own.
+        let (borrowed, view) = (proxy.voter(), View::of(raft).await?);
+        let quorum = view.quorum(borrowed.filter(|_| view.vote == vote));
         tokio::select! {
             biased;
             confirmed = self.confirm(vote, &quorum) => confirmed.map(|()| index),

@@ -252,6 +252,19 @@ impl Log {
         Ok(())
     }
 
+    /// Writes and syncs the committed mark even if it has not changed, which shows that the disk works.
+    pub async fn probe_disk(&self) -> io::Result<()> {
+        let (sender, synced) = tokio::sync::oneshot::channel();
+        self.shared.usable()?.mark_changed = true;
+        self.sync_committed(Box::new(|result| drop(sender.send(result))))?;
+        synced.await.map_err(io::Error::other)?
+    }
+
+    /// The index after the last entry that is durable on this node.
+    pub fn flushed(&self) -> u64 {
+        *self.shared.flushed.borrow()
+    }
+
     /// Drops everything after `after`.
     pub fn truncate_after(&self, after: Option<EntryId>) -> io::Result<()> {
         let mut state = self.shared.usable()?;

@@ -2,7 +2,8 @@
 //!
 //! Entries go over one `raft` stream per node, with several requests in flight
 //! ([`super::append_sender`]). Heartbeats, votes and the rest are calls, so that they never wait
-//! behind entries. Snapshots and staged files have streams of their own.
+//! behind entries. Snapshots and staged files have streams of their own. What is meant for the witness goes to
+//! its [`Proxy`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
     WireVoteResponse,
 };
+use crate::witness::Proxy;
 use litefs_py_base::NodeId;
 use litefs_py_mesh::LogThrottle;
 
@@ -60,6 +62,7 @@ pub struct Network {
     pub pacer: Arc<Pacer>,
     pub pins: Arc<Pins>,
     pub transfers: Arc<DatabaseTransfers>,
+    pub proxy: Arc<Proxy>,
 }
 
 /// What openraft uses a client for.
@@ -82,10 +85,12 @@ pub struct Client {
     /// The append stream, kept between two sessions.
     stream: Option<Stream>,
     shortcut: Shortcut,
+    /// It is there if `to` is the witness.
+    proxy: Option<Arc<Proxy>>,
 }
 
 impl Network {
-    fn client(&self, to: u64, usage: Use) -> Client {
+    fn client(&self, to: u64, member: &Member, usage: Use) -> Client {
         Client {
             to,
             usage,
@@ -97,6 +102,7 @@ impl Network {
             log: self.log.clone(),
             stream: None,
             shortcut: Shortcut::default(),
+            proxy: member.is_witness().then(|| Arc::clone(&self.proxy)),
         }
     }
 }
@@ -104,16 +110,16 @@ impl Network {
 impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
-    async fn new_client(&mut self, target: u64, _: &Member) -> Client {
-        self.client(target, Use::Entries)
+    async fn new_client(&mut self, target: u64, member: &Member) -> Client {
+        self.client(target, member, Use::Entries)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, _: &Member) -> Client {
-        self.client(target, Use::Heartbeats)
+    async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> Client {
+        self.client(target, member, Use::Heartbeats)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, _: &Member) -> Client {
-        self.client(target, Use::Snapshots)
+    async fn new_snapshot_client(&mut self, target: u64, member: &Member) -> Client {
+        self.client(target, member, Use::Snapshots)
     }
 }
 
@@ -125,6 +131,9 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        if let Some(proxy) = &self.proxy {
+            return proxy.check(self.to).map(|()| AppendEntriesResponse::Success);
+        }
         let request = WireAppend::of(&request);
         let answer = AppendCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
         answer.await.map(WireAppended::response).map_err(|error| rpc_error(&error))
@@ -144,6 +153,9 @@ impl RaftNetworkV2<Types> for Client {
         if self.usage == Use::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
+        if let Some(proxy) = self.proxy.clone() {
+            return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
+        }
         let Self { to, spare_streams, log, pacer, stream, shortcut, .. } = self;
         if stream.is_none() {
             *shortcut = Shortcut::for_log(log);
@@ -156,6 +168,9 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        if let Some(proxy) = &self.proxy {
+            return proxy.grant(self.to, &request);
+        }
         let request = WireVoteRequest::of(&request);
         let answer = VoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
         answer.await.map(WireVoteResponse::response).map_err(|error| rpc_error(&error))
@@ -166,6 +181,9 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        if let Some(proxy) = &self.proxy {
+            return proxy.grant(self.to, &request);
+        }
         let request = WireVoteRequest::of(&request);
         let answer = PreVoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
         answer.await.map(WireVoteResponse::response).map_err(|error| rpc_error(&error))
@@ -178,6 +196,10 @@ impl RaftNetworkV2<Types> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        if let Some(proxy) = &self.proxy {
+            proxy.acknowledge_snapshot(self.to).await?;
+            return Ok(SnapshotResponse::new(vote));
+        }
         let pin = self.pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
         let send = send_snapshot(&*self.links, &self.transfers, self.to, &vote, snapshot);
         let mut cancel = std::pin::pin!(cancel);
@@ -215,6 +237,9 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        if self.proxy.is_some() {
+            return Ok(WireTransferred::Ok.response());
+        }
         let request = WireTransfer {
             from: WireVote::of(request.from_leader()),
             to: *request.to_node_id(),
@@ -225,6 +250,10 @@ impl RaftNetworkV2<Types> for Client {
     }
 
     fn backoff(&self) -> Option<Backoff> {
+        if self.proxy.is_some() {
+            // The proxy pauses by itself, and only while it is stopped.
+            return Some(Backoff::new(std::iter::repeat(Duration::ZERO)));
+        }
         let longest = *RETRY_DELAYS.last().unwrap_or(&Duration::from_millis(100));
         Some(Backoff::new(RETRY_DELAYS.into_iter().chain(std::iter::repeat(longest))))
     }

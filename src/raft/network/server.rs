@@ -32,6 +32,7 @@ use crate::types::{SnapshotMeta, Types, Vote, log_id};
 use crate::wire::{
     WireAppend, WireAppended, WireMeta, WireTransferred, WireVote, WireVoteResponse,
 };
+use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
 
@@ -56,6 +57,8 @@ pub struct Services {
     pub health: ReplicationHealth,
     pub pacer: Arc<Pacer>,
     pub read_index: ReadIndex,
+    pub proxy: Arc<Proxy>,
+    pub witness: WitnessLink,
 }
 
 impl Services {
@@ -77,6 +80,19 @@ impl Services {
             return Ok(());
         }
         Err(LinkError::new("no vote: this node cannot reach the candidate at its address"))
+    }
+
+    /// Rule 93: a node that has lost its log may have committed alone. This node would refill it with an older history.
+    async fn check_joiner(&self, raft: &Raft, joiner: u64) -> Result<(), HandlerError> {
+        let witness = View::of(raft).await.map_err(HandlerError::failed)?.witness;
+        if witness.is_none() || witness == self.proxy.voter() {
+            return Ok(());
+        }
+        let record = self.witness.ask(None).await.map_err(HandlerError::failed)?.record;
+        if record.voter == witness && record.holder != Some(NodeId(joiner)) {
+            return Ok(());
+        }
+        Err(HandlerError::failed("the node without a log may have held the witness's vote"))
     }
 
     /// Answers a call.
@@ -135,8 +151,8 @@ impl Services {
             }
             ReadIndexCall::NUMBER => {
                 self.pacer.hurry(from, tokio::time::Instant::now());
-                let asked =
-                    tokio::time::timeout(READ_INDEX_TIMEOUT, self.read_index.read(raft)).await;
+                let read = self.read_index.read(raft, &self.proxy);
+                let asked = tokio::time::timeout(READ_INDEX_TIMEOUT, read).await;
                 let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
                 ReadIndexCall::write_answer(&index.map_err(HandlerError::failed)?)
             }
@@ -145,6 +161,7 @@ impl Services {
                 // counts the entries that it acknowledged then. They are lost, and everything has
                 // to be sent again.
                 let _ = raft.trigger().allow_next_revert(&from, true).await;
+                self.check_joiner(raft, from).await?;
                 StandingCall::write_answer(&self.joining.standing(&self.log))
             }
             _ => Err(HandlerError::UnknownMethod(method)),

@@ -18,10 +18,12 @@ use crate::log::staged::StagedFiles;
 use crate::log::{Log, LogConfig, wait_durable};
 use crate::state::machine::Now;
 use crate::state_file::StateFile;
-use crate::types::{Entry, Member, Members, Membership, Payload, Proposal, entry_id, log_id};
+use crate::types::{
+    Entry, Member, Members, Membership, Payload, Proposal, entry_id, log_id, nodes_of,
+};
 use crate::wire::WireVote;
 use litefs_py_base::{DatabaseName, EntryId, NodeId};
-use litefs_py_logic::cluster::{Change, DatabaseState, Node, Part};
+use litefs_py_logic::cluster::{Change, DatabaseState, Node, Part, Registration};
 
 /// What a stopped node has.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +33,7 @@ pub struct Survivor {
     /// The last entry that it knew to be committed.
     pub committed: Option<EntryId>,
     pub members: Members,
+    pub witness: Option<Registration>,
     /// The databases as of the last entry.
     pub databases: BTreeMap<DatabaseName, DatabaseState>,
 }
@@ -70,6 +73,8 @@ pub fn go_on_alone(
         let record = Node { name, address, part: Part::Removed };
         Payload::Normal(Proposal::Change(Change::Register { node: *other, record }))
     });
+    let no_witness = Payload::Normal(Proposal::Change(Change::Witness(None)));
+    let gone = gone.chain(survivor.witness.is_some().then_some(no_witness));
     let payloads = std::iter::once(Payload::Membership(alone)).chain(gone).chain([stays]);
     let entries = (first..)
         .zip(payloads)
@@ -129,9 +134,9 @@ fn open(folder: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), 
             }
         }
     }
-    let members = membership.nodes().map(|(id, member)| (NodeId(*id), member.clone())).collect();
+    let (members, witness) = (nodes_of(&membership), state.witness().cloned());
     let databases = state.databases().map(|(name, database)| (name.clone(), *database)).collect();
     let last = last.max(now.applied.as_ref().map(entry_id));
-    let survivor = Survivor { last, committed: log.committed(), members, databases };
+    let survivor = Survivor { last, committed: log.committed(), members, witness, databases };
     Ok((log, survivor))
 }

@@ -4,6 +4,8 @@ mod network;
 mod simulation;
 mod start;
 mod suite;
+mod witness;
+mod witness_cluster;
 
 use std::collections::BTreeMap;
 use std::io;

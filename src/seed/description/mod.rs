@@ -15,14 +15,15 @@ use serde_saphyr::Spanned;
 
 use crate::application::{Application, Described, place_of};
 use crate::project::{Content, PROJECTS_BYTES_MAX};
-use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed};
+use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed, Witness};
 use litefs_py_backup::Target;
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{
-    self, BackupTarget, Config, ConfigError, EngineKind, Problem, check_member,
+    self, BackupTarget, Config, ConfigError, EngineKind, Problem, check_address, check_member,
 };
 use litefs_py_mesh::SharedIdentity;
+use litefs_py_witness::{PORT_DEFAULT, Token};
 use settings::{Settings, placeholder};
 use values::{check_gateway, default_profile, host, mac_address, ssh_key, validity};
 
@@ -40,6 +41,7 @@ struct Description {
     cluster: Spanned<String>,
     expires: Option<Spanned<String>>,
     machines: Spanned<Vec<DescribedMachine>>,
+    witness: Option<DescribedWitness>,
     gateway: Option<Spanned<IpAddr>>,
     dns: List<IpAddr>,
     ssh_keys: List<String>,
@@ -54,6 +56,13 @@ struct DescribedMachine {
     name: Spanned<String>,
     address: Spanned<String>,
     mac: Option<Spanned<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DescribedWitness {
+    address: Spanned<String>,
+    token: Spanned<String>,
 }
 
 /// `path` is the description's own file, which becomes no part of a project.
@@ -139,11 +148,12 @@ impl Reader {
             &config,
             check,
         );
+        let witness = described.witness.map(|witness| self.witness(witness, &config));
         let settings = config::show_changed(&config).map_err(|why| self.report(None, why)).ok();
         let expires_seconds = unix_seconds() + validity.as_secs();
         let identity = SharedIdentity::create(validity).map_err(|why| self.report(None, why)).ok();
         Some(Seed {
-            format: FORMAT,
+            format: if witness.is_some() { FORMAT } else { 1 },
             cluster,
             expires_seconds,
             identity: identity?,
@@ -154,7 +164,23 @@ impl Reader {
             settings: settings?,
             secrets: secrets.unwrap_or_default(),
             applications,
+            witness,
         })
+    }
+
+    fn witness(
+        &mut self,
+        DescribedWitness { address, token }: DescribedWitness,
+        config: &Config,
+    ) -> Witness {
+        if config.engine != EngineKind::Embedded {
+            self.report(Some(place_of(&address)), "a witness needs the embedded engine");
+        }
+        if check_address(&format!("{}:{PORT_DEFAULT}", address.value)).is_err() {
+            self.check(place_of(&address), check_address(&address.value));
+        }
+        self.check(place_of(&token), token.value.parse::<Token>());
+        Witness { address: address.value, token: token.value }
     }
 
     fn settings(&mut self, given: Option<Spanned<Settings>>) -> Config {
@@ -224,7 +250,7 @@ impl Reader {
             // Rule 83 needs another machine to ask.
             self.report(
                 Some(place_of(all)),
-                "list at least two machines, and three to survive the loss of one",
+                "list at least two machines, and three or a witness to survive the loss of one",
             );
         }
         let mut machines: Vec<Machine> = Vec::new();

@@ -10,6 +10,7 @@ use super::{Do, MILLI, Status, World};
 use crate::grants::{self, Request};
 use crate::net::Event;
 use crate::os::threads::machine;
+use crate::witness;
 
 impl World {
     pub(super) fn event(&mut self, event: Event) {
@@ -17,6 +18,11 @@ impl World {
         let net = self.sim.net.clone();
         match event {
             Event::Run(code) => self.act(Do::of(code)),
+            Event::Request { from, to: witness::ADDRESS, request, call, .. }
+                if self.sim.plan.has_witness =>
+            {
+                self.ask_witness(from, request, call);
+            }
             Event::Request { to, .. } | Event::Open { to, .. } if self.is_paused(to) => {
                 net.at(later, event);
             }

@@ -21,6 +21,8 @@ enum NotConverged {
     ApplicationWaits(usize),
     #[error("n{0} has applied nothing")]
     NothingApplied(usize),
+    #[error("the witness has no vote, or has lent it")]
+    Witness,
     #[error("a reader hangs")]
     ReaderHangs,
     #[error("{name} on n{node}: {error}")]
@@ -79,6 +81,9 @@ impl World {
     /// Reads every database on every node.
     fn compare(&mut self) -> Result<BTreeMap<String, Vec<u64>>, NotConverged> {
         type Read = Result<Contents, ReadError>;
+        if self.sim.plan.has_witness && !self.is_witness_settled() {
+            return Err(NotConverged::Witness);
+        }
         let mut lists = self.sim.work.databases.clone();
         lists.push(files::LIST.to_owned());
         let others = comings::names(&self.sim);

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use litefs_py_base::NodeId;
+use litefs_py_witness::Record;
 
 use crate::app;
 use crate::checker::Ledger;
@@ -21,6 +22,7 @@ mod delivery;
 mod ending;
 mod held_answers;
 mod plan;
+mod witness;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
@@ -116,6 +118,8 @@ struct World {
     joining: BTreeSet<usize>,
     /// Whether a node's disk had a fault since its start, so that its daemon may exit by itself.
     excused: Vec<bool>,
+    /// The witness's record.
+    record: Record,
     ended: u64,
     verbose: bool,
 }
@@ -158,7 +162,9 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         kernels: Mutex::default(),
     });
     sim.ledger.lock().unwrap().tells = verbose;
-    let lasts = (5 + chance.below(7)) * SECOND;
+    // A loan takes some seconds from its beginning to its end.
+    let has_witness = sim.plan.has_witness;
+    let lasts = (if has_witness { 10 } else { 5 } + chance.below(7)) * SECOND;
     let mut world = World {
         seed,
         status: vec![Status::Down; nodes + 1],
@@ -167,9 +173,11 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         calm: false,
         out_of_reach: BTreeMap::new(),
         given_up: BTreeMap::new(),
-        liar: chance.one_in(3).then(|| 1 + chance.below(nodes as u64) as usize),
+        // During a loan, data has one copy.
+        liar: (chance.one_in(3) && !has_witness).then(|| 1 + chance.below(nodes as u64) as usize),
         joining: (1..=nodes).collect(),
         excused: vec![false; nodes + 1],
+        record: Record::default(),
         ended: 0,
         verbose,
         sim,
@@ -310,7 +318,10 @@ impl World {
             Do::Fault => {
                 if !self.calm {
                     self.fault();
-                    let pause = machine().chance.between(100, 1_200) * MILLI;
+                    let mut pause = machine().chance.between(100, 1_200) * MILLI;
+                    if self.sim.plan.has_witness {
+                        pause += self.witness_fault();
+                    }
                     self.after(pause, Do::Fault);
                 }
             }

@@ -14,6 +14,7 @@ use crate::os::Chance;
 
 pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
     let nodes = if chance.one_in(8) { 5 } else { 3 };
+    let has_witness = seed >= crate::witness::FIRST_SEED;
     let rollback = chance.one_in(4);
     let settings = Settings {
         turn_to_wal: !rollback,
@@ -25,7 +26,8 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
     let after = *chance.pick(&[16 << 10, 64 << 10, 1 << 20]).unwrap();
     let compaction = Compaction { after, keep: after / 4, most: after * 4 };
     let plan = Plan {
-        nodes,
+        nodes: if has_witness { 2 } else { nodes },
+        has_witness,
         settings,
         compaction,
         segment: *chance.pick(&[32 << 10, 128 << 10]).unwrap(),

@@ -53,6 +53,7 @@ def test_joined_tokens_keep_the_higher_position(one, other):
         (status.Backup, "BackupStatus"),
         (status.ConfigDifference, "ConfigDifference"),
         (status.CatchUpFailure, "CatchUpFailure"),
+        (status.Witness, "WitnessStatus"),
         (status.Safety, "Safety"),
         (status.SafetyProblem, "SafetyProblem"),
         (status.Blocks, "BlockStatus"),

@@ -11,6 +11,7 @@ use crate::machine::MachineWatch;
 use crate::parts::Parts;
 use crate::scrub::CheckCall;
 use crate::services::Services;
+use crate::witness;
 use litefs_py_base::config::{ChangeError, Config, ConfigView};
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
@@ -304,6 +305,7 @@ impl EmbeddedEngine {
             catch_up_failures,
             applications: self.services.applications.list(),
             drained: self.services.applications.drained(),
+            witness: witness::status(&self.raft, &self.peers),
             safety: Safety::default(),
         }
     }

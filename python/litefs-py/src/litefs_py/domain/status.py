@@ -220,6 +220,19 @@ class Safety:
 
 
 @dataclass(frozen=True)
+class Witness:
+    """The witness of two nodes. `holder` has borrowed its vote, and `problem` says why this node could not."""
+
+    address: str
+    votes: bool
+    reachable: bool
+    holder: str | None
+    works_alone: bool
+    problem: str | None
+    has_one_copy: bool
+
+
+@dataclass(frozen=True)
 class Status:
     """A node, and the cluster as it sees it."""
 
@@ -252,6 +265,7 @@ class Status:
     drained: list[str] = field(default_factory=list)
     blocks: Blocks = field(default_factory=Blocks)
     safety: Safety = field(default_factory=Safety)
+    witness: Witness | None = None
 
     @property
     def can_write(self) -> bool:

@@ -1,0 +1,86 @@
+//! `litefs-py witness`: runs a witness until it is told to stop.
+
+use std::io;
+use std::net::{AddrParseError, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use sd_notify::NotifyState;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::output::{print, tell};
+use super::{Exit, Failure, block_on, logging};
+use litefs_py_base::config::LogSettings;
+use litefs_py_witness::{Store, StoreError, TOKEN_FILE, serve};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The directory for the witness's key and record. It is created at the first start.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Where to listen, as `IP:PORT`, or as `:PORT` for all addresses.
+    #[arg(long, value_name = "ADDRESS", default_value = ":4322", value_parser = listen, env = "LITEFS_PY_WITNESS_LISTEN")]
+    listen: Listen,
+}
+
+/// The addresses to try, in order.
+#[derive(Debug, Clone)]
+struct Listen(Vec<SocketAddr>);
+
+fn listen(text: &str) -> Result<Listen, AddrParseError> {
+    Ok(Listen(match text.strip_prefix(':').and_then(|port| port.parse::<u16>().ok()) {
+        // The kernel may have no IPv6.
+        Some(port) => {
+            vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]
+        }
+        None => vec![text.parse()?],
+    }))
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    logging::init(&LogSettings::default())?;
+    let store = Store::open(&args.data_dir).map_err(|error| {
+        let exit = match error {
+            StoreError::Io { .. } => Exit::Io,
+            StoreError::InUse(_) => Exit::TryAgain,
+            StoreError::Damaged { .. } | StoreError::LaterVersion(_) => Exit::Data,
+        };
+        Failure::new(exit, error.to_string())
+    })?;
+    block_on(async {
+        let failed = |what: &'static str, exit| {
+            move |error: io::Error| Failure::new(exit, format!("cannot listen {what}: {error}"))
+        };
+        let no_port = failed("there; choose another address with --listen", Exit::Unavailable);
+        let listener = TcpListener::bind(&args.listen.0[..]).await.map_err(no_port)?;
+        let stop_signal = |kind| signal(kind).map_err(failed("for signals", Exit::OsError));
+        let mut terminate = stop_signal(SignalKind::terminate())?;
+        let mut interrupt = stop_signal(SignalKind::interrupt())?;
+        announce(args, &store, listener.local_addr().map_err(no_port)?)?;
+        tokio::select! {
+            () = serve(listener, store) => {}
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        Ok(())
+    })
+}
+
+/// Standard output gets only the token. The journal does not get it, because other users may read that.
+fn announce(args: &Args, store: &Store, address: SocketAddr) -> Result<(), Failure> {
+    let file = args.data_dir.join(TOKEN_FILE);
+    tell(&format!("the witness listens on {address}, and its token is in {}", file.display()));
+    tell(&match &store.record().owner {
+        Some(owner) => format!("it belongs to the cluster {}", owner.cluster),
+        None => format!(
+            "add it on a node: litefs-py member add-witness HOST:{} --token TOKEN",
+            address.port()
+        ),
+    });
+    if !logging::stderr_is_the_journal() {
+        print(&format!("{}\n", store.token()))?;
+    }
+    // Without systemd, nobody waits for this.
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
+    Ok(())
+}

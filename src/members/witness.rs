@@ -1,0 +1,118 @@
+//! Adds and removes the witness. That only registers it; `raft` then gives it a vote while two nodes vote.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::endpoints::WitnessCall;
+use super::membership::Membership;
+use super::reconciling::STEP_TIMEOUT;
+use litefs_py_base::NodeId;
+use litefs_py_base::config::{EngineKind, check_address};
+use litefs_py_base::members::{MemberRefusal, Told};
+use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_mesh::CallError;
+use litefs_py_witness::{Client, PORT_DEFAULT, Token, Witness, WitnessError};
+
+/// This is longer than a member waits for the witness.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+
+fn refused(why: &impl ToString) -> MemberRefusal {
+    MemberRefusal::Refused(why.to_string())
+}
+
+/// Checks that this node could use the witness, and changes nothing there.
+pub async fn probe(witness: &Registration) -> Result<(), WitnessError> {
+    Client::new(&witness.address, &witness.token).ask(None).await?.check_usable(witness.id)
+}
+
+impl Membership {
+    /// On the leader, which holds `busy`. With the token of the present witness, this changes its address.
+    pub(super) async fn add_witness(
+        &self,
+        address: String,
+        token: &str,
+    ) -> Result<Told, MemberRefusal> {
+        if self.config.engine != EngineKind::Embedded {
+            return Err(refused(
+                &"a witness needs engine: embedded; with LiteFS, add a third node",
+            ));
+        }
+        let with_port = format!("{address}:{PORT_DEFAULT}");
+        let address = if check_address(&with_port).is_ok() { with_port } else { address };
+        check_address(&address)?;
+        let token = token.parse::<Token>().map_err(|why| refused(&why))?.to_string();
+        let present = self.raft.state().witness().cloned();
+        if let Some(Registration { address, .. }) = present.as_ref().filter(|it| it.token != token)
+        {
+            return Err(MemberRefusal::Conflict(format!(
+                "the cluster has a witness with another token, at {address}; to replace it, run litefs-py member \
+                 remove-witness first"
+            )));
+        }
+        let id = present.as_ref().map_or_else(rand::random, |present| present.id);
+        let witness = Registration { id, address: address.clone(), token };
+        probe(&witness).await.map_err(|why| refused(&why))?;
+        let mut others = self.roster.others(self.me);
+        // A witness may move while a node is down.
+        others.retain(|node| present.is_none() || self.mesh.is_up(*node));
+        let probes = join_all(others.into_iter().map(|node| self.probe_from(node, &witness)));
+        probes.await.into_iter().collect::<Result<(), _>>()?;
+        if present.as_ref() != Some(&witness) {
+            self.change(Change::Witness(Some(witness))).await?;
+        }
+        self.raft.refresh_witness().await;
+        self.settle().await?;
+        let membership = self.raft.membership().borrow().clone();
+        let note = match membership.voters.len() {
+            2 if membership.witness.is_some() => None,
+            2 => Some("it does not vote yet, and litefs-py status says why".to_owned()),
+            count => Some(format!("it votes only while two nodes do, and the cluster has {count}")),
+        };
+        Ok(Told::Witness { address, note })
+    }
+
+    async fn probe_from(&self, node: NodeId, witness: &Registration) -> Result<(), MemberRefusal> {
+        let name = self.roster.now().name_of(node);
+        Err(refused(&match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(why)) => format!("{name}: {why}"),
+            Err(CallError::UnknownMethod { .. }) => {
+                format!("{name} runs a version without this feature; upgrade all nodes first")
+            }
+            Err(_) => format!("{name} does not answer; start it or remove it, and try again"),
+        }))
+    }
+
+    /// On the leader, which holds `busy`.
+    pub(super) async fn remove_witness(&self) -> Result<Told, MemberRefusal> {
+        let Some(Registration { id, address, token }) = self.raft.state().witness().cloned() else {
+            return Err(MemberRefusal::Unknown("the cluster has no witness".into()));
+        };
+        let has_vote = || self.raft.membership().borrow().witness.is_some();
+        if has_vote() && !self.raft.has_partner() {
+            return Err(refused(
+                &"without the witness, the cluster would lose its quorum; wait until both nodes have caught up, or remove \
+                  the one that is gone",
+            ));
+        }
+        self.change(Change::Witness(None)).await?;
+        self.settle().await?;
+        let released = Client::new(&address, &token).release(id).await;
+        let note = released.err().map(|_| {
+            "it was not told, so empty its data directory before you add it to a cluster again"
+                .to_owned()
+        });
+        Ok(Told::Witness { address, note })
+    }
+
+    /// Returns whether there was a step to take. One that is not possible now holds up no other change.
+    pub(super) async fn adjust_witness(&self) -> bool {
+        let adjusted = timeout(STEP_TIMEOUT, self.raft.adjust_witness(&self.config.cluster)).await;
+        if let Ok(Err(error)) = &adjusted {
+            tracing::debug!(%error, "the witness's vote cannot change yet");
+        }
+        matches!(adjusted, Ok(Ok(true)))
+    }
+}

@@ -1,0 +1,101 @@
+//! What a witness means for the cluster's safety, and for the stop of a node.
+
+use super::condition::{Condition, Conditions};
+use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Unknown};
+use litefs_py_base::engine::{MemberRole, Status, WitnessStatus};
+
+pub fn votes(status: &Status) -> bool {
+    status.witness.as_ref().is_some_and(|witness| witness.votes)
+}
+
+/// The voters that have reported, each with its condition.
+fn voters<'a>(
+    status: &'a Status,
+    conditions: &'a Conditions,
+) -> impl Iterator<Item = (&'a str, &'a Condition)> {
+    let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
+    voters.filter_map(|member| Some((member.name.as_str(), conditions.of(&member.name).ok()?)))
+}
+
+/// What each voter knows of the witness. This node's own view is the freshest, and comes first.
+fn views<'a>(
+    status: &'a Status,
+    conditions: &'a Conditions,
+) -> impl Iterator<Item = (&'a str, Option<&'a WitnessStatus>)> {
+    let others = voters(status, conditions).filter(|(name, _)| *name != status.name);
+    let others = others.map(|(name, condition)| (name, condition.witness.as_ref()));
+    std::iter::once((status.name.as_str(), status.witness.as_ref())).chain(others)
+}
+
+fn holder<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
+    views(status, conditions).find_map(|(_, witness)| witness?.holder.as_deref())
+}
+
+/// The holder, unless it is known to commit with its partner again.
+fn lone_node<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
+    let holder = holder(status, conditions)?;
+    let own_view = views(status, conditions).find(|(name, _)| *name == holder);
+    own_view.and_then(|(_, witness)| witness).is_none_or(|it| it.works_alone).then_some(holder)
+}
+
+/// Data has one copy until the partner has the log and all blocks.
+pub fn count_copies(status: &mut Status, conditions: &Conditions) {
+    let lacks_blocks = voters(status, conditions).any(|(_, one)| one.blocks.missing_bytes > 0);
+    let has_one_copy = votes(status) && (lone_node(status, conditions).is_some() || lacks_blocks);
+    if let Some(witness) = &mut status.witness {
+        witness.has_one_copy = has_one_copy;
+    }
+}
+
+pub fn assess(status: &Status, conditions: &Conditions) -> Vec<(SafetyLevel, String)> {
+    if !votes(status) {
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    let has_quorum = status.leader.is_some() && status.quorum.ok;
+    match (lone_node(status, conditions), holder(status, conditions)) {
+        (Some(holder), _) if !has_quorum && holder != status.name => found.push((
+            Failing,
+            format!(
+                "{holder} holds the witness's vote, and may have the only copy of newer data; bring it back, or accept the \
+                 loss with litefs-py recover"
+            ),
+        )),
+        (Some(holder), _) => found.push((
+            AtRisk,
+            format!("{holder} works alone with the witness's vote, so new data has one copy"),
+        )),
+        (None, Some(holder)) => found.push((
+            AtRisk,
+            format!("{holder} has not returned the witness's vote yet, so its loss would stop all writes"),
+        )),
+        (None, None) if status.witness.as_ref().is_some_and(|it| it.has_one_copy) => {
+            found.push((AtRisk, "some large files have one copy".to_owned()));
+        }
+        (None, None) => {}
+    }
+    for (name, witness) in views(status, conditions) {
+        found.extend(match witness.filter(|witness| witness.votes) {
+            Some(witness) => witness
+                .problem
+                .as_ref()
+                .map(|why| (AtRisk, format!("{name} cannot borrow a vote: {why}"))),
+            None => Some((Unknown, format!("{name} has not reported that the witness votes"))),
+        });
+    }
+    found
+}
+
+/// Why this node could not go on without its partner.
+pub fn obstacle(name: &str, condition: &Condition) -> Option<String> {
+    let Some(witness) = condition.witness.as_ref().filter(|witness| witness.votes) else {
+        return Some(format!("{name} has not reported that the witness votes"));
+    };
+    if witness.works_alone {
+        return None;
+    }
+    if let Some(holder) = witness.holder.as_ref().filter(|holder| *holder != name) {
+        return Some(format!("{holder} holds the witness's vote until {name} has caught up"));
+    }
+    witness.problem.as_ref().map(|why| format!("{name} cannot borrow a vote: {why}"))
+}

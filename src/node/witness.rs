@@ -1,0 +1,42 @@
+//! The node's part in a loan of the witness's vote: what the partner has to get besides the log, and the report.
+
+use std::sync::Arc;
+
+use super::parts::Parts;
+use super::services::Services;
+use litefs_py_base::engine::WitnessStatus;
+use litefs_py_members::{LateFiles, Peers};
+use litefs_py_raft::{RaftNode, WitnessReport};
+
+pub fn start(parts: &Parts, services: &Services) {
+    let (raft, files, services) =
+        (Arc::clone(&parts.raft), Arc::clone(&parts.files), services.clone());
+    parts.tasks.spawn(async move { raft.manage_loan(|| share(&services, &files)).await });
+}
+
+/// The proxy is stopped, so each of these exchanges needs the partner.
+async fn share(services: &Services, files: &LateFiles) -> bool {
+    // Rule 99: the partner may be the next one to work alone.
+    let is_shared = services.backups.share_claims().await
+        && services.webhooks.cursors.exchange().await.is_ok()
+        && services.applications.machines.exchange_approvals().await.is_ok();
+    match files.get() {
+        Some(files) if is_shared => files.outdate_sent_blocks().await.is_ok(),
+        _ => is_shared,
+    }
+}
+
+/// The survey of the members adds what they say about copies.
+pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
+    let WitnessReport { address, votes, is_reachable, holder, problem } = raft.witness()?;
+    let works_alone = raft.works_alone();
+    Some(WitnessStatus {
+        address,
+        votes,
+        reachable: is_reachable,
+        holder: holder.map(|node| peers.name_of(node)),
+        works_alone,
+        problem,
+        has_one_copy: works_alone,
+    })
+}

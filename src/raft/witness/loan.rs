@@ -1,0 +1,253 @@
+//! Borrows the witness's vote when the partner is lost, and returns it when the partner has caught up.
+
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::contact::{self, Contact};
+use super::link::{NoAnswer, WitnessLink};
+use crate::group::view::View;
+use crate::node::Inner;
+use crate::types::entry_id;
+use crate::{Membership, RaftNode};
+use litefs_py_base::{EntryId, NodeId};
+use litefs_py_witness::{NoLoan, Record};
+
+#[derive(Debug, thiserror::Error)]
+enum BorrowError {
+    #[error("this node began without a log")]
+    Joining,
+    #[error("the partner is back")]
+    NotNeeded,
+    #[error("this node's disk fails: {0}")]
+    Disk(#[from] std::io::Error),
+    #[error("the witness cannot write: {0}")]
+    Fault(String),
+    #[error(transparent)]
+    Refused(#[from] NoLoan),
+    #[error(transparent)]
+    NoAnswer(#[from] NoAnswer),
+}
+
+/// The witness and the partner of a node that may borrow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Trio {
+    witness: NodeId,
+    partner: NodeId,
+}
+
+impl Trio {
+    fn of(membership: &Membership, me: NodeId) -> Option<Self> {
+        // A node that is about to lose its vote could not lead, and would lock its partner out.
+        let stays = membership.pair.contains(&me) && membership.next_voters.contains(&me);
+        let partner = *membership.pair.iter().find(|node| **node != me).filter(|_| stays)?;
+        Some(Self { witness: membership.witness?, partner })
+    }
+}
+
+impl RaftNode {
+    /// Runs until it is dropped. `share` gives the partner what a quorum keeps outside the log, and returns whether that
+    /// has succeeded (Rules 97 and 99).
+    pub async fn manage_loan<F: Future<Output = bool>>(&self, share: impl Fn() -> F) {
+        let (node, mut membership) = (&*self.inner, self.membership());
+        let loans = async {
+            loop {
+                let trio = Trio::of(&membership.borrow_and_update(), node.id);
+                let changed = async {
+                    membership.wait_for(|now| Trio::of(now, node.id) != trio).await.is_ok()
+                };
+                let manage = async {
+                    let Some(trio) = trio else { return std::future::pending().await };
+                    let contact = &watch::Sender::new(Contact::Doubtful);
+                    let loan = Loan { node, link: &node.services.witness, trio, contact };
+                    tokio::select! {
+                        () = contact::measure(node, trio.partner, contact) => {}
+                        () = loan.run(&share) => {}
+                    }
+                };
+                let is_running = tokio::select! {
+                    is_running = changed => is_running,
+                    () = manage => false,
+                };
+                node.services.proxy.stop();
+                if !is_running {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = loans => {}
+            () = node.services.witness.poll() => {}
+        }
+    }
+}
+
+/// Rule 91: the partner needs all that the proxy may have acknowledged. It also needs an entry of this leader's term, or else
+/// it could be elected in the same term.
+fn has_reached(matched: Option<EntryId>, acknowledged: Option<EntryId>, term: u64) -> bool {
+    matched >= acknowledged && matched.is_some_and(|entry| entry.term == term)
+}
+
+struct Loan<'a> {
+    node: &'a Inner,
+    link: &'a WitnessLink,
+    trio: Trio,
+    contact: &'a watch::Sender<Contact>,
+}
+
+impl Loan<'_> {
+    async fn run<F: Future<Output = bool>>(&self, share: &impl Fn() -> F) {
+        let mut logged = String::new();
+        loop {
+            tokio::select! {
+                () = self.until(Contact::Lost) => {}
+                // An earlier process has borrowed the vote, or a request has arrived late.
+                _ = self.link.until(|record| self.is_holder(record)) => {}
+            }
+            if let Err(error) = self.borrow().await {
+                let text = error.to_string();
+                if text != logged && !matches!(error, BorrowError::NotNeeded) {
+                    tracing::warn!(%error, "cannot borrow the witness's vote");
+                    logged = text;
+                }
+                sleep(self.link.patience).await;
+                continue;
+            }
+            logged.clear();
+            tokio::select! {
+                () = self.hold(share) => self.give_back().await,
+                other = self.guard_record() => {
+                    self.node.services.proxy.stop();
+                    tracing::error!(%other, "the witness has lent its vote twice; was its disk restored from a copy?");
+                }
+            }
+        }
+    }
+
+    async fn until(&self, wanted: Contact) {
+        // This cannot fail, because the loan has the sender.
+        let _ = self.contact.subscribe().wait_for(|now| *now == wanted).await.map(drop);
+    }
+
+    fn is_holder(&self, record: &Record) -> bool {
+        record.voter == Some(self.trio.witness) && record.holder == Some(self.node.id)
+    }
+
+    fn check(&self, record: &Record) -> Result<(), NoLoan> {
+        record.may_lend(self.trio.witness, self.node.id, self.node.log.last())
+    }
+
+    async fn borrow(&self) -> Result<(), BorrowError> {
+        let Inner { id, log, services, .. } = self.node;
+        // Rule 93: its log may lack what it has acknowledged.
+        if !services.joining.is_member() {
+            return Err(BorrowError::Joining);
+        }
+        let mut record = match self.link.last() {
+            Ok(answer) if self.check(&answer.record).is_ok() => answer.record,
+            _ => self.link.ask(None).await?.record,
+        };
+        loop {
+            self.check(&record)?;
+            // Rule 101: a machine whose disk hangs must not lock the other one out.
+            log.probe_disk().await?;
+            if !self.is_holder(&record) && *self.contact.borrow() != Contact::Lost {
+                return Err(BorrowError::NotNeeded);
+            }
+            // Rule 92: a record that names this node is not enough, because an earlier return may still arrive.
+            let answer =
+                self.link.ask(Some(record.with_holder(Some(*id), log.committed()))).await?;
+            match answer.fault {
+                _ if answer.is_swapped => return Ok(()),
+                Some(why) => return Err(BorrowError::Fault(why)),
+                None => record = answer.record,
+            }
+        }
+    }
+
+    /// Casts the vote whenever the partner does not keep up. Returns with the proxy stopped, when the vote may be returned.
+    /// Until then no return has been sent, so the proxy can start again without the witness.
+    async fn hold<F: Future<Output = bool>>(&self, share: &impl Fn() -> F) {
+        let proxy = &self.node.services.proxy;
+        loop {
+            proxy.start(self.trio.witness);
+            tracing::warn!(
+                "this node works alone with the witness's vote, so new data has one copy"
+            );
+            self.until(Contact::Steady).await;
+            // Rule 90: nothing is committed alone from here on.
+            proxy.stop();
+            tracing::info!("the partner has caught up, so commits need both nodes again");
+            tokio::select! {
+                () = self.prepare_return(share) => return,
+                () = self.until(Contact::Lost) => {}
+            }
+        }
+    }
+
+    async fn prepare_return<F: Future<Output = bool>>(&self, share: &impl Fn() -> F) {
+        let last = self.node.log.last();
+        while !self.has_partner_reached(last).await {
+            sleep(self.link.patience / 10).await;
+        }
+        while !share().await {
+            sleep(self.link.patience).await;
+        }
+        // A return that gets no answer would leave this node without the vote.
+        while !self.link.ask(None).await.is_ok_and(|answer| answer.fault.is_none()) {
+            sleep(self.link.patience * 4).await;
+        }
+    }
+
+    async fn has_partner_reached(&self, entry: Option<EntryId>) -> bool {
+        let (raft, partner) = (&self.node.raft, self.trio.partner);
+        let Ok(view) = View::of(raft).await else { return false };
+        let metrics = raft.metrics();
+        let matched =
+            metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&partner.0)?);
+        let matched = matched.as_ref().map(entry_id);
+        view.follows(partner) || (view.is_leader && has_reached(matched, entry, view.vote.term))
+    }
+
+    async fn give_back(&self) {
+        let Ok(answer) = self.link.last() else { return };
+        if !self.is_holder(&answer.record) {
+            return;
+        }
+        let returned = answer.record.with_holder(None, self.node.log.committed());
+        // After a failure, the record may still name this node, which then borrows and returns the vote again.
+        if self.link.ask(Some(returned)).await.is_ok_and(|answer| answer.is_swapped) {
+            tracing::info!("the witness has its vote back");
+        }
+    }
+
+    /// Repeats the swap if the witness has forgotten it. Returns if it names another holder.
+    async fn guard_record(&self) -> NodeId {
+        let (me, voter) = (self.node.id, Some(self.trio.witness));
+        loop {
+            let is_wrong = |record: &Record| record.voter == voter && record.holder != Some(me);
+            let record = self.link.until(is_wrong).await;
+            if let Some(other) = record.holder {
+                return other;
+            }
+            // The link keeps the outcome.
+            let _ =
+                self.link.ask(Some(record.with_holder(Some(me), self.node.log.committed()))).await;
+            sleep(self.link.patience).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_91_the_partner_has_what_was_acknowledged_and_an_entry_of_this_term() {
+        let entry = |term, index| Some(EntryId { term, index });
+        assert!(has_reached(entry(3, 9), entry(3, 9), 3));
+        assert!(!has_reached(entry(3, 8), entry(3, 9), 3));
+        assert!(!has_reached(entry(2, 9), entry(2, 9), 3));
+        assert!(!has_reached(None, None, 3));
+    }
+}

@@ -1,0 +1,123 @@
+//! The leader gives the registered witness a vote while exactly two nodes vote (Rule 96).
+//!
+//! Every change of the voting nodes takes that vote away in the same step. The witness then gets a new number and a new
+//! record, so whatever an earlier holder or an old disk knows of it is useless (Rule 95).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+
+use super::link::NoAnswer;
+use crate::group::members::change_membership;
+use crate::group::view::View;
+use crate::{Member, Membership, RaftError, RaftNode};
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::Registration;
+use litefs_py_witness::{Owner, Record};
+
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Without the witness, commits wait for the partner. So it may lack at most this many entries.
+const LAG_MAX_ENTRIES: u64 = 256;
+
+fn failed(why: &impl ToString) -> RaftError {
+    RaftError::Witness(why.to_string())
+}
+
+impl RaftNode {
+    /// On the leader: takes the next step that the registration of the witness calls for. Returns whether there was one. The
+    /// caller makes no other change of the members meanwhile.
+    ///
+    /// # Errors
+    /// The step is not possible now.
+    pub async fn adjust_witness(&self, cluster: &str) -> Result<bool, RaftError> {
+        let (membership, state) = (self.membership().borrow().clone(), self.state());
+        match (membership.witness, state.witness()) {
+            _ if membership.joint => Ok(false),
+            (None, None) => Ok(false),
+            (None, Some(registration)) => {
+                self.renew_record(&membership, registration, cluster).await
+            }
+            (Some(id), _) if membership.pair.is_empty() => {
+                self.remove_learner(id).await.map(|()| true)
+            }
+            (Some(id), registration) => {
+                if registration.is_some() && !self.has_lost_record(id).await {
+                    return Ok(false);
+                }
+                if !self.has_partner() {
+                    return Err(failed(
+                        &"the witness keeps its vote until both nodes have caught up",
+                    ));
+                }
+                self.set_voters(membership.voters, false).await.map(|()| true)
+            }
+        }
+    }
+
+    /// On the leader: whether each voting node is connected and has caught up.
+    pub fn has_partner(&self) -> bool {
+        let status = self.status();
+        let mut others = status.voters.iter().filter(|id| **id != status.id);
+        !self.works_alone()
+            && others.all(|id| {
+                self.inner.links.reaches(id.0) && status.has_caught_up(*id, LAG_MAX_ENTRIES)
+            })
+    }
+
+    async fn has_lost_record(&self, voter: NodeId) -> bool {
+        let link = &self.inner.services.witness;
+        let is_lost = |record: &Record| record.voter != Some(voter);
+        // The last answer may be older than the record.
+        link.last().is_ok_and(|answer| is_lost(&answer.record))
+            && link.ask(None).await.is_ok_and(|answer| is_lost(&answer.record))
+    }
+
+    /// Replaces the record of a witness that has no vote, and gives it one if two nodes vote.
+    async fn renew_record(
+        &self,
+        membership: &Membership,
+        registration: &Registration,
+        cluster: &str,
+    ) -> Result<bool, RaftError> {
+        let link = &self.inner.services.witness;
+        let gets_vote = membership.voters.len() == 2;
+        match link.last() {
+            // Waiting for a witness that is down would hold up other changes.
+            Err(NoAnswer::Failed(error)) => return Err(failed(&error)),
+            Ok(answer)
+                if !gets_vote && answer.record.owner.is_some() && answer.record.voter.is_none() =>
+            {
+                return Ok(false);
+            }
+            _ => {}
+        }
+        let answer = link.ask(None).await.map_err(|error| failed(&error))?;
+        answer.check_usable(registration.id).map_err(|error| failed(&error))?;
+        // The read comes first. So if a later leader has given the witness a vote, either this fails or the swap does.
+        let committed =
+            self.inner.services.read_index.read(&self.inner.raft, &self.inner.services.proxy);
+        let committed = tokio::time::timeout(READ_TIMEOUT, committed).await;
+        let committed = committed.map_err(|_| RaftError::Timeout(READ_TIMEOUT))??;
+        let view = View::of(&self.inner.raft).await?;
+        let is_settled = view.witness.is_none()
+            && view.quorum(None).voters() == membership.voters
+            && Some(committed.index) >= membership.index;
+        if !is_settled {
+            return Err(failed(&"the voters are changing"));
+        }
+        // Nodes are numbered from 1.
+        let voter = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
+        let owner = Some(Owner { id: registration.id, cluster: cluster.to_owned() });
+        let record = Record { owner, voter, floor: Some(committed), ..answer.record.emptied() };
+        if !link.ask(Some(record)).await.map_err(|error| failed(&error))?.is_swapped {
+            return Err(failed(&"the witness has not stored its record"));
+        }
+        if let Some(voter) = voter {
+            let change = ChangeMembers::AddVoters(BTreeMap::from([(voter.0, Member::witness())]));
+            change_membership(&self.inner.raft, change, true).await?;
+            tracing::info!(address = registration.address, "the witness votes");
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,114 @@
+//! Asks a witness, over a connection that stays open, so that a loan takes one round trip.
+
+use std::io;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::messages::{Reply, Request, encode};
+use crate::{Answer, Record, Token, TokenError};
+use litefs_py_base::engine::BoxedFuture;
+use litefs_py_mesh::{Connection, connect_pinned};
+
+/// This is enough to connect across an ocean, and for a sync on an SD card.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// After an error, a swap may have happened, or may still happen.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum WitnessError {
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error("cannot reach the witness at {address}: {why}")]
+    Unreachable { address: String, why: String },
+    #[error(
+        "the program at {0} does not have the key of the token: it is another witness, or its data directory was \
+         emptied; add it with the token that it prints now"
+    )]
+    OtherKey(String),
+    #[error("the witness at {0} refuses the token's secret; copy the token again")]
+    WrongSecret(String),
+    #[error(
+        "the witness belongs to another cluster, named {0}; start one for this cluster, or empty its data directory if that \
+         cluster no longer uses it"
+    )]
+    OtherCluster(String),
+    #[error("the witness cannot write to its data directory: {0}")]
+    Disk(String),
+}
+
+/// A witness as a node sees it. Tests have their own.
+pub trait Witness: Send + Sync {
+    /// Reads the record. With `swap`, replaces it first, if that follows the present generation.
+    fn ask(&self, swap: Option<Record>) -> BoxedFuture<'_, Result<Answer, WitnessError>>;
+}
+
+pub struct Client {
+    address: String,
+    token: Result<Token, TokenError>,
+    /// A request takes the connection, and puts it back only after its reply.
+    connection: Mutex<Option<Connection>>,
+}
+
+impl Client {
+    pub fn new(address: &str, token: &str) -> Self {
+        Self { address: address.to_owned(), token: token.parse(), connection: Mutex::default() }
+    }
+
+    /// Empties the record if it belongs to the registration with this id. The witness then lends nothing, and any cluster
+    /// may add it.
+    pub async fn release(&self, id: u64) -> Result<(), WitnessError> {
+        let mut answer = self.ask(None).await?;
+        while answer.record.owner.as_ref().is_some_and(|owner| owner.id == id) {
+            answer = self.ask(Some(answer.record.emptied())).await?;
+            if let Some(why) = answer.fault.take().filter(|_| !answer.is_swapped) {
+                return Err(WitnessError::Disk(why));
+            }
+        }
+        Ok(())
+    }
+
+    fn unreachable(&self, why: &dyn std::fmt::Display) -> WitnessError {
+        WitnessError::Unreachable { address: self.address.clone(), why: why.to_string() }
+    }
+
+    async fn request(&self, swap: Option<Record>) -> Result<Answer, WitnessError> {
+        let token = self.token.clone()?;
+        let request = Request { secret: token.secret, swap };
+        let kept = self.connection.lock().take();
+        // The witness may have been restarted since. A swap that is sent twice succeeds only once.
+        if let Some(connection) = kept
+            && let Ok(Reply::Answer(answer)) = self.exchange(connection, &request).await
+        {
+            return Ok(answer);
+        }
+        let failed = |error: io::Error| self.unreachable(&error);
+        let stream = TcpStream::connect(&self.address).await.map_err(failed)?;
+        let connection = connect_pinned(stream, token.certificate_sha256)
+            .await
+            .map_err(|error| self.unreachable(&format!("no witness answers there ({error})")))?;
+        let connection = connection.ok_or_else(|| WitnessError::OtherKey(self.address.clone()))?;
+        match self.exchange(connection, &request).await.map_err(failed)? {
+            Reply::Answer(answer) => Ok(answer),
+            Reply::WrongSecret => Err(WitnessError::WrongSecret(self.address.clone())),
+        }
+    }
+
+    async fn exchange(&self, mut connection: Connection, request: &Request) -> io::Result<Reply> {
+        connection.sender.send(encode(request).into()).await.map_err(io::Error::other)?;
+        let frame = connection.receiver.recv().await.map_err(io::Error::other)?;
+        let reply = serde_json::from_slice(&frame.ok_or(io::ErrorKind::UnexpectedEof)?)?;
+        *self.connection.lock() = Some(connection);
+        Ok(reply)
+    }
+}
+
+impl Witness for Client {
+    fn ask(&self, swap: Option<Record>) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
+        Box::pin(async move {
+            let answer = timeout(ANSWER_TIMEOUT, self.request(swap)).await;
+            answer.map_err(|_| self.unreachable(&format!("no answer within {ANSWER_TIMEOUT:?}")))?
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! Answers the nodes. The port may face the internet, so a connection without the secret gets little time and memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use crate::Store;
+use crate::messages::{Reply, Request, encode};
+use litefs_py_mesh::{Connection, PinnedServer, secret_sha256};
+
+/// When more connections than this have yet to show the secret, the oldest one is closed.
+const STRANGERS_MAX: usize = 32;
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node asks every few seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The pause after a failed accept.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+#[derive(Clone)]
+struct Server {
+    store: Arc<Mutex<Store>>,
+    tls: PinnedServer,
+    /// Comparing hashes takes a time that says nothing about the secret.
+    secret_sha256: [u8; 32],
+}
+
+/// Serves until it is dropped.
+pub async fn serve(listener: TcpListener, store: Store) {
+    let (tls, secret_sha256) = (store.tls.clone(), secret_sha256(&store.token().secret));
+    let server = Server { store: Arc::new(Mutex::new(store)), tls, secret_sha256 };
+    let (mut strangers, mut nodes) = (JoinSet::new(), JoinSet::new());
+    let mut arrivals: VecDeque<AbortHandle> = VecDeque::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => {
+                let Ok((stream, _)) = accepted else {
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                };
+                arrivals.retain(|task| !task.is_finished());
+                if arrivals.len() >= STRANGERS_MAX && let Some(oldest) = arrivals.pop_front() {
+                    oldest.abort();
+                }
+                let admit = server.clone().admit(stream);
+                arrivals.push_back(strangers.spawn(timeout(FIRST_REQUEST_TIMEOUT, admit)));
+            }
+            Some(admitted) = strangers.join_next() => {
+                if let Ok(Ok(Some((connection, request)))) = admitted {
+                    nodes.spawn(server.clone().answer(connection, request));
+                }
+            }
+            Some(_) = nodes.join_next() => {}
+        }
+    }
+}
+
+impl Server {
+    async fn admit(self, stream: TcpStream) -> Option<(Connection, Request)> {
+        let mut connection = self.tls.accept(stream).await.ok()?;
+        let request = self.receive(&mut connection).await?;
+        Some((connection, request))
+    }
+
+    /// The next request, if it has the secret.
+    async fn receive(&self, connection: &mut Connection) -> Option<Request> {
+        let frame = connection.receiver.recv().await.ok()??;
+        let request: Request = serde_json::from_slice(&frame).ok()?;
+        if secret_sha256(&request.secret) == self.secret_sha256 {
+            return Some(request);
+        }
+        connection.sender.send(encode(&Reply::WrongSecret).into()).await.ok()?;
+        None
+    }
+
+    async fn answer(self, mut connection: Connection, mut request: Request) -> Option<()> {
+        loop {
+            let store = Arc::clone(&self.store);
+            let answer = tokio::task::spawn_blocking(move || store.lock().answer(request.swap));
+            let reply = Reply::Answer(answer.await.ok()?);
+            connection.sender.send(encode(&reply).into()).await.ok()?;
+            request = timeout(IDLE_TIMEOUT, self.receive(&mut connection)).await.ok()??;
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The witness's data directory.
+//!
+//! The key and the record are in one file. So a witness that has lost its record has another key too, and no node takes it
+//! for the one that it was (Rule 95).
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use rand::TryRngCore;
+use rand::rngs::OsRng;
+use rustix::fs::{Access, access, statvfs};
+use serde::{Deserialize, Serialize};
+
+use crate::{Answer, Record, Token};
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::durable;
+use litefs_py_mesh::{Identity, PinnedServer, ca_sha256, self_signed};
+
+const STATE_FILE: &str = "witness.json";
+/// A copy of the token, for the operator.
+pub const TOKEN_FILE: &str = "token";
+const VERSION: u32 = 1;
+
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error("cannot use {}: {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error("another witness runs in {}; stop it, or choose another directory", .0.display())]
+    InUse(PathBuf),
+    #[error(
+        "{} is damaged ({why}); delete it, and replace the witness with litefs-py member remove-witness and add-witness",
+        path.display()
+    )]
+    Damaged { path: PathBuf, why: String },
+    #[error("{} is of a later version of litefs-py; use that version", .0.display())]
+    LaterVersion(PathBuf),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct State {
+    version: u32,
+    certificate_pem: String,
+    key_pem: String,
+    secret: [u8; 16],
+    record: Record,
+}
+
+impl State {
+    fn create() -> io::Result<Self> {
+        let (Identity { chain_pem, key_pem }, mut secret) = (self_signed()?, [0; 16]);
+        OsRng.try_fill_bytes(&mut secret).map_err(io::Error::other)?;
+        let record = Record::default();
+        Ok(Self { version: VERSION, certificate_pem: chain_pem, key_pem, secret, record })
+    }
+
+    fn write(&self, directory: &Path) -> io::Result<()> {
+        durable::write_with_mode(directory, STATE_FILE, 0o600, &serde_json::to_vec_pretty(self)?)
+    }
+}
+
+pub struct Store {
+    directory: PathBuf,
+    state: State,
+    token: Token,
+    pub(crate) tls: PinnedServer,
+    /// The last swap could not be written.
+    has_failed: bool,
+    _lock: File,
+}
+
+impl Store {
+    /// Locks the directory. At the first start, this creates it with a new key.
+    pub fn open(directory: &Path) -> Result<Self, StoreError> {
+        let path = directory.join(STATE_FILE);
+        let failed = |source| StoreError::Io { path: directory.to_owned(), source };
+        let damaged = |why: &dyn std::fmt::Display| StoreError::Damaged {
+            path: path.clone(),
+            why: why.to_string(),
+        };
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
+        durable::make_folder(directory).map_err(failed)?;
+        let lock = File::open(directory).map_err(failed)?;
+        lock.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => StoreError::InUse(directory.to_owned()),
+            TryLockError::Error(error) => failed(error),
+        })?;
+        let state: State = match fs::read(&path) {
+            Ok(bytes) => {
+                let value: serde_json::Value =
+                    serde_json::from_slice(&bytes).map_err(|why| damaged(&why))?;
+                if value["version"].as_u64() > Some(VERSION.into()) {
+                    return Err(StoreError::LaterVersion(path));
+                }
+                serde_json::from_value(value).map_err(|why| damaged(&why))?
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let state = State::create().map_err(failed)?;
+                state.write(directory).map_err(failed)?;
+                state
+            }
+            Err(source) => return Err(StoreError::Io { path, source }),
+        };
+        let identity =
+            Identity { chain_pem: state.certificate_pem.clone(), key_pem: state.key_pem.clone() };
+        let tls = PinnedServer::new(&identity).map_err(|why| damaged(&why))?;
+        let certificate_sha256 = ca_sha256(&identity.chain_pem).map_err(|why| damaged(&why))?;
+        let token = Token { certificate_sha256, secret: state.secret };
+        let line = format!("{token}\n").into_bytes();
+        if !fs::read(directory.join(TOKEN_FILE)).is_ok_and(|there| there == line) {
+            durable::write_with_mode(directory, TOKEN_FILE, 0o600, &line).map_err(failed)?;
+        }
+        let directory = directory.to_owned();
+        Ok(Self { directory, state, token, tls, has_failed: false, _lock: lock })
+    }
+
+    pub fn token(&self) -> &Token {
+        &self.token
+    }
+
+    pub fn record(&self) -> &Record {
+        &self.state.record
+    }
+
+    /// Blocks while it writes a swap.
+    pub(crate) fn answer(&mut self, swap: Option<Record>) -> Answer {
+        let mut next = self.state.clone();
+        let mut is_swapped = swap.is_some_and(|record| next.record.swap(record));
+        let mut fault = None;
+        // After a failure, the file may have either record. Writing it again settles that, and shows when the disk works.
+        if is_swapped || self.has_failed {
+            fault = next.write(&self.directory).err();
+            self.has_failed = fault.is_some();
+            is_swapped &= !self.has_failed;
+        }
+        if is_swapped {
+            let Record { generation, holder, .. } = next.record;
+            tracing::info!(
+                generation,
+                holder = holder.map(|node| node.0),
+                "the record has changed"
+            );
+            self.state = next;
+        }
+        let fault = fault.or_else(|| self.check_disk().err()).map(|why| why.to_string());
+        Answer { record: self.record().clone(), is_swapped, unix_ms: signed_unix_ms(), fault }
+    }
+
+    /// Finds a disk that is full, or that the kernel has made read-only, without writing to it.
+    fn check_disk(&self) -> io::Result<()> {
+        access(self.directory.join(STATE_FILE), Access::READ_OK)?;
+        access(&self.directory, Access::WRITE_OK)?;
+        let disk = statvfs(&self.directory)?;
+        if disk.f_blocks > 0 && disk.f_bavail == 0 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+}

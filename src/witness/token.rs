@@ -1,0 +1,45 @@
+//! A witness's token is `lfsw1.<SHA-256 of its certificate>.<secret>`, in hexadecimal.
+
+use std::fmt;
+use std::str::FromStr;
+
+use litefs_py_base::{hex, unhex};
+use litefs_py_mesh::as_typed;
+
+const PREFIX: &str = "lfsw1.";
+
+/// Whoever has the token can change the record, so it does not implement `Debug`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    pub(crate) certificate_sha256: [u8; 32],
+    pub(crate) secret: [u8; 16],
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error(
+        "this is not a witness's token, which begins with \"{PREFIX}\"; litefs-py witness prints it"
+    )]
+    Prefix,
+    #[error("the witness's token is cut short or damaged; copy it again")]
+    Damaged,
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{PREFIX}{}.{}", hex(&self.certificate_sha256), hex(&self.secret))
+    }
+}
+
+impl FromStr for Token {
+    type Err = TokenError;
+
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        let text = as_typed(text);
+        let parts = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?.split_once('.');
+        let read = |(hash, secret)| {
+            Some(Self { certificate_sha256: unhex(hash)?, secret: unhex(secret)? })
+        };
+        parts.and_then(read).ok_or(TokenError::Damaged)
+    }
+}

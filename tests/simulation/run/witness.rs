@@ -1,0 +1,86 @@
+//! The witness, and the faults that aim at a loan.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use litefs_py_logic::cluster::Change;
+use litefs_py_witness::{Answer, Record};
+
+use super::{Do, MILLI, Status, World};
+use crate::app::{COUNTS, add};
+use crate::net::{Event, Life};
+use crate::os::threads::machine;
+use crate::witness::ADDRESS;
+
+impl World {
+    /// A swap may arrive seconds late, even after the restart of its sender.
+    pub(super) fn ask_witness(&mut self, from: Life, request: Bytes, call: u64) {
+        let net = self.sim.net.clone();
+        if net.is_cut(from.node, ADDRESS) {
+            return;
+        }
+        let swap: Option<Record> = serde_json::from_slice(&request).unwrap();
+        let chance = &mut machine().chance;
+        let has_faults = !self.calm && machine().now > 2_000 * MILLI;
+        if swap.is_some() && has_faults && chance.one_in(6) {
+            let late = machine().now + chance.between(500, 5_000) * MILLI;
+            return net.at(late, Event::Request { from, to: ADDRESS, method: 0, request, call });
+        }
+        let before = self.record.holder;
+        let is_swapped = swap.is_some_and(|next| self.record.swap(next));
+        let answer = Answer { record: self.record.clone(), is_swapped, unix_ms: 0, fault: None };
+        net.answers(ADDRESS, from, call, Ok(serde_json::to_vec(&answer).unwrap().into()));
+        if is_swapped {
+            self.tell(&format!("n{} has swapped: {:?}", from.node, self.record));
+        }
+        match (before, self.record.holder) {
+            (None, Some(_)) => add(&COUNTS.loans),
+            // The partner has to go on with what it has at the moment of the return.
+            (Some(holder), None) if has_faults && chance.one_in(2) => self.lose(holder.0 as usize),
+            _ => {}
+        }
+    }
+
+    /// The node is away for long enough that its partner works alone.
+    fn lose(&mut self, node: usize) {
+        if self.status[node] == Status::Runs {
+            self.tell(&format!("n{node} is lost for a while"));
+            self.kill(node, true);
+            self.after(machine().chance.between(1_500, 4_000) * MILLI, Do::Start(node));
+        }
+    }
+
+    /// Returns the pause before the next fault, in which a loan can sometimes end.
+    pub(super) fn witness_fault(&mut self) -> u64 {
+        let (net, chance) = (self.sim.net.clone(), &mut machine().chance);
+        let node = 1 + chance.below(2) as usize;
+        match chance.below(12) {
+            0 => net.cut(node, ADDRESS, true),
+            1 => net.cut(ADDRESS, node, true),
+            2 | 3 => self.lose(node),
+            4 => {
+                if let Some(up) = self.leader().and_then(|leader| self.up(leader)) {
+                    self.tell("the witness is removed");
+                    let raft = Arc::clone(&up.raft);
+                    up.runtime
+                        .spawn(async move { raft.change_registry(Change::Witness(None)).await });
+                }
+            }
+            5..=7 => {
+                net.heal();
+                return chance.between(2_000, 4_000) * MILLI;
+            }
+            _ => {}
+        }
+        0
+    }
+
+    /// Whether the witness votes, and nobody holds its vote.
+    pub(super) fn is_witness_settled(&self) -> bool {
+        let votes = |node| {
+            let witness = self.up(node).and_then(|up| up.raft.membership().borrow().witness);
+            witness.is_some() && witness == self.record.voter
+        };
+        self.record.holder.is_none() && self.nodes().all(votes)
+    }
+}
