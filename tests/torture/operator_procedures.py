@@ -1,25 +1,27 @@
-"""The procedures of docs/operations.md and docs/backup.md. The operator waits only for what those pages say.
+"""The procedures of operations.md, backup.md and witness.md. The operator waits only for what those pages say.
 
 A machine fails only when `member can-stop` says that the cluster can do without it, so nothing may ever be lost. There is
 a backup only for the restores, because it would hide blocks that the nodes have lost.
 """
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
-from operator_site import PATIENCE, OperatedSite
+from operator_site import PATIENCE, OperatedSite, Server
 from operator_uploads import DB, Uploads
 
-from harness import run
+from harness import run, wait_for
 from harness.backups import Target, backing_up, moment
+from harness.exit_codes import NO_INPUT
+from harness.witness import witness_of
 
 
 def wipe_in_turn(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     with uploads.arriving():
-        for machine in rng.sample(site.members, 3):
+        for machine in rng.sample(site.members, len(site.members)):
             site.wait_until_it_may_go(machine)
             machine.stop()
             machine.wipe()
@@ -84,9 +86,45 @@ def recover(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     site.wait_for_the_list()
     for machine in lost:
         site.wait_until_it_may_go(machine)
-    for machine in map(uploads.current, lost):
+    drop_diverged(uploads, lost)
+
+
+def drop_diverged(uploads: Uploads, machines: list[Server]) -> None:
+    for machine in map(uploads.current, machines):
         for kept in machine.answer("diverged", "list"):
             machine.ask_cli("diverged", "drop", kept["id"])
+
+
+def fail_in_turn(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """Each machine misses uploads, and is then the only one."""
+    for machine in rng.sample(site.members, 2):
+        site.wait_until_it_may_go(machine)
+        machine.fail()
+        uploads.add()
+        machine.start(ready=False)
+
+
+def replace_witness(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    with uploads.arriving():
+        site.witness.stop()
+        site.ask("member", "remove-witness", good=(0, NO_INPUT))
+        site.add_new_witness()
+
+
+def recover_without_holder(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """The holder of the witness's vote fails before it has stored anything alone, and joins again later."""
+    survivor, holder = rng.sample(site.members, 2)
+    for machine in site.members:
+        site.wait_until_it_may_go(machine)
+    uploads.current(survivor).fail()
+    wait_for(lambda: witness_of(holder).get("holder") == holder.name, PATIENCE, "the loan")
+    holder.fail()
+    survivor.ask_cli("recover", "--i-accept-data-loss")
+    site.members = [survivor.start(ready=False)]
+    site.add(holder)
+    site.wait_for_the_list()
+    site.ask("member", "add-witness", site.witness.address, "--token", site.witness.token)
+    drop_diverged(uploads, [holder])
 
 
 @contextmanager
@@ -117,15 +155,14 @@ def restore_all_machines(site: OperatedSite, uploads: Uploads, rng: Random) -> N
     site.found("--restore", target.url)
 
 
-PROCEDURES = {
-    procedure.__name__.replace("_", "-"): procedure
-    for procedure in (
-        wipe_in_turn,
-        replace_working,
-        replace_dead,
-        replace_beside_full_disk,
-        recover,
-        restore_in_place,
-        restore_all_machines,
-    )
-}
+Procedure = Callable[[OperatedSite, Uploads, Random], None]
+
+
+def by_name(*procedures: Procedure) -> dict[str, Procedure]:
+    return {procedure.__name__.replace("_", "-"): procedure for procedure in procedures}
+
+
+COMMON = (wipe_in_turn, replace_working, replace_dead, restore_in_place, restore_all_machines)
+WITH_THREE_NODES = by_name(*COMMON, replace_beside_full_disk, recover)
+WITH_WITNESS = by_name(*COMMON, fail_in_turn, replace_witness, recover_without_holder)
+PROCEDURES = WITH_THREE_NODES | WITH_WITNESS

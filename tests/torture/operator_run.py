@@ -16,7 +16,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from operator_procedures import PROCEDURES
+from operator_procedures import PROCEDURES, WITH_THREE_NODES, WITH_WITNESS
 from operator_site import OperatedSite
 from operator_uploads import Uploads
 
@@ -50,15 +50,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=1, help="how often each procedure is done")
-    parser.add_argument("--procedures", nargs="+", choices=PROCEDURES, default=list(PROCEDURES))
+    parser.add_argument("--procedures", nargs="+", choices=PROCEDURES)
+    parser.add_argument("--witness", action="store_true", help="two nodes and a witness")
     parser.add_argument("--file-mib", type=int, default=6, help="the size of the largest files")
     parser.add_argument("--folder", type=Path, help="where the logs of a failed run are kept")
     options, program = parser.parse_args(), newest_build()
+    options.procedures = options.procedures or list(
+        WITH_WITNESS if options.witness else WITH_THREE_NODES
+    )
     if reason := isolation.why_not(program):
         sys.exit(reason)
     folder = Path(tempfile.mkdtemp(prefix="operator-", dir=options.folder))
     isolation.enter()
-    site = OperatedSite(folder, program, disk_mib=256 + 128 * options.file_mib)
+    site = OperatedSite(folder, program, 256 + 128 * options.file_mib, options.witness)
     try:
         operate(site, options)
     except Exception:
@@ -67,6 +71,8 @@ def main() -> int:
             print(machine.ask_cli("status", check=False).stdout, machine.log()[-3000:], sep="\n")
         print(f"the logs are in {folder}\n0 passed, 1 failed, 0 skipped")
         return 1
+    if site.witness:
+        site.witness.stop()
     for machine in site.machines:
         machine.stop()
         machine.clear()

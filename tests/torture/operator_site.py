@@ -10,6 +10,7 @@ from harness.network import SWITCH, Network
 from harness.processes import TIMEOUT_FACTOR, run, wait_until
 from harness.site import SiteMachine
 from harness.small_disk import SmallDisk
+from harness.witness import Witness
 
 # Whatever the manual says to wait for has to happen within this many seconds.
 PATIENCE = 120
@@ -40,13 +41,15 @@ class Server(SiteMachine):
 
 
 class OperatedSite:
-    """Three members and a spare machine."""
+    """Three members, or two and a witness, and a spare machine."""
 
-    def __init__(self, folder: Path, program: Path, disk_mib: int) -> None:
-        network = Network(["n1", "n2", "n3", "n4"])
+    def __init__(self, folder: Path, program: Path, disk_mib: int, witness: bool) -> None:
+        network = Network(["n1", "n2", "n3", "witness" if witness else "n4"])
         network.make()
         self.folder = folder
-        self.machines = [Server(folder, name, program, network, disk_mib) for name in network.names]
+        names = [name for name in network.names if name != "witness"]
+        self.machines = [Server(folder, name, program, network, disk_mib) for name in names]
+        self.witness = Witness.on(network, "witness", folder, program) if witness else None
         self.members: list[Server] = []
 
     def spare(self) -> Server:
@@ -79,13 +82,21 @@ class OperatedSite:
         self.ask("member", "list", "--json", until=is_as_intended)
 
     def found(self, *options: str) -> None:
-        """Creates a cluster of three. The options are for `init`."""
-        first, *others = self.machines[:3]
+        """Creates a cluster. The options are for `init`."""
+        first, *others = self.machines[:-1]
         first.cli("init", "--cluster", "test", *first.place(), *options, check=True)
         self.members = [first.configure().start(ready=False)]
         for machine in others:
             self.add(machine)
         self.wait_for_the_list()
+        self.add_new_witness()
+
+    def add_new_witness(self) -> None:
+        if self.witness:
+            self.witness.stop()
+            shutil.rmtree(self.witness.data, ignore_errors=True)
+            self.witness.start()
+            self.ask("member", "add-witness", self.witness.address, "--token", self.witness.token)
 
     def add(self, machine: Server) -> None:
         token = self.ask("token", "create").strip()
