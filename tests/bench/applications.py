@@ -56,12 +56,16 @@ KEEPALIVED = """vrrp_instance web {{
 Figures = dict[str, list[float]]
 
 
-def applications(bench: Bench) -> None:
+def run_isolated(bench: Bench, what: str) -> Figures:
     if why := isolation.why_not(bench.options.program):
         raise Skipped(why)
     bench.remove_cluster()
-    arguments = ["measure", bench.options.program, bench.folder, min(bench.options.rounds, 10)]
-    found = json.loads(run(sys.executable, __file__, *arguments, deadline=1800).stdout)
+    arguments = [what, bench.options.program, bench.folder, min(bench.options.rounds, 10)]
+    return json.loads(run(sys.executable, __file__, *arguments, deadline=1800).stdout)
+
+
+def applications(bench: Bench) -> None:
+    found = run_isolated(bench, "measure")
     for fault in FAULTS:
         what = f"wait for an application whose machine is {fault}"
         peer = found.get(f"keepalived, {fault}")
@@ -84,7 +88,8 @@ def applications(bench: Bench) -> None:
 
 def start_guards(site: Site) -> list[Guard]:
     guards = [site.guard(machine, NAME).start() for machine in site.nodes]
-    wait_for(lambda: len(status_of(site.leader(), NAME)["standbys"]) == 2, LONG, "two standbys")
+    others = len(guards) - 1
+    wait_for(lambda: len(status_of(site.leader(), NAME)["standbys"]) == others, LONG, "standbys")
     site.answer("/count")
     return guards
 
@@ -286,9 +291,10 @@ def main() -> None:
     isolation.enter()
     random.seed(1)
     with tempfile.TemporaryDirectory(dir=parent) as folder:
-        site = Site(Path(folder).resolve(), Path(program).resolve())
+        site = Site(Path(folder).resolve(), Path(program).resolve(), witness=what == "witness")
+        action = {"measure": measure, "soak": soak, "witness": failovers}[what]
         try:
-            print(json.dumps({"measure": measure, "soak": soak}[what](site.start(), int(count))))
+            print(json.dumps(action(site.start(), int(count))))
         finally:
             site.clear()
 

@@ -39,6 +39,7 @@ from resources import amplification, resources
 from small import bulk, fifty, lag, native, parallel, reads, spread, writes
 from table import markdown
 from wear import wear
+from witness import witness
 
 from harness import ROOT, Hung
 
@@ -52,7 +53,7 @@ PARTS = {
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
         switchover, failover, restarts, real, guarded, wear, applications, half_faults, peers, distance,
-        amplification, backup, files, growth, five, large, joining, twenty, litefs,
+        amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 
