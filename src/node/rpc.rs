@@ -164,7 +164,7 @@ mod tests {
             [&METHODS[..], &Membership::METHODS, &[WriteCall::NUMBER, <LitefsCall>::NUMBER]]
                 .concat();
         all.sort_unstable();
-        assert_eq!(all, (64..=74).chain(80..=91).collect::<Vec<u8>>());
+        assert_eq!(all, (64..=75).chain(80..=91).collect::<Vec<u8>>());
     }
 
     #[test]
@@ -175,6 +175,11 @@ mod tests {
         EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);
         CursorsCall::assert_wire(84, br#"{"url":{"term":2,"id":9}}"#, b"{}");
         ReportCall::assert_wire(85, b"", REPORT.as_bytes());
+        let earlier = REPORT.replace(r#""witness":null,"#, "");
+        assert_eq!(
+            ReportCall::write_answer(&serde_json::from_str(&earlier).unwrap()).unwrap(),
+            REPORT
+        );
         let standing = br#"{"standing":null,"settings":{"a":{"value":1,"version":[5,2]}}}"#;
         StandingCall::assert_wire(86, standing, standing);
         ApplicationsCall::assert_wire(87, br#""IsSupported""#, br#"{"Ok":{"Done":{"index":9}}}"#);
@@ -192,7 +197,7 @@ mod tests {
         r#""indeterminate":[],"snapshots":[],"backups":[],"unpublished_files":[],"unpublished_age_ms":0,"#,
         r#""blocks":{"format":2,"bytes":0,"missing_bytes":0,"lost_bytes":0,"under_replicated_bytes":0,"#,
         r#""missing_bytes_by_member":{}},"webhooks":[],"config_differences":[],"catch_up_failures":[],"#,
-        r#""applications":[],"drained":[],"safety":{"level":"safe","problems":[]}},"#,
+        r#""applications":[],"drained":[],"witness":null,"safety":{"level":"safe","problems":[]}},"#,
         r#""disk_bytes":8,"disk_free_bytes":4,"certificates_expire_seconds":{"ca":7},"locked":[],"diverged":[]}"#,
     );
 }
