@@ -13,6 +13,7 @@ from operators import Failed
 from harness import Hung, isolation, run
 from harness.partitions import between
 from harness.processes import TIMEOUT_FACTOR, wait_until
+from harness.witness import wait_until_vote_is_free
 
 NAMES = ("cut-in-close", "lease-ends", "machine-lost")
 # The lease of the nodes' locks. It is so short that the longer cuts and pauses of other faults end it too.
@@ -33,6 +34,9 @@ def wait_ready(world):
     """The fault before this one may not be over."""
     if not world.daemons.gets_ready(PROGRESS * TIMEOUT_FACTOR):
         raise Failed(f"the nodes are not ready within {PROGRESS} s")
+    if world.daemons.witness:
+        # A node cannot go on without a partner that holds the vote.
+        wait_until_vote_is_free(world.daemons.nodes)
 
 
 def others(world, node):
@@ -40,7 +44,8 @@ def others(world, node):
 
 
 def cut_off(world, node):
-    world.network.cut(between([node.name], [each.name for each in others(world, node)]))
+    voters = [each.name for each in others(world, node)] + ["witness"] * bool(world.daemons.witness)
+    world.network.cut(between([node.name], voters))
 
 
 @contextmanager
