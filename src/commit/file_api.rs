@@ -168,6 +168,11 @@ pub trait DatabaseFiles: Send + Sync {
         Vec::new()
     }
 
+    /// Rule 54: whether one of its handles stems from an earlier epoch of an application.
+    fn has_fenced_handle(&self) -> bool {
+        false
+    }
+
     /// The size that the main file has once the WAL is copied into it.
     fn complete_size(&self) -> Option<u64> {
         None

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::error::Result;
+use super::instance::Instance;
 use super::open::OpenFile;
 use super::publish::Cause;
 use super::queue::Kind;
@@ -49,6 +50,11 @@ impl Files {
             open.draft.lock().fence();
         }
         Ok(())
+    }
+
+    /// Rule 54: the handles of this instance never write again.
+    pub fn fence(&self, instance: Instance) -> Result<()> {
+        self.open_file(instance).map(|open| open.draft.lock().fence())
     }
 
     /// Rule 55: frees all locks in a directory, in a transaction that always changes the tree. The log then refuses

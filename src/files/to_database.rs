@@ -376,7 +376,7 @@ impl Files {
     }
 
     /// Gives up the instance that is the database from now on: `preferred`, or else the newest one that is open. `take`
-    /// gets it with its handles, and with whether each may write.
+    /// gets it with its handles, and with whether each may write. Rule 54: a fenced instance never becomes a database.
     pub fn hand_over(
         &self,
         entry: &Entry,
@@ -388,7 +388,7 @@ impl Files {
         let unchanged =
             all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
                 let draft = open.draft.lock();
-                (draft.state.change == Change::None).then_some(draft)
+                (draft.state.change == Change::None && !draft.state.is_fenced).then_some(draft)
             });
         let newest = unchanged
             .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version));

@@ -7,12 +7,12 @@ import socket
 import socketserver
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from harness import LONG, PROGRAM, SqlError, is_alive, run, wait_for
-from harness.applications import Program
+from harness.applications import Program, shell
 from harness.client_network import FRONT, add_own_address, client_network, ip, plug_in
 from harness.guards import (
     LONG_LEASE,
@@ -320,6 +320,51 @@ def test_handles_of_an_earlier_epoch_stay_fenced_when_the_application_returns(si
         kept = f"import glob; list(map(read, glob.glob('../lost+found/{name}/*-notes')))"
         assert wait_for(lambda: program(kept), LONG, "the draft in lost+found") == ["stale"]
         assert program("read('notes')") == "first"
+    check_counts(holder, name, answers)
+
+
+# What a program opens before the application moves away, and how it tries to write after the return.
+UNUSED_HANDLES = {
+    "a connection that has not opened the wal-index": (
+        "connection = sqlite3.connect('counts.db', 0.2, isolation_level=None)",
+        "connection.execute('DELETE FROM counts')",
+    ),
+    "a connection to a file that is not yet a database": (
+        "connection = sqlite3.connect('empty.db', 0.2, isolation_level=None)",
+        "connection.execute('CREATE TABLE stale(a)')",
+    ),
+    "a plain handle of a database": (
+        "plain = open('closed.db', 'r+b', 0)",
+        "plain.write(b'stale'); os.fsync(plain)",
+    ),
+}
+
+
+def test_a_handle_stays_fenced_when_it_is_first_used_after_the_return(site, name):
+    """Rule 54: the first use opens another file, or turns a file into a database or back."""
+    holder, other = site.followers()
+    start(site, name, holder, *LONG_LEASE, standbys=[other])
+    directory = holder.mount / name
+    shell(directory / "closed.db", "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+    with ExitStack() as stack:
+        programs = {case: stack.enter_context(Program(directory)) for case in UNUSED_HANDLES}
+        for case, (opening, _) in UNUSED_HANDLES.items():
+            programs[case](opening)
+        answers = []
+        for node in (other, holder):
+            other.ask_cli("app", "move", name, "--to", node.name)
+            answers.append(site.answer("/count"))
+        attempt = (
+            "wrote = False\nwith contextlib.suppress(OSError, sqlite3.Error): {}; wrote = True"
+        )
+        for case, (_, writing) in UNUSED_HANDLES.items():
+            programs[case]("import contextlib\n" + attempt.format(writing))
+        assert [case for case, program in programs.items() if program("wrote")] == []
+        # The handles that stay open do not hinder the present epoch.
+        shell(directory / "empty.db", "CREATE TABLE fresh(a)")
+        assert shell(directory / "empty.db", ".tables").stdout.split() == ["fresh"]
+        shell(directory / "closed.db", "INSERT INTO t VALUES (2)")
+        assert shell(directory / "closed.db", "SELECT sum(a) FROM t").stdout.split() == ["3"]
     check_counts(holder, name, answers)
 
 

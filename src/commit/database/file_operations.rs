@@ -353,6 +353,10 @@ impl DatabaseFiles for Database {
         of_main.map(|(handle, _)| *handle).collect()
     }
 
+    fn has_fenced_handle(&self) -> bool {
+        !self.state.lock().handles.fenced.is_empty()
+    }
+
     fn complete_size(&self) -> Option<u64> {
         self.has_frames().then(|| u64::from(self.store.pages()) * u64::from(self.store.page_size()))
     }

@@ -58,6 +58,16 @@ impl Handles {
         self.fenced = self.open.keys().copied().collect();
     }
 
+    /// Rule 54: whether the request comes from a connection that was open at the last fence. SQLite opens the wal-index
+    /// only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so that handle may be newer than the fence. It
+    /// holds SHARED through the handle of the database file by then.
+    pub fn is_fenced(&self, request: LockRequest) -> bool {
+        let is_of_owner =
+            |handle| self.open.get(handle).is_some_and(|it| it.lockers.contains(&request.owner));
+        self.fenced.contains(&request.handle)
+            || (request.file == LockFile::Shm && self.fenced.iter().any(is_of_owner))
+    }
+
     /// Records which owner locks through which handle.
     pub fn note_locker(&mut self, request: LockRequest, mode: JournalMode) {
         let Some(opened) = self.open.get_mut(&request.handle) else { return };

@@ -89,8 +89,7 @@ impl Database {
     /// Rule 54: whether this is a request for the write lock through a handle that must not write.
     fn is_fenced_off(&self, state: &State, request: LockRequest) -> bool {
         let is_fenced_off = request.is_to_write()
-            && (state.handles.fenced.contains(&request.handle)
-                || !self.shared.is_granted(&self.name));
+            && (state.handles.is_fenced(request) || !self.shared.is_granted(&self.name));
         if is_fenced_off {
             let why = "this database belongs to an application that runs elsewhere, or that has moved since the \
                        program opened it; litefs-py app list shows where it runs";
@@ -155,8 +154,7 @@ impl Database {
             self.step_in(state, Event::WriteFailed(request), deferred);
             return self.shared.left_requests.lock().push(reply);
         }
-        self.is_writer_fenced
-            .store(state.handles.fenced.contains(&request.handle), Ordering::SeqCst);
+        self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let has_own_index = state.gate.locks().has_own_index(request.owner);
         // SQLite also takes this lock when it finds the header damaged, and then reads the header again

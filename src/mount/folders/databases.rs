@@ -85,6 +85,10 @@ impl Call<'_> {
         let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: true };
         let handles = known.files.main_handles();
         handles.iter().try_for_each(|handle| self.files.open(instance, handle.0, true, opener))?;
+        // Rule 54. The handles of a file share one draft, so they are fenced together.
+        if known.files.has_fenced_handle() {
+            self.files.fence(instance)?;
+        }
         if own.is_none() {
             self.folders.aliases.write().insert(node, instance);
         }
