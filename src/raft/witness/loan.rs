@@ -111,6 +111,9 @@ impl Loan<'_> {
                     logged = text;
                 }
                 sleep(self.link.patience).await;
+                if !self.is_needed() {
+                    logged.clear();
+                }
                 continue;
             }
             logged.clear();
@@ -131,6 +134,12 @@ impl Loan<'_> {
 
     fn is_holder(&self, record: &Record) -> bool {
         record.voter == Some(self.trio.witness) && record.holder == Some(self.node.id)
+    }
+
+    /// Whether the partner is lost, or the record names this node.
+    fn is_needed(&self) -> bool {
+        *self.contact.borrow() == Contact::Lost
+            || self.link.last().is_ok_and(|answer| self.is_holder(&answer.record))
     }
 
     fn check(&self, record: &Record) -> Result<(), NoLoan> {
