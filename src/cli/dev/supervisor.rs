@@ -231,8 +231,11 @@ impl Cluster<'_> {
         slot.ended = None;
         self.until_ready(&[index]).await?;
         self.write_ready()?;
-        let may_write = self.has_majority() || self.witness.is_some();
-        let writes = if may_write { "" } else { "; writes wait until a quorum runs" };
+        let writes = match (self.has_majority(), &self.witness) {
+            (true, _) => "",
+            (false, Some(_)) => "; writes wait unless the witness lends it its vote",
+            (false, None) => "; writes wait until a quorum runs",
+        };
         say(&format!("{name} serves again{writes}"));
         Ok(pid)
     }
