@@ -67,9 +67,11 @@ impl Files {
         let databases = Arc::clone(&self.tree.databases);
         let group = Arc::clone(&databases.shared().group);
         let others = group.others();
+        // This is decided once. After a later change, `next` would name former voters, which may never answer.
+        let is_changing = !next.nodes.is_empty() && next.nodes != group.quorum_set().voters();
         let voters = move || {
             let mut voters = group.write_quorum_set();
-            if !next.nodes.is_empty() && next.nodes != group.quorum_set().voters() {
+            if is_changing {
                 voters.join(next.nodes.clone());
             }
             voters

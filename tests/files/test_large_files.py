@@ -257,6 +257,21 @@ def test_voters_change_only_when_a_quorum_of_them_has_the_blocks(tmp_path, progr
         assert len(blocks_of(second)) == 2
 
 
+def test_a_block_stops_waiting_for_a_voter_that_is_removed(tmp_path, program_in):
+    with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (first, second):
+        first.init(write=["commit_timeout: 5m"]).start()
+        # The tree records a change of the voters only if it exists by then.
+        run("mkdir", first.mount / "directory")
+        second.become_member(first)
+        shutil.rmtree(second.data / "blocks", ignore_errors=True)
+        (second.data / "blocks").touch()
+        with program_in(first.mount) as program:
+            program.begin(f"write('f', random.randbytes({MIB}))")
+            wait_for(lambda: blocks_of(first), 20, "the block on the writer's node")
+            first.ask_cli("member", "remove", "n2")
+            assert program.finish() == {"value": None}
+
+
 def test_dropping_what_was_set_aside_keeps_the_last_copy_of_a_block(cluster, programs):
     a, b, _ = programs
     write_random(a, "f", MIB)
