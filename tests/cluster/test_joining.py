@@ -1,6 +1,7 @@
 """A node that joins, or was down for long, receives whole databases while others write. The transfer shows its
 progress, resumes after an interruption, and has only the pages that the node lacks."""
 
+import json
 import re
 import signal
 
@@ -110,3 +111,14 @@ def test_a_node_that_was_away_gets_only_the_pages_that_differ(pair):
     of, there = found[-1]
     assert 230 * MIB < there < of, found
     assert second.content(DB) == first.content(DB)
+
+
+def test_a_node_that_has_no_log_yet_does_not_call_itself_a_voter(tmp_path):
+    with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (first, second):
+        second.join(token(first.init().start()), first, check=True)
+        first.stop()
+        second.start(ready=False)
+        listed = wait_for(
+            lambda: second.ask_cli("member", "list", "--json", check=False).stdout, 20
+        )
+        assert {one["name"]: one["role"] for one in json.loads(listed)}["n2"] == "learner"

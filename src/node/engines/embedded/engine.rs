@@ -128,8 +128,12 @@ impl EmbeddedEngine {
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.raft.status();
         let (known, fitness) = (self.peers.known(), &self.services.fitness);
+        // The list of a new node is from its configuration, in which every member votes.
+        let me = self.peers.me();
+        let is_new = known.index.is_none() && !self.raft.membership().borrow().voters.contains(&me);
         let role = |id: &NodeId| match leader {
             Some(leader) if leader == *id => MemberRole::Leader,
+            _ if is_new && *id == me => MemberRole::Learner,
             _ if known.voters.contains(id) => MemberRole::Voter,
             _ => MemberRole::Learner,
         };
