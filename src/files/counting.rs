@@ -20,7 +20,8 @@ impl Files {
         self.fetched.lock().settled == Some(position) && self.tree.blocks.store.damaged().is_empty()
     }
 
-    /// Rule 76: a published block counts as missing unless it was seen on the disk. Blocks.
+    /// Rule 76: a published block counts as missing unless it was seen on the disk, or it is lost and no file uses it.
+    /// A restored cluster has the rows of such blocks until they expire. Blocks.
     pub fn count_blocks(&self) -> Result<BlockStatus> {
         if !self.exists() {
             return Ok(BlockStatus::default());
@@ -45,8 +46,10 @@ impl Files {
                 rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
             }
             for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
-                status.missing_bytes += block.bytes;
-                if fetched.lost.contains(&block.id) {
+                if !fetched.lost.contains(&block.id) {
+                    status.missing_bytes += block.bytes;
+                } else if tables.is_block_used(block.id)? {
+                    status.missing_bytes += block.bytes;
                     status.lost_bytes += block.bytes;
                 }
             }

@@ -128,13 +128,14 @@ impl Files {
                 self.fetched.lock().forget(block.id);
                 continue;
             }
+            let is_used = self.tree.read(|tables| tables.is_block_used(block.id))?;
             let mut known = self.fetched.lock();
             known.failed.insert(block.id);
             let Err(error @ BlockError::Lost(_)) = fetched else {
                 known.lost.remove(&block.id);
                 continue;
             };
-            if known.lost.insert(block.id) {
+            if known.lost.insert(block.id) && is_used {
                 tracing::error!(%error, "a part of a file cannot be read");
             }
         }

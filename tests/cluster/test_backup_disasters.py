@@ -8,7 +8,7 @@ import time
 import pytest
 from test_clocks import library, moved  # noqa: F401
 
-from harness import PROGRAM, ROOT, Machine, taken_down, wait_for
+from harness import PROGRAM, ROOT, Machine, run, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, configure, moment, refusal, rows
 
 DB = "app.db"
@@ -67,6 +67,26 @@ def test_a_new_cluster_is_restored_from_the_backup_alone(machines, first, target
     back_up(joiner)
     assert restored_rows(target) == 120
     assert restored_rows(target, "--position", position) == 80
+
+
+def test_a_restored_cluster_does_not_miss_the_blocks_of_removed_files(machines, first, target):
+    """The tree keeps their rows for two minutes, but a restore does not download them."""
+    new = machines[1]
+    run("dd", "if=/dev/urandom", f"of={first.mount}/replaced", "bs=1M", "count=1")
+    run("dd", "if=/dev/urandom", f"of={first.mount}/replaced", "bs=1M", "count=2")
+    back_up(first)
+    first.stop()
+    new.cli("init", "--cluster", "new", *new.place(), "--restore", target.url, check=True)
+    new.configure().start()
+
+    def blocks():
+        return new.by_socket("/cluster")[1]["blocks"]
+
+    wait_for(lambda: blocks()["bytes"] and not blocks()["missing_bytes"], 10, "no missing blocks")
+    assert (blocks()["bytes"], blocks()["lost_bytes"]) == (3 << 20, 0)
+    send_to(Target.in_folder(target.folder.with_name("another")), new)
+    back_up(new)
+    assert "is lost" not in new.log()
 
 
 @pytest.mark.parametrize("sign", ["still runs", "has written to it since"])

@@ -108,6 +108,10 @@ impl Tables<'_> {
         self.value("SELECT uses FROM blocks WHERE id = ?", [id])
     }
 
+    pub fn is_block_used(&self, id: BlockId) -> Result<bool> {
+        Ok(self.uses_of_block(id)?.is_some_and(|uses| uses > 0))
+    }
+
     /// Rule 64: fails if the block has expired.
     pub(super) fn add_uses_of_block(&self, id: BlockId, change: i64) -> Result<()> {
         let (published, block) =
