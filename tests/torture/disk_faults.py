@@ -129,6 +129,9 @@ def rot_while_stopped(world, rng):
     world.note(database=rot.name, pages=rot.pages(), how=how.name)
     world.daemons.release(node)
     wait_mended(world, rot)
+    if rot.name is None:
+        # The node had only just started, and listed no database yet.
+        return
     for aside in sorted((node.data / "aside").glob(f"{rot.name.rpartition('/')[2]}-*")):
         if str(aside) not in node.log():
             raise Failed(f"{aside} was set aside, and the log does not say so")
