@@ -7,13 +7,16 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::process::{Lineage, parent_and_start_ticks};
 use super::tables::{FileId, Locker};
 use litefs_py_base::clock::since_boot;
 
-const NAME: &str = "locks";
+/// The files of the holders, and of those that have lost their locks. Versions before 0.3.0 have only the first.
+const HOLDERS_FILE: &str = "locks";
+const LOST_FILE: &str = "lost-locks";
 
 /// Rule 84: it stands for the time of the last renewal if the locks need no lease. No clock reaches it.
 const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
@@ -89,28 +92,42 @@ pub struct Holdings {
     pub generation: u64,
 }
 
+fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
+    fs::read(path).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default()
+}
+
+/// Overwrites the file in place, so that a full disk rarely matters. The rest of a longer old list is never read.
+fn write(path: &Path, value: &impl Serialize) {
+    let write = || {
+        let bytes = postcard::to_allocvec(value).map_err(io::Error::other)?;
+        let file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+        file.write_all_at(&bytes, 0)
+    };
+    if let Err(error) = write() {
+        tracing::error!(%error, "the next daemon will not know which locks programs have");
+    }
+}
+
 impl Holdings {
-    pub fn load(folder: &Path) -> Self {
-        fs::read(folder.join(NAME))
-            .ok()
-            .and_then(|bytes| postcard::from_bytes(&bytes).ok())
-            .unwrap_or_default()
+    /// `is_resumed` says that programs still use the mount of the previous daemon.
+    pub fn load(folder: &Path, is_resumed: bool) -> Self {
+        let mut holdings: Self = read(&folder.join(HOLDERS_FILE));
+        if is_resumed {
+            holdings.lost = read(&folder.join(LOST_FILE));
+        } else {
+            holdings.holders.values_mut().for_each(|holder| holder.handle = None);
+            holdings.save_lost(folder);
+            holdings.save(folder);
+        }
+        holdings
     }
 
-    /// Overwrites the file in place, so that a full disk rarely matters. The rest of a longer old list is never read.
-    pub fn save(&self, folder: &Path) {
-        let write = || {
-            let bytes = postcard::to_allocvec(self).map_err(io::Error::other)?;
-            fs::File::options()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(folder.join(NAME))?
-                .write_all_at(&bytes, 0)
-        };
-        if let Err(error) = write() {
-            tracing::error!(%error, "the next daemon will not know which locks programs have");
-        }
+    fn save(&self, folder: &Path) {
+        write(&folder.join(HOLDERS_FILE), self);
+    }
+
+    fn save_lost(&self, folder: &Path) {
+        write(&folder.join(LOST_FILE), &self.lost);
     }
 
     /// A transaction that began at `began` has renewed the lease, or has found that none is needed.
@@ -121,7 +138,9 @@ impl Holdings {
         folder: &Path,
     ) {
         if let Some((locker, holder)) = granted {
-            self.lost.remove(&locker);
+            if self.lost.remove(&locker).is_some() {
+                self.save_lost(folder);
+            }
             self.holders.insert(locker, holder);
             self.generation += 1;
         }
@@ -130,7 +149,9 @@ impl Holdings {
     }
 
     pub fn release(&mut self, which: impl Fn(&Locker, &Holder) -> bool, folder: &Path) {
-        self.lost.retain(|locker, holder| !which(locker, holder));
+        if self.lost.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
+            self.save_lost(folder);
+        }
         if self.holders.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
             self.save(folder);
         }
@@ -147,6 +168,8 @@ impl Holdings {
         if !lost.is_empty() {
             self.lost.extend(lost.iter().copied());
             self.generation += 1;
+            // In this order, the next daemon finds each holder in at least one of the files.
+            self.save_lost(folder);
             self.save(folder);
         }
         lost

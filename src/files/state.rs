@@ -151,7 +151,7 @@ impl Files {
         durable::make_folder(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
         let (draft_folder, mut drafts) = Draft::load_all(&folder, is_resumed)?;
-        let mut holdings = Holdings::load(&folder);
+        let mut holdings = Holdings::load(&folder, is_resumed);
         holdings.confirmed = (lease.clock)();
         if !is_resumed {
             for draft in &mut drafts {
@@ -160,11 +160,10 @@ impl Files {
                 draft.state.is_fenced |= !draft.state.is_overdue;
                 draft.note();
             }
-            holdings.holders.values_mut().for_each(|holder| holder.handle = None);
-            holdings.save(&folder);
         }
-        let open =
-            drafts.into_iter().map(|draft| (draft.instance(), Arc::new(OpenFile::new(draft))));
+        let open = drafts
+            .into_iter()
+            .map(|draft| (draft.instance(), Arc::new(OpenFile::inherited(draft))));
         let runtime = databases.shared().runtime.clone();
         let new_names = NewNames::load(&folder, is_resumed)?;
         let tree = Arc::new(Tree::new(databases, blocks, folder, expiry, new_names));

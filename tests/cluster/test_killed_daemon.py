@@ -11,7 +11,7 @@ import pytest
 
 from harness import LONG, PROGRAM, Client, is_alive, isolation, wait_for
 from harness.machine import Machine, taken_down
-from harness.processes import children, end_process, spawn
+from harness.processes import end_process, helper_of, spawn
 
 WRITEV = {"x86_64": 20, "aarch64": 66}
 
@@ -34,14 +34,6 @@ def is_gone(pid):
     with suppress(FileNotFoundError, ProcessLookupError):
         return not is_alive(pid) and len(os.listdir(f"/proc/{pid}/task")) <= 1
     return True
-
-
-def helper_of(node):
-    """Returns a list, which is empty if the helper has ended."""
-    while True:
-        # A thread may end while its children are read.
-        with suppress(FileNotFoundError, ProcessLookupError):
-            return children(node.pid)
 
 
 def is_notifying(pid):

@@ -1,11 +1,14 @@
 """flock and lockf, for the whole cluster."""
 
 import os
+import signal
 import time
+from contextlib import suppress
 
 import pytest
 
 from harness import shell, wait_for
+from harness.processes import helper_of
 
 TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
 
@@ -74,6 +77,30 @@ def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, se
     wait_for(lambda: set_aside(b, "state") == ["late"], 30, "its copy")
     settle()
     assert a("read('state')") == "next"
+
+
+def test_a_lock_shows_the_newest_version_if_the_daemon_dies_before_it_tells_the_kernel(
+    cluster, goes_on, programs, settle
+):
+    """Rule 70. The daemon drops the kernel's pages through its helper process, which is stopped here."""
+    a, b, _ = programs
+    a("write('counter', '1')")
+    descriptor = a("f = os.open('counter', os.O_RDWR); os.pread(f, 1, 0); f")
+    settle()
+    b("write('counter', '2', 'r+'); os.utime('counter', (1, 1))")
+    settle()
+    (helper,) = helper_of(a.node)
+    os.kill(helper, signal.SIGSTOP)
+    try:
+        a.begin("flock(f, LOCK_EX); os.pread(f, 1, 0).decode()")
+        opened = f"/proc/{a.process.pid}/fd/{descriptor}"
+        wait_for(lambda: os.stat(opened).st_mtime == 1, 20, "the new version in the daemon")
+        cluster.kill(a.node)
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(helper, signal.SIGKILL)
+    cluster.restart(a.node)
+    assert a.finish() == {"value": "2"}
 
 
 def test_records_that_two_nodes_lock_are_both_updated(programs, settle, set_aside):

@@ -128,6 +128,25 @@ def test_a_process_whose_lease_has_ended_publishes_nothing(
         assert texts == ["old.", "next", "old.", "written"]
 
 
+def test_the_next_daemon_knows_that_a_process_has_lost_its_lock(cluster, goes_on, programs, settle):
+    """lock-protects, Rule 37."""
+    a, b, _ = programs
+    a("write('counter', '1'); flock(lock := open('lock', 'w'), LOCK_EX)")
+    settle()
+    warning = "a program has lost its lock"
+    warnings = a.node.log().count(warning)
+    cluster.pause(a.node)
+    b("flock(lock := open('lock'), LOCK_EX); write('counter', '5', 'r+')", deadline=60)
+    cluster.heal()
+    wait_for(lambda: a.node.log().count(warning) > warnings, 30, "the loss of the lock")
+    cluster.restart(a.node)
+    assert a.errno("write('counter', '2', 'r+')") == "EIO"
+    a.answer("lock.close()")
+    wait_for(lambda: not a.errno("write('own', 'written')"), 30, "a write without the lock")
+    settle()
+    assert b("read('counter')") == "5"
+
+
 def test_readers_go_on_when_the_majority_is_lost_during_a_mkdir(
     cluster, programs, program_on, settle, tmp_path, measured
 ):

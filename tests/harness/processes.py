@@ -13,6 +13,7 @@ import signal
 import socket
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 # No operation may take this many seconds. commit_timeout is 15 s by default.
@@ -114,6 +115,14 @@ def count_threads(pid):
 def children(pid):
     lists = Path(f"/proc/{pid}/task").glob("*/children")
     return [int(child) for path in lists for child in path.read_text().split()]
+
+
+def helper_of(node):
+    """Returns a list, which is empty if the helper has ended."""
+    while True:
+        # A thread may end while its children are read.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            return children(node.pid)
 
 
 def cpu_seconds_of_tree(pid):

@@ -69,4 +69,11 @@ impl OpenFile {
             appends: Mutex::default(),
         }
     }
+
+    /// Rule 70: the previous daemon may have changed the draft, and ended before it told the kernel.
+    pub(super) fn inherited(draft: Draft) -> Self {
+        let open = Self::new(draft);
+        open.cache.lock().changes = 1;
+        open
+    }
 }
