@@ -43,11 +43,13 @@ const REPORTS_MAX: usize = 4096;
 struct LagMeter {
     /// What is not applied yet, and when the leader last reported it.
     reports: VecDeque<(Instant, u64)>,
+    /// As of when this node was last up to date. It never moves backwards.
+    up_to_date: Option<Instant>,
 }
 
 impl LagMeter {
     /// `committed` is the leader's last report: its time, and the committed index. Returns the time as of which this
-    /// node is up to date, if it has reached a report.
+    /// node is up to date.
     fn update(&mut self, committed: (Instant, u64), applied: Option<u64>) -> Option<Instant> {
         // While the leader commits nothing, only the time of its last report moves on.
         self.reports.pop_back_if(|last| last.1 == committed.1);
@@ -57,7 +59,9 @@ impl LagMeter {
         self.reports.push_back(committed);
         let reached =
             std::iter::from_fn(|| self.reports.pop_front_if(|report| applied >= Some(report.1)));
-        reached.last().map(|(at, _)| at)
+        // The last report of a deposed leader is from before its own term.
+        self.up_to_date = self.up_to_date.max(reached.last().map(|(at, _)| at));
+        self.up_to_date
     }
 }
 
@@ -155,21 +159,24 @@ impl NodeGroup {
                         self.hear_majority();
                     }
                     if self.quorum_age().is_some_and(|age| age < QUORUM_FRESH) {
-                        *self.up_to_date.lock() = Some(now);
+                        lag_meter.up_to_date = Some(now);
                     }
-                    lag_meter = LagMeter::default();
+                    lag_meter.reports.clear();
                 }
                 Some(leader) if self.mesh.peer_state(leader) == Some(PeerEventKind::Up) => {
                     self.touch();
                     let applied = status.applied.map(|entry| entry.index);
-                    let committed = raft.leader_committed();
-                    if let Some(at) = committed.and_then(|word| lag_meter.update(word, applied)) {
-                        *self.up_to_date.lock() = Some(at);
+                    if let Some(committed) = raft.leader_committed() {
+                        lag_meter.update(committed, applied);
                     }
                     acknowledged = None;
                 }
-                _ => (acknowledged, lag_meter) = (None, LagMeter::default()),
+                _ => {
+                    acknowledged = None;
+                    lag_meter.reports.clear();
+                }
             }
+            *self.up_to_date.lock() = lag_meter.up_to_date;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -320,16 +327,24 @@ mod tests {
         assert_eq!(lag_meter.update((at(0), 7), None), None, "it has nothing yet");
         assert_eq!(lag_meter.update((at(1), 7), Some(7)), Some(at(1)));
         // Heartbeats arrive, but no entries: it is not up to date.
-        assert_eq!(lag_meter.update((at(2), 8), Some(7)), None);
-        assert_eq!(lag_meter.update((at(900), 9), Some(7)), None);
+        assert_eq!(lag_meter.update((at(2), 8), Some(7)), Some(at(1)));
+        assert_eq!(lag_meter.update((at(900), 9), Some(7)), Some(at(1)));
         // Under load there is always more to apply, and it keeps up all the same.
         assert_eq!(lag_meter.update((at(950), 12), Some(8)), Some(at(2)));
         assert_eq!(lag_meter.update((at(960), 13), Some(12)), Some(at(950)));
         assert_eq!(lag_meter.update((at(970), 13), Some(13)), Some(at(970)));
         // After a long time without entries it gets nearly all at once.
         for second in 1..=100 {
-            assert_eq!(lag_meter.update((at(second * 1000), 13 + second), Some(13)), None);
+            assert_eq!(lag_meter.update((at(second * 1000), 13 + second), Some(13)), Some(at(970)));
         }
         assert_eq!(lag_meter.update((at(100_050), 114), Some(112)), Some(at(99_000)));
+    }
+
+    #[test]
+    fn a_deposed_leader_does_not_lag_by_its_whole_term() {
+        let elected = Instant::now();
+        let deposed = Some(elected + Duration::from_hours(1));
+        let mut lag_meter = LagMeter { up_to_date: deposed, ..LagMeter::default() };
+        assert_eq!(lag_meter.update((elected, 7), Some(900)), deposed);
     }
 }
