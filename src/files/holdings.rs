@@ -17,6 +17,8 @@ use litefs_py_base::clock::since_boot;
 /// The files of the holders, and of those that have lost their locks. Versions before 0.3.0 have only the first.
 const HOLDERS_FILE: &str = "locks";
 const LOST_FILE: &str = "lost-locks";
+/// The parents of both kinds of holders. Earlier versions can read the other two files only without them.
+const PARENTS_FILE: &str = "lock-parents";
 
 /// Rule 84: it stands for the time of the last renewal if the locks need no lease. No clock reaches it.
 const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
@@ -36,6 +38,9 @@ impl Default for Lease {
     }
 }
 
+/// A pid with the start time of its process, because a later process can get the same pid.
+type Process = (u32, Option<u64>);
+
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Holder {
     /// `None`: the mount has ended. The lock then stays until the process does.
@@ -52,6 +57,10 @@ impl Holder {
         Self { handle: Some(handle), pid, start_ticks, parent }
     }
 
+    fn process(&self) -> Process {
+        (self.pid, self.start_ticks)
+    }
+
     fn is_alive(&self) -> bool {
         parent_and_start_ticks(self.pid).is_some_and(|(_, ticks)| Some(ticks) == self.start_ticks)
     }
@@ -62,7 +71,7 @@ impl Holder {
 
     /// Whether the process of `other` had this lock on a mount that has ended.
     pub(super) fn is_left_by(&self, other: &Self) -> bool {
-        self.handle.is_none() && (self.pid, self.start_ticks) == (other.pid, other.start_ticks)
+        self.handle.is_none() && self.process() == other.process()
     }
 
     /// Whether a process works under this lock: it is the holder, or descends from it. `flock 9` in a script ends at
@@ -119,6 +128,10 @@ impl Holdings {
             holdings.save_lost(folder);
             holdings.save(folder);
         }
+        let parents: BTreeMap<Process, Option<u32>> = read(&folder.join(PARENTS_FILE));
+        for holder in holdings.holders.values_mut().chain(holdings.lost.values_mut()) {
+            holder.parent = parents.get(&holder.process()).copied().flatten();
+        }
         holdings
     }
 
@@ -128,6 +141,12 @@ impl Holdings {
 
     fn save_lost(&self, folder: &Path) {
         write(&folder.join(LOST_FILE), &self.lost);
+    }
+
+    fn save_parents(&self, folder: &Path) {
+        let all = self.holders.values().chain(self.lost.values());
+        let parents: BTreeMap<_, _> = all.map(|holder| (holder.process(), holder.parent)).collect();
+        write(&folder.join(PARENTS_FILE), &parents);
     }
 
     /// A transaction that began at `began` has renewed the lease, or has found that none is needed.
@@ -142,6 +161,7 @@ impl Holdings {
                 self.save_lost(folder);
             }
             self.holders.insert(locker, holder);
+            self.save_parents(folder);
             self.generation += 1;
         }
         (self.renewed, self.confirmed) = (if needs_lease { began } else { WITHOUT_LEASE }, began);

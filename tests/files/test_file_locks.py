@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from harness import shell, wait_for
+from harness import run, shell, wait_for
 from harness.processes import helper_of
 
 TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
@@ -94,7 +94,7 @@ def test_a_lock_shows_the_newest_version_if_the_daemon_dies_before_it_tells_the_
     try:
         a.begin("flock(f, LOCK_EX); os.pread(f, 1, 0).decode()")
         opened = f"/proc/{a.process.pid}/fd/{descriptor}"
-        wait_for(lambda: os.stat(opened).st_mtime == 1, 20, "the new version in the daemon")
+        wait_for(lambda: run("stat", "-Lc%Y", opened).stdout == "1\n", 20, "the daemon's new version")
         cluster.kill(a.node)
     finally:
         with suppress(ProcessLookupError):

@@ -128,19 +128,24 @@ def test_a_process_whose_lease_has_ended_publishes_nothing(
         assert texts == ["old.", "next", "old.", "written"]
 
 
-def test_the_next_daemon_knows_that_a_process_has_lost_its_lock(cluster, goes_on, programs, settle):
-    """lock-protects, Rule 37."""
+def test_the_next_daemon_knows_that_a_process_has_lost_its_lock(
+    cluster, goes_on, programs, program_on, settle
+):
+    """lock-protects, Rule 37. One process locks by itself, and the other as a script does, with `flock 9`."""
     a, b, _ = programs
+    script = program_on(a.node)
     a("write('counter', '1'); flock(lock := open('lock', 'w'), LOCK_EX)")
+    script("os.dup2(os.open('script-lock', os.O_CREAT | os.O_WRONLY), 99)")
+    assert script("os.spawnlp(os.P_WAIT, 'flock', 'flock', '99')") == 0
     settle()
     warning = "a program has lost its lock"
     warnings = a.node.log().count(warning)
     cluster.pause(a.node)
     b("flock(lock := open('lock'), LOCK_EX); write('counter', '5', 'r+')", deadline=60)
     cluster.heal()
-    wait_for(lambda: a.node.log().count(warning) > warnings, 30, "the loss of the lock")
+    wait_for(lambda: a.node.log().count(warning) > warnings + 1, 30, "the loss of the locks")
     cluster.restart(a.node)
-    assert a.errno("write('counter', '2', 'r+')") == "EIO"
+    assert [one.errno("write('counter', '2', 'r+')") for one in (a, script)] == ["EIO"] * 2
     a.answer("lock.close()")
     wait_for(lambda: not a.errno("write('own', 'written')"), 30, "a write without the lock")
     settle()
