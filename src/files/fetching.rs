@@ -1,5 +1,6 @@
 //! Fetches the blocks that this node lacks, in the order of their publication, and reads all blocks for damage.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use futures::future::join_all;
 
 use super::error::{FileError, Result};
 use super::state::Files;
-use super::tables::Format;
+use super::tables::{Format, ROOT};
 use litefs_py_blocks::{Block, BlockError, BlockId};
 
 /// How many rows are read in one transaction, and how many blocks are fetched at the same time.
@@ -25,6 +26,8 @@ const SCRUB_CURSOR: &str = "scrub-cursor";
 #[derive(Default)]
 pub(super) struct Fetcher {
     retried: Option<Instant>,
+    /// The lost blocks whose files the log has not named yet.
+    newly_lost: BTreeSet<BlockId>,
 }
 
 /// How many bytes the scrub may read now, and when that was computed.
@@ -72,7 +75,7 @@ impl Files {
         self.report_progress(cursor);
         for blocks in again.chunks(FETCHES_AT_ONCE) {
             fetcher.retried = Some(Instant::now());
-            self.fetch_some(blocks)?;
+            self.fetch_some(blocks, fetcher)?;
             self.report_progress(cursor);
         }
         self.for_published(cursor, |rows| {
@@ -87,11 +90,14 @@ impl Files {
                 let next;
                 (next, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
                 let blocks = next.iter().map(|(_, block)| *block);
-                self.fetch_some(&blocks.filter(|block| !store.has(block)).collect::<Vec<_>>())?;
+                let missing: Vec<_> = blocks.filter(|block| !store.has(block)).collect();
+                self.fetch_some(&missing, fetcher)?;
                 self.report_progress(next.last().map_or(*number, |(last, _)| *last));
             }
             Ok(())
         })?;
+        self.log_files_with(&fetcher.newly_lost)?;
+        fetcher.newly_lost.clear();
         self.count_blocks()?;
         let mut fetched = self.fetched.lock();
         fetched.settled = fetched.failed.is_empty().then_some(position);
@@ -107,7 +113,7 @@ impl Files {
     }
 
     /// It fails only if no other block could be fetched now either.
-    fn fetch_some(&self, blocks: &[Block]) -> Result<()> {
+    fn fetch_some(&self, blocks: &[Block], fetcher: &mut Fetcher) -> Result<()> {
         if blocks.is_empty() {
             return Ok(());
         }
@@ -128,15 +134,27 @@ impl Files {
                 self.fetched.lock().forget(block.id);
                 continue;
             }
-            let is_used = self.tree.read(|tables| tables.is_block_used(block.id))?;
             let mut known = self.fetched.lock();
             known.failed.insert(block.id);
-            let Err(error @ BlockError::Lost(_)) = fetched else {
+            if !matches!(fetched, Err(BlockError::Lost(_))) {
                 known.lost.remove(&block.id);
-                continue;
-            };
-            if known.lost.insert(block.id) && is_used {
-                tracing::error!(%error, "a part of a file cannot be read");
+            } else if known.lost.insert(block.id) {
+                fetcher.newly_lost.insert(block.id);
+            }
+        }
+        Ok(())
+    }
+
+    /// No index leads from a block to its files, so this reads the rows of all files.
+    fn log_files_with(&self, lost: &BTreeSet<BlockId>) -> Result<()> {
+        let mut cursor = Some(ROOT).filter(|_| !lost.is_empty());
+        while let Some(after) = cursor {
+            let paths;
+            (paths, cursor) =
+                self.tree.read(|tables| tables.paths_with_blocks(lost, after, ROWS_AT_ONCE))?;
+            for path in paths {
+                let path = String::from_utf8_lossy(&path);
+                tracing::error!(?path, "a part of a file cannot be read");
             }
         }
         Ok(())

@@ -439,6 +439,8 @@ def test_blocks_that_a_recovery_has_lost_return_and_reach_the_backup(tmp_path, p
         wait_for(lambda: metric(first, "block_lost_bytes") == 2 * MIB, 20, "the loss")
         incomplete = back_up(first, check=False)
         assert incomplete.returncode == DATA and "lacks 2.0 MiB" in incomplete.stderr
+        lost = re.compile(r'a part of a file cannot be read path="(.*)"')
+        wait_for(lambda: lost.findall(first.log()) == ["f", "g"], 20, "the names in the log")
         assert not stored(target)
         with program_in(first.mount) as program:
             program("write('again', random.Random('f').randbytes(1 << 20))")

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use rusqlite::{Params, params};
 
-use super::layout::{from_bytes, to_bytes};
+use super::entries::FileId;
+use super::layout::{block_of, from_bytes, to_bytes};
 use super::schema::Tables;
 use crate::error::{FileError, Result};
 use litefs_py_base::NodeId;
@@ -110,6 +111,28 @@ impl Tables<'_> {
 
     pub fn is_block_used(&self, id: BlockId) -> Result<bool> {
         Ok(self.uses_of_block(id)?.is_some_and(|uses| uses > 0))
+    }
+
+    /// Looks at the next `count` files after the id `after`. Returns the paths of those that use one of `blocks`, and
+    /// the last id that it has looked at.
+    pub fn paths_with_blocks(
+        &self,
+        blocks: &BTreeSet<BlockId>,
+        after: FileId,
+        count: i64,
+    ) -> Result<(Vec<Vec<u8>>, Option<FileId>)> {
+        let query =
+            "SELECT id FROM entries WHERE id > ? AND mode & 61440 = 32768 ORDER BY id LIMIT ?";
+        let files: Vec<FileId> = self.rows(query, [after, count], |row| row.get(0))?;
+        let mut paths = Vec::new();
+        for file in &files {
+            let mut used = self.pieces(*file)?.into_iter().filter_map(block_of);
+            if used.any(|(block, _)| blocks.contains(&block)) {
+                // A file that was removed a moment ago has no path.
+                paths.extend(self.path(*file).ok());
+            }
+        }
+        Ok((paths, files.last().copied()))
     }
 
     /// Rule 64: fails if the block has expired.
