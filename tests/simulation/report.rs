@@ -48,6 +48,7 @@ pub fn print(
         ("rolled_back", COUNTS.rolled_back.load(Ordering::Relaxed)),
         ("files", COUNTS.files.load(Ordering::Relaxed)),
         ("loans", COUNTS.loans.load(Ordering::Relaxed)),
+        ("wipes", COUNTS.wipes.load(Ordering::Relaxed)),
         ("instances", COUNTS.instances.load(Ordering::Relaxed)),
         ("cached_locks", COUNTS.cached_locks.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),

@@ -120,6 +120,10 @@ struct World {
     excused: Vec<bool>,
     /// The witness's record.
     record: Record,
+    /// The nodes that may have the only copy of something: they have asked for a loan, or their partner was wiped.
+    indispensable: BTreeSet<usize>,
+    /// The last life of each node before its disk was wiped.
+    wiped: BTreeMap<usize, u64>,
     ended: u64,
     verbose: bool,
 }
@@ -131,10 +135,7 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     let mut chance = Chance::new(seed.wrapping_mul(77));
     let (plan, work) = plan::plan(seed, &mut chance, base);
     for node in 1..=plan.nodes {
-        // The directories are created durably, as `node::data_folder` does it.
-        for part in ["raft", "staged", "dbs", "aside"] {
-            std::fs::create_dir_all(base.join(format!("n{node}")).join(part)).unwrap();
-        }
+        disk::format(&base.join(format!("n{node}")));
     }
     std::fs::create_dir_all(base.join("graves")).unwrap();
     machine().disk.follow(base);
@@ -178,6 +179,8 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         joining: (1..=nodes).collect(),
         excused: vec![false; nodes + 1],
         record: Record::default(),
+        indispensable: BTreeSet::new(),
+        wiped: BTreeMap::new(),
         ended: 0,
         verbose,
         sim,

@@ -16,10 +16,14 @@ impl World {
     /// A swap may arrive seconds late, even after the restart of its sender.
     pub(super) fn ask_witness(&mut self, from: Life, request: Bytes, call: u64) {
         let net = self.sim.net.clone();
-        if net.is_cut(from.node, ADDRESS) {
+        // A loan to a node that has lost its disk needs `recover`, which the simulation does not have.
+        let is_wiped = self.wiped.get(&from.node).is_some_and(|life| from.life <= *life);
+        if net.is_cut(from.node, ADDRESS) || is_wiped {
             return;
         }
         let swap: Option<Record> = serde_json::from_slice(&request).unwrap();
+        self.indispensable
+            .extend(swap.as_ref().and_then(|next| next.holder).map(|id| id.0 as usize));
         let chance = &mut machine().chance;
         let has_faults = !self.calm && machine().now > 2_000 * MILLI;
         if swap.is_some() && has_faults && chance.one_in(6) {
@@ -50,6 +54,35 @@ impl World {
         }
     }
 
+    /// Rule 93: a node that has never worked alone gets an empty disk, at any moment of its partner's loan or outside of
+    /// one. The partner has everything, and must go on.
+    fn wipe(&mut self) {
+        let has_vote = |node| {
+            self.up(node).is_some_and(|up| {
+                let membership = up.raft.membership().borrow().clone();
+                !membership.joint
+                    && membership.witness.is_some()
+                    && membership.witness == self.record.voter
+            })
+        };
+        let is_expendable = |node: &usize| {
+            self.status[*node] == Status::Runs
+                && !self.indispensable.contains(node)
+                && has_vote(3 - node)
+        };
+        let Some(node) = self.nodes().find(is_expendable).filter(|_| self.joining.is_empty())
+        else {
+            return;
+        };
+        self.lose(node);
+        self.tell(&format!("n{node} gets an empty disk"));
+        machine().disk.wipe(node);
+        self.wiped.insert(node, self.lives[node]);
+        self.joining.insert(node);
+        self.indispensable.insert(3 - node);
+        add(&COUNTS.wipes);
+    }
+
     /// Returns the pause before the next fault, in which a loan can sometimes end.
     pub(super) fn witness_fault(&mut self) -> u64 {
         let (net, chance) = (self.sim.net.clone(), &mut machine().chance);
@@ -58,6 +91,8 @@ impl World {
             0 => net.cut(node, ADDRESS, true),
             1 => net.cut(ADDRESS, node, true),
             2 | 3 => self.lose(node),
+            // Without the witness, a node with an empty disk would leave no quorum. So a seed has only one of these faults.
+            4 | 8 | 9 if self.seed.is_multiple_of(2) => self.wipe(),
             4 => {
                 if let Some(up) = self.leader().and_then(|leader| self.up(leader)) {
                     self.tell("the witness is removed");

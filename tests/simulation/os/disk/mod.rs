@@ -164,6 +164,13 @@ fn read_at(file: c_int, offset: u64, len: u64) -> Vec<u8> {
     bytes
 }
 
+/// Creates the directories of a node durably, as `node::data_folder` does it.
+pub fn format(folder: &Path) {
+    for part in ["raft", "staged", "dbs", "aside"] {
+        std::fs::create_dir_all(folder.join(part)).unwrap();
+    }
+}
+
 impl Disk {
     /// Begins to track the files of each node, in the subdirectories `n1`, `n2`, ... of `base`.
     pub fn follow(&mut self, base: &Path) {

@@ -73,6 +73,17 @@ impl Disk {
         }
         self.quiet = false;
     }
+
+    /// Gives a node that is down an empty disk.
+    pub fn wipe(&mut self, node: usize) {
+        self.files.retain(|_, file| file.node != node);
+        self.names.retain(|name| name.node != node);
+        let (folder, grave) = (self.base.join(format!("n{node}")), self.grave());
+        self.quietly(|| {
+            std::fs::rename(&folder, grave).unwrap();
+            super::format(&folder);
+        });
+    }
 }
 
 fn find(folder: &Path, paths: &mut BTreeMap<u64, PathBuf>) {
