@@ -15,8 +15,6 @@ use litefs_py_raft::{self as raft, RaftError};
 
 /// How long one change of Raft's membership may take.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A learner may vote once it lacks at most this many entries.
-const LAG_MAX_ENTRIES: u64 = 256;
 
 type Reasons = BTreeMap<NodeId, String>;
 
@@ -127,7 +125,7 @@ impl Membership {
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
             if !self.mesh.is_up(*id) {
                 reasons.insert(*id, "the leader cannot reach it".into());
-            } else if !progress.has_caught_up(*id, LAG_MAX_ENTRIES) {
+            } else if !progress.has_caught_up(*id) {
                 reasons.insert(*id, "it has not caught up with the log yet".into());
             }
         }

@@ -6,6 +6,9 @@ use std::time::Duration;
 use crate::types::Member;
 use litefs_py_base::{EntryId, NodeId};
 
+/// Commits may wait for a node that lacks at most this many entries.
+const LAG_MAX_ENTRIES: u64 = 256;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Leader,
@@ -58,13 +61,13 @@ pub struct RaftStatus {
 }
 
 impl RaftStatus {
-    /// Whether the log of another node lacks at most `within` entries of this leader. A node that
+    /// Whether the log of another node lacks at most [`LAG_MAX_ENTRIES`] of this leader. A node that
     /// needs a snapshot first has not caught up, however few entries it lacks: a snapshot may have
     /// gigabytes, and if the node voted, commits would have to wait for it.
-    pub fn has_caught_up(&self, id: NodeId, within: u64) -> bool {
+    pub fn has_caught_up(&self, id: NodeId) -> bool {
         let Some(peer) = self.peers.get(&id) else { return false };
         let purged = self.purged.map_or(0, |entry| entry.index);
-        peer.lag <= within && peer.matched.is_some_and(|at| at.index >= purged)
+        peer.lag <= LAG_MAX_ENTRIES && peer.matched.is_some_and(|at| at.index >= purged)
     }
 }
 
@@ -86,14 +89,16 @@ mod tests {
             purged,
             log_bytes: 0,
             quorum_age: None,
-            peers: [(NodeId(2), PeerProgress { matched, lag: 10 })].into(),
+            peers: [(NodeId(2), PeerProgress { matched, lag: LAG_MAX_ENTRIES })].into(),
             members: BTreeMap::new(),
             voters: Vec::new(),
         };
-        assert!(status(entry(50), entry(40)).has_caught_up(NodeId(2), 10));
-        assert!(!status(entry(50), entry(40)).has_caught_up(NodeId(2), 9));
-        assert!(!status(entry(50), entry(51)).has_caught_up(NodeId(2), 10));
-        assert!(!status(None, None).has_caught_up(NodeId(2), 10));
-        assert!(!status(entry(60), None).has_caught_up(NodeId(3), 10));
+        let mut peer = status(entry(50), entry(40));
+        assert!(peer.has_caught_up(NodeId(2)));
+        peer.peers.values_mut().for_each(|progress| progress.lag += 1);
+        assert!(!peer.has_caught_up(NodeId(2)));
+        assert!(!status(entry(50), entry(51)).has_caught_up(NodeId(2)));
+        assert!(!status(None, None).has_caught_up(NodeId(2)));
+        assert!(!status(entry(60), None).has_caught_up(NodeId(3)));
     }
 }

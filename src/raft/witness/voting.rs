@@ -17,8 +17,6 @@ use litefs_py_logic::cluster::Registration;
 use litefs_py_witness::{Owner, Record};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Without the witness, commits wait for the partner. So it may lack at most this many entries.
-const LAG_MAX_ENTRIES: u64 = 256;
 
 fn failed(why: &impl ToString) -> RaftError {
     RaftError::Witness(why.to_string())
@@ -60,9 +58,7 @@ impl RaftNode {
         let status = self.status();
         let mut others = status.voters.iter().filter(|id| **id != status.id);
         !self.works_alone()
-            && others.all(|id| {
-                self.inner.links.reaches(id.0) && status.has_caught_up(*id, LAG_MAX_ENTRIES)
-            })
+            && others.all(|id| self.inner.links.reaches(id.0) && status.has_caught_up(*id))
     }
 
     async fn has_lost_record(&self, voter: NodeId) -> bool {
