@@ -16,6 +16,7 @@ use super::node::Litefs;
 use super::process::supervisor::{Launcher, supervise};
 use super::tunnel::incoming_tunnels;
 use litefs_py_base::durable;
+use litefs_py_base::procfs::own_program;
 use litefs_py_mesh::StreamHandler;
 
 /// How often a stopping primary checks whether a quorum is still reachable.
@@ -44,7 +45,7 @@ impl Litefs {
         }
         let server = ConsulServer::open().await.map_err(LitefsError::Port)?;
         let url = server.url().map_err(LitefsError::Port)?;
-        let program = std::env::current_exe().map_err(LitefsError::Program)?;
+        let program = own_program().map_err(LitefsError::Program)?;
         self.spawn(server.serve(Arc::clone(self)));
         self.spawn(keep_attached(Arc::clone(self)));
         self.spawn(watch_lease(Arc::clone(self)));

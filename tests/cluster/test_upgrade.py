@@ -68,3 +68,14 @@ def test_a_configuration_of_an_earlier_version_is_read(path):
             assert now == before, where
 
     kept(wrote, shown, "")
+
+
+def test_a_restart_after_the_program_was_replaced_runs_the_new_one(make_cluster, tmp_path):
+    program, new = tmp_path / "litefs-py", tmp_path / "new"
+    shutil.copy(PROGRAM, program)
+    cluster = make_cluster(nodes=1, program=program)
+    shutil.copy(PROGRAM, new)
+    new.replace(program)
+    (node,) = cluster.nodes
+    cluster.restart(node)
+    assert program.samefile(f"/proc/{node.pid}/exe")

@@ -6,7 +6,8 @@ mod mounts;
 mod stat;
 mod status;
 
-use std::fs;
+use std::path::PathBuf;
+use std::{fs, io};
 
 pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
 pub use stat::Stat;
@@ -22,6 +23,14 @@ pub fn pids() -> impl Iterator<Item = u32> {
 pub fn program_of(pid: u32) -> Option<String> {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     Some(name.trim_end().to_owned())
+}
+
+/// The path of this program. After an upgrade, the kernel marks it as deleted (`proc_pid_exe(5)`), and the path leads to
+/// the new version.
+pub fn own_program() -> io::Result<PathBuf> {
+    let path = std::env::current_exe()?;
+    let replaced = path.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+    Ok(replaced.map_or_else(|| path.clone(), Into::into))
 }
 
 #[cfg(test)]

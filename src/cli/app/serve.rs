@@ -14,6 +14,7 @@ use crate::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
+use litefs_py_base::procfs::own_program;
 use litefs_py_guard::definition::{Definition, Installation, SERVICE};
 use litefs_py_guard::{Settings, Workload};
 
@@ -56,7 +57,7 @@ struct Machine {
 pub fn run(Args { target }: &Args) -> Result<(), Failure> {
     let config = Cluster::open(target, "")?.config;
     logging::init(&config.log)?;
-    let program = std::env::current_exe().map_err(|error| {
+    let program = own_program().map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot find this program: {error}"))
     })?;
     let machine = Arc::new(Machine { target: target.clone(), program });

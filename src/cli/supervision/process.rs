@@ -128,7 +128,7 @@ impl Process {
         });
         let log = log.transpose()?;
         let log_start = log.as_ref().and_then(|log| log.metadata().ok()).map_or(0, |m| m.len());
-        let me = std::env::current_exe().map_err(|error| {
+        let me = litefs_py_base::procfs::own_program().map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot find the path of this program: {error}"))
         })?;
         let program = std::env::var_os(PROGRAM_VARIABLE).unwrap_or_else(|| me.clone().into());

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::clock::since_boot;
 use crate::error::GuardError;
 use crate::tool;
+use litefs_py_base::procfs::own_program;
 
 /// The first two are emptied at a reboot.
 const PERMITS: &str = "/run/litefs-py-permits";
@@ -63,15 +64,6 @@ pub fn word(path: &Path) -> String {
 /// One word of a command line in a unit file (`systemd.service(5)`).
 pub fn quoted(path: &Path) -> String {
     word(path).replace('$', "$$")
-}
-
-/// The path of this program. After an upgrade, the kernel marks it as deleted (`proc_pid_exe(5)`).
-fn own_program() -> io::Result<PathBuf> {
-    let path = std::env::current_exe()?;
-    Ok(path
-        .to_str()
-        .and_then(|it| it.strip_suffix(" (deleted)"))
-        .map_or(path.clone(), PathBuf::from))
 }
 
 /// Leaves an equal file alone, so that systemd needs no reload for it.

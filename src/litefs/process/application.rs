@@ -81,7 +81,7 @@ impl Application {
 /// Starts a process that the kernel kills when the daemon ends, so that no application writes to a
 /// dead mount.
 fn spawn(command: &[String]) -> std::io::Result<Child> {
-    Command::new(std::env::current_exe()?)
+    Command::new(litefs_py_base::procfs::own_program()?)
         .args(["dev-child", "--parent", &std::process::id().to_string(), "--"])
         .args(command)
         .kill_on_drop(true)

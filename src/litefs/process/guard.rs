@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
-use litefs_py_base::procfs::Stat;
+use litefs_py_base::procfs::{Stat, own_program};
 
 /// The interval at which the daemon sends a byte.
 pub const BEAT: Duration = Duration::from_millis(100);
@@ -42,7 +42,7 @@ pub const SILENT: i32 = 124;
 /// # Errors
 /// The command could not be started or watched.
 pub fn run(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
-    let mut child = Command::new(std::env::current_exe()?)
+    let mut child = Command::new(own_program()?)
         .args(["dev-child", "--parent", &std::process::id().to_string(), "--"])
         .args(command)
         .stdin(Stdio::null())
