@@ -1,7 +1,6 @@
 """A node that joins, or was down for long, receives whole databases while others write. The transfer shows its
 progress, resumes after an interruption, and has only the pages that the node lacks."""
 
-import json
 import re
 import signal
 
@@ -118,7 +117,4 @@ def test_a_node_that_has_no_log_yet_does_not_call_itself_a_voter(tmp_path):
         second.join(token(first.init().start()), first, check=True)
         first.stop()
         second.start(ready=False)
-        listed = wait_for(
-            lambda: second.ask_cli("member", "list", "--json", check=False).stdout, 20
-        )
-        assert {one["name"]: one["role"] for one in json.loads(listed)}["n2"] == "learner"
+        assert wait_for(second.members, 20)["n2"] == "learner"

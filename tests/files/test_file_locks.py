@@ -94,7 +94,9 @@ def test_a_lock_shows_the_newest_version_if_the_daemon_dies_before_it_tells_the_
     try:
         a.begin("flock(f, LOCK_EX); os.pread(f, 1, 0).decode()")
         opened = f"/proc/{a.process.pid}/fd/{descriptor}"
-        wait_for(lambda: run("stat", "-Lc%Y", opened).stdout == "1\n", 20, "the daemon's new version")
+        wait_for(
+            lambda: run("stat", "-Lc%Y", opened).stdout == "1\n", 20, "the daemon's new version"
+        )
         cluster.kill(a.node)
     finally:
         with suppress(ProcessLookupError):

@@ -8,7 +8,9 @@ import subprocess
 import sys
 import textwrap
 import time
+from contextlib import contextmanager
 from pathlib import Path
+from typing import ClassVar
 
 from harness.processes import (
     LONG,
@@ -20,7 +22,8 @@ from harness.processes import (
     wait_for,
 )
 
-SQLITE_CLIENT = Path(__file__).with_name("sqlite_client.py")
+# Without `site`, Python starts sooner.
+SQLITE_CLIENT = [sys.executable, "-IS", Path(__file__).with_name("sqlite_client.py")]
 ROVER = Path(__file__).with_name("rover.py")
 
 # SQLite's busy timeout in seconds for a Client, unless a test sets another. Some tests wait until it expires.
@@ -66,7 +69,7 @@ class Client:
 
     def __init__(self, database, timeout=BUSY):
         self.process = subprocess.Popen(
-            [sys.executable, SQLITE_CLIENT, "serve", str(database), str(timeout)],
+            [*SQLITE_CLIENT, "serve", str(database), str(timeout)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             preexec_fn=die_with_parent,
@@ -130,6 +133,40 @@ class Client:
         self.kill()
 
 
+class ReusedClient(Client):
+    """A process that makes one connection after another. Starting Python costs far more than most statements."""
+
+    # The idle processes by their environment, in which some tests name a library to preload.
+    idle: ClassVar[dict[frozenset, list["ReusedClient"]]] = {}
+
+    def __init__(self):
+        # It ends when its input does. `die_with_parent` would end it with the thread that has started it.
+        pipe = subprocess.PIPE
+        self.process = subprocess.Popen([*SQLITE_CLIENT, "serve"], stdin=pipe, stdout=pipe)
+        self.unread = b""
+
+    @classmethod
+    @contextmanager
+    def connected(cls, database, timeout):
+        """The process is used again only if it has closed the connection."""
+        environment = frozenset((os.environ | {"PYTEST_CURRENT_TEST": ""}).items())
+        idle = cls.idle.setdefault(environment, [])
+        try:
+            client = idle.pop()
+        except IndexError:
+            client = cls()
+        try:
+            client.start(connect=[str(database), timeout])
+            client.finish()
+            yield client
+            client.start(close=True)
+            client.finish()
+        except BaseException:
+            client.kill()
+            raise
+        idle.append(client)
+
+
 # One call of a Program may make hundreds of changes, and each of them is a transaction.
 MANY_OPERATIONS = 4 * LONG
 
@@ -185,7 +222,7 @@ class Writer:
         self.who, self.log = who, Path(log)
         arguments = [database, timeout, who, log, pause, statement or INSERT]
         self.process = subprocess.Popen(
-            [sys.executable, SQLITE_CLIENT, "write", *map(str, arguments)],
+            [*SQLITE_CLIENT, "write", *map(str, arguments)],
             preexec_fn=die_with_parent,
         )
 

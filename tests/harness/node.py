@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from harness.api import UnixConnection, request, try_request
-from harness.applications import BUSY, BUSY_DEADLINE, Client, content
+from harness.applications import BUSY, BUSY_DEADLINE, Client, ReusedClient, content
 from harness.processes import LONG, TIMEOUT_FACTOR, end_process, is_alive, spawn, wait_for
 
 
@@ -91,10 +91,9 @@ class Node:
 
     def sql(self, name, *statements, timeout=BUSY_DEADLINE, deadline=LONG):
         """Runs the statements on a new connection, and returns the rows of the last one."""
-        with self.client(name, timeout) as client:
+        with ReusedClient.connected(self.db(name), timeout) as client:
             for statement in statements:
                 rows = client.run(statement, deadline=deadline)
-            client.close()
             return rows
 
     def content(self, name):

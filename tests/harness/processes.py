@@ -29,8 +29,9 @@ class Hung(Exception):
     """A process on the mount gave no answer in time (bounded-answer)."""
 
 
-def wait_until(condition, seconds, pause=0.01):
-    """Polls `condition`, and returns its first true result, or its last result at the deadline."""
+def wait_until(condition, seconds, pause=0.01 * TIMEOUT_FACTOR):
+    """Polls `condition`, and returns its first true result, or its last result at the deadline. Tests that share the
+    processors poll less often."""
     end = time.monotonic() + seconds
     while not (result := condition()) and time.monotonic() <= end:
         time.sleep(pause)

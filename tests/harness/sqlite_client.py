@@ -1,18 +1,18 @@
 """Applications on the mount. Each is a separate process, so that a hanging daemon cannot hang the tests.
 
-    sqlite_client.py serve DATABASE TIMEOUT            one request and one answer a line, as JSON
+    sqlite_client.py serve [DATABASE TIMEOUT]          one request and one answer a line, as JSON
     sqlite_client.py write DATABASE TIMEOUT NAME LOG PAUSE STATEMENT
                                                 repeats the statement, with :who and :k, until SIGTERM
 
 Nothing but Python's own sqlite3: a stock client. TIMEOUT is SQLite's busy timeout, in seconds.
 """
 
-import hashlib
 import json
 import signal
 import sqlite3
 import sys
 import time
+import zlib
 
 
 def connect(path, timeout):
@@ -54,13 +54,17 @@ def ltx_checksum(image):
 
 def content_hash(connection):
     """Hashes the schema and the rows, independently of the layout of the pages."""
-    digest = hashlib.sha256()
+    crc = 0
     for line in connection.iterdump():
-        digest.update(line.encode())
-    return digest.hexdigest()
+        crc = zlib.crc32(line.encode(), crc)
+    return f"{crc:08x}"
 
 
 def answer(connection, request):
+    if "close" in request:
+        # This setting belongs to the process, and would outlast the connection.
+        sqlite3.connect(":memory:").execute("PRAGMA temp_store_directory = ''")
+        return {"rows": connection.close()}
     if "hash" in request:
         return {"rows": content_hash(connection)}
     if "checksum" in request:
@@ -73,12 +77,15 @@ def answer(connection, request):
     return {"rows": rows}
 
 
-def serve(path, timeout):
-    connection = connect(path, timeout)
+def serve(*database):
+    connection = connect(*database) if database else None
     for line in sys.stdin:
-        start = time.monotonic()
+        start, request = time.monotonic(), json.loads(line)
         try:
-            said = answer(connection, json.loads(line))
+            if "connect" in request:
+                connection, said = connect(*request["connect"]), {"rows": None}
+            else:
+                said = answer(connection, request)
         except sqlite3.Error as error:
             said = describe(error)
         said["seconds"] = time.monotonic() - start

@@ -107,7 +107,9 @@ class Site:
     def answers(url, process, log):
         assert process.poll() is None, log.read_text()
         try:
-            return httpx.get(f"{url}/health/liveness", timeout=5).status_code in (200, 503)
+            # Otherwise each poll would load all CA certificates, which takes 0.1 s.
+            answer = httpx.get(f"{url}/health/liveness", timeout=5, verify=False)
+            return answer.status_code in (200, 503)
         except httpx.TransportError:
             return False
 
