@@ -6,6 +6,7 @@ It is run by crun where there is one, else by unshare and chroot, always in name
 import hashlib
 import json
 import os
+import re
 import signal
 from contextlib import suppress
 
@@ -13,8 +14,10 @@ import pytest
 from conftest import need
 from containers import Unpacked, crun_command, make_image
 
-from harness import Client, run, spawn, wait_for
+from harness import Client, DevCluster, run, spawn, wait_for
+from harness.fixtures import taking_down
 from harness.processes import free_port
+from harness.witness import wait_until_vote_is_free, witness_of
 
 VERSION = "org.opencontainers.image.version"
 
@@ -251,6 +254,30 @@ def test_a_container_without_a_configuration_says_what_to_do(ran):
     ran.start()
     assert ran.process.wait(30) == 78, ran.log()
     assert "/etc/litefs-py/config.yml" in ran.log()
+
+
+@pytest.fixture
+def pair(tmp_path):
+    with taking_down() as clusters:
+        clusters.append(DevCluster(tmp_path / "dev", nodes=2))
+        yield clusters[0].start()
+
+
+def test_a_container_is_a_witness_and_keeps_its_record(ran, pair):
+    """It runs the command of docs/witness.md, with a port of its own."""
+    address = f"127.0.0.1:{free_port()}"
+    command = ["witness", "--data-dir", "/var/lib/litefs-py", "--listen", address]
+    ran.start(*command)
+    token = wait_for(lambda: re.search(r"(lfsw1\.\S+)\s", ran.log()), 30, "the token")[1]
+    add = ["member", "add-witness", address, "--token", token]
+    pair.command(*add, "--config", pair.leader().config)
+    wait_until_vote_is_free(pair.nodes)
+    assert ran.ends(signal.SIGTERM) == 0, ran.log()
+    ran.start(*command)
+    leader, (follower,) = pair.leader(), pair.followers()
+    pair.kill(leader)
+    wait_for(lambda: witness_of(follower).get("holder") == follower.name, 30, "the loan")
+    follower.sql("app.db", "CREATE TABLE t(a)")
 
 
 def test_applications_outlive_the_daemon_of_a_container(ran):
