@@ -13,8 +13,13 @@ def id_file(node):
 def test_the_most_advanced_node_gets_the_id_when_no_member_has_it(cluster, db):
     """converges, caught-up."""
     *behind, ahead = cluster.nodes
+    # A primary that dies before its daemon has recorded the tenure counts as less advanced than its replicas.
+    tenure = ahead.data / "litefs-daemon/last-tenure"
+    wait_for(tenure.exists, 10, "the first tenure")
     if not ahead.is_primary():
+        earlier = tenure.read_text()
         assert ahead.litefs("/promote", "POST")[0] == 200
+        wait_for(lambda: tenure.read_text() != earlier, 10, "the new primary's tenure")
     wait_for(lambda: cluster.primaries() == [ahead], 10, "the last node to be the only primary")
     cluster_id = id_file(ahead).read_text()
     for node in behind:
