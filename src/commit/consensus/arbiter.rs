@@ -29,6 +29,9 @@ use litefs_py_logic::cluster::{
 /// The delay before a recall is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
+/// A recall that has arrived is repeated this often, until the lock is released.
+const RECALL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How often the leader looks for orphaned proposals and tries to settle them.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -312,11 +315,11 @@ impl Arbiter {
         let Some(arbiter) = self.me.upgrade() else { return };
         self.runtime.spawn(async move {
             let request = Request::Recall { term, database: database.clone(), ticket };
-            // The table recalls each hold only once, so the recall is retried until it arrives. A node that has just
-            // come back may reach the leader before the leader reaches it.
-            while arbiter.holds(term, &database, node) {
+            // The table recalls each hold only once, and the node sends its release only once. That release can be lost,
+            // and a daemon that has just started does not know the leader yet.
+            while arbiter.holds(term, &database, (node, ticket)) {
                 match ask(&arbiter.group, node, &request, CALL_TIMEOUT).await {
-                    Ok(_) => return,
+                    Ok(_) => tokio::time::sleep(RECALL_INTERVAL).await,
                     Err(error) => {
                         tracing::debug!(node = node.0, %error, "the recall of a lock failed; retrying");
                         tokio::time::sleep(RETRY_DELAY).await;
@@ -326,9 +329,9 @@ impl Arbiter {
         });
     }
 
-    fn holds(&self, term: u64, database: &DatabaseName, node: NodeId) -> bool {
+    fn holds(&self, term: u64, database: &DatabaseName, hold: (NodeId, Ticket)) -> bool {
         self.leading.lock().as_ref().is_some_and(|leading| {
-            leading.term == term && leading.table.holder(database) == Some(node)
+            leading.term == term && leading.table.hold(database) == Some(hold)
         })
     }
 

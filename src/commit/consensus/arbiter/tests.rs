@@ -1,4 +1,4 @@
-//! Tests Rule 14 at the moment when a node becomes the leader.
+//! Tests Rule 14 at the moment when a node becomes the leader, and that no lock waits for a lost message.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -14,10 +14,14 @@ use litefs_py_raft::IncomingDatabase;
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 
-/// A group whose log accepts every command and applies none.
-struct Alone(watch::Sender<Leadership>, Mutex<Vec<Command>>);
+/// A group whose log accepts every command and applies none. It confirms and records the calls to other nodes.
+struct Alone(watch::Sender<Leadership>, Mutex<Vec<Command>>, watch::Sender<Vec<Bytes>>);
 
 impl Alone {
+    fn new(leadership: watch::Sender<Leadership>) -> Self {
+        Self(leadership, Mutex::default(), watch::Sender::default())
+    }
+
     fn abandoned(&self) -> Vec<TransactionId> {
         let log = self.1.lock();
         let abandoned = log.iter().filter(|command| matches!(command, Command::Abandon { .. }));
@@ -70,8 +74,14 @@ impl Group for Alone {
         async { Ok(()) }.boxed()
     }
 
-    fn call(&self, _: NodeId, _: Bytes, _: Duration) -> BoxFuture<'_, Result<Bytes, GroupError>> {
-        async { Err(GroupError::call("nobody is there")) }.boxed()
+    fn call(
+        &self,
+        _: NodeId,
+        request: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
+        self.2.send_modify(|calls| calls.push(request));
+        async { Ok(Answer::Ok.encode().unwrap()) }.boxed()
     }
 
     fn keep_staged(&self, _: [u8; 32], _: u64) {}
@@ -137,7 +147,7 @@ fn transaction(name: &DatabaseName) -> Command {
 async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() {
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
     let leadership = watch::Sender::new(elected);
-    let group: SharedGroup = Arc::new(Alone(leadership.clone(), Mutex::default()));
+    let group: SharedGroup = Arc::new(Alone::new(leadership.clone()));
     let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SystemClock::default());
     let arbiter =
@@ -172,7 +182,7 @@ struct Leading {
 
 async fn leading() -> Leading {
     let leading = Leadership { term: 7, leader: Some(ME), ready: true };
-    let group = Arc::new(Alone(watch::Sender::new(leading), Mutex::default()));
+    let group = Arc::new(Alone::new(watch::Sender::new(leading)));
     let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SetClock::default());
     let (in_group, its_clock) = (Arc::clone(&group) as _, Arc::clone(&clock) as _);
@@ -220,5 +230,25 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
     };
     timeout(10 * SETTLE_INTERVAL, settled).await.expect("it is settled");
     assert_eq!(group.abandoned(), [command.id()]);
+    running.abort();
+}
+
+/// bounded-answer: the holder confirms a recall, but its release never arrives.
+#[tokio::test]
+async fn a_recall_is_repeated_until_the_lock_is_released() {
+    let Leading { group, arbiter, running, .. } = &leading().await;
+    let (name, ticket) =
+        (DatabaseName::new("app.db").unwrap(), Ticket { boot: Boot(1), number: 1 });
+    assert_eq!(arbiter.request(7, name.clone(), OTHER, ticket).await, Answer::Granted { index: 9 });
+    let mut waiter = Box::pin(arbiter.request(7, name.clone(), ME, ticket));
+    assert!(futures::poll!(waiter.as_mut()).is_pending());
+
+    let recall = Request::Recall { term: 7, database: name.clone(), ticket }.encode().unwrap();
+    let mut calls = group.2.subscribe();
+    let repeated = calls.wait_for(|calls| calls.iter().filter(|call| **call == recall).count() > 1);
+    assert!(timeout(10 * RECALL_INTERVAL, repeated).await.is_ok(), "it was recalled only once");
+
+    arbiter.release(7, &name, OTHER, ticket);
+    assert_eq!(waiter.await, Answer::Granted { index: 9 });
     running.abort();
 }
