@@ -7,12 +7,12 @@
 Nothing but Python's own sqlite3: a stock client. TIMEOUT is SQLite's busy timeout, in seconds.
 """
 
+import hashlib
 import json
 import signal
 import sqlite3
 import sys
 import time
-import zlib
 
 
 def connect(path, timeout):
@@ -54,10 +54,10 @@ def ltx_checksum(image):
 
 def content_hash(connection):
     """Hashes the schema and the rows, independently of the layout of the pages."""
-    crc = 0
+    digest = hashlib.sha256()
     for line in connection.iterdump():
-        crc = zlib.crc32(line.encode(), crc)
-    return f"{crc:08x}"
+        digest.update(line.encode())
+    return digest.hexdigest()
 
 
 def answer(connection, request):
