@@ -380,7 +380,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// This node does not lead, or the other one does not catch up or take over in time. Then this
-    /// node continues to lead.
+    /// node continues to lead, or campaigns again.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
         if !self.inner.leadership.borrow().me_leading {
             return Err(RaftError::NotLeader);
@@ -388,7 +388,8 @@ impl RaftNode {
         if to == self.inner.id {
             return Ok(());
         }
-        transfer::transfer_leadership(&self.inner.raft, self.inner.id, to).await
+        let timers = &self.inner.services.elections.timers;
+        transfer::transfer_leadership(&self.inner.raft, timers, self.inner.id, to).await
     }
 
     /// The process of a node is known to be dead. If it was the leader, this node campaigns at

@@ -4,19 +4,27 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::metrics;
+use super::timers::Timers;
+use super::view::View;
 use crate::RaftError;
 use crate::state::machine::Raft;
 use crate::types::Types;
-use litefs_py_base::NodeId;
+use crate::wire::{WireVote, WireVoteRequest};
+use litefs_py_base::{EntryId, NodeId, panics};
 
 /// How long the other voter may take to catch up, and then again to become leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until `to` has all entries, and then until another node than `me` leads.
-pub async fn transfer_leadership(raft: &Raft, me: NodeId, to: NodeId) -> Result<(), RaftError> {
+pub async fn transfer_leadership(
+    raft: &Raft,
+    timers: &Timers,
+    me: NodeId,
+    to: NodeId,
+) -> Result<(), RaftError> {
     if !raft.voter_ids().any(|voter| voter == to.0) {
         return Err(RaftError::NoVoter(to));
     }
@@ -36,10 +44,31 @@ pub async fn transfer_leadership(raft: &Raft, me: NodeId, to: NodeId) -> Result<
         let entries = last.saturating_sub(matched(&metrics).unwrap_or(0));
         return Err(RaftError::Behind { node: to, entries, waited: TRANSFER_TIMEOUT });
     }
-    let triggered = raft.trigger().transfer_leader(to.0).await;
-    triggered.map_err(|error| RaftError::Stopped(error.to_string()))?;
+    let patience = timers.lease(Instant::now()) + timers.draw_election_timeout();
+    // A caller that gives up must not leave the transfer half done.
+    tokio::spawn(panics::watch_task(resign(raft.clone(), to, patience)));
     let handed_over =
         metrics::until(raft, |metrics| metrics.current_leader.is_some_and(|leader| leader != me.0));
     let handed_over = timeout(TRANSFER_TIMEOUT, handed_over).await;
     handed_over.map_err(|_| RaftError::Timeout(TRANSFER_TIMEOUT))?
+}
+
+/// Asks `to` to campaign, and stops leading after `patience` at the latest, so that this node can be elected again.
+///
+/// openraft never gives up a transfer. Its leader takes no writes, sends no heartbeats and does not campaign until it learns
+/// of a newer term (`transfer_to` in `proposer/leader.rs`, 0.10.0-alpha.37). If `to` dies, a cluster with a witness has no
+/// other node that could begin that term.
+async fn resign(raft: Raft, to: NodeId, patience: Duration) {
+    let is_asked = raft.trigger().transfer_leader(to.0).await.is_ok();
+    let Some(view) = View::of(&raft).await.ok().filter(|view| is_asked && view.is_leader) else {
+        return;
+    };
+    sleep(patience).await;
+    // This is the vote that `to` would ask for. It changes nothing if this node has voted in that term already. Nobody
+    // counts the answer, and a real request of `to` is still checked against this node's log.
+    let term = view.vote.term + 1;
+    let vote = WireVote { term, node: to.0, committed: false };
+    let request = WireVoteRequest { vote, last: Some(EntryId { term, index: 0 }), transfer: true };
+    // An error means that Raft has stopped.
+    let _ = raft.vote(request.request()).await;
 }

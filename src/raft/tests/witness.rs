@@ -41,6 +41,18 @@ async fn a_follower_works_alone_and_the_stale_node_waits_for_it() {
 }
 
 #[tokio::test]
+async fn a_leader_whose_successor_dies_in_a_switchover_is_elected_again() {
+    let (mut cluster, leader, successor) = Cluster::new().await;
+    cluster.stop(successor).await;
+    // The successor has all entries, so the first poll begins the transfer. Then the caller gives up.
+    let (raft, term) = (cluster.raft(leader).clone(), cluster.raft(leader).status().term);
+    assert!(poll!(Box::pin(raft.transfer_leadership(NodeId(successor)))).is_pending());
+    cluster.allow_loan(leader);
+    until("a newer term", || raft.status().term > term).await;
+    assert!(cluster.commit().await.term > term);
+}
+
+#[tokio::test]
 async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Arc::new(Folder::new(folder.path()).unwrap());
