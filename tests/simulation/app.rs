@@ -58,6 +58,8 @@ pub struct AppCounts {
     pub instances: AtomicU64,
     pub loans: AtomicU64,
     pub wipes: AtomicU64,
+    /// Outages in which a node has committed alone.
+    pub outages: AtomicU64,
     pub cached_locks: AtomicU64,
     pub mode_changes: AtomicU64,
     pub exclusive_commits: AtomicU64,
@@ -83,6 +85,7 @@ pub static COUNTS: AppCounts = AppCounts {
     instances: AtomicU64::new(0),
     loans: AtomicU64::new(0),
     wipes: AtomicU64::new(0),
+    outages: AtomicU64::new(0),
     cached_locks: AtomicU64::new(0),
     mode_changes: AtomicU64::new(0),
     exclusive_commits: AtomicU64::new(0),

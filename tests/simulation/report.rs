@@ -49,6 +49,7 @@ pub fn print(
         ("files", COUNTS.files.load(Ordering::Relaxed)),
         ("loans", COUNTS.loans.load(Ordering::Relaxed)),
         ("wipes", COUNTS.wipes.load(Ordering::Relaxed)),
+        ("outages", COUNTS.outages.load(Ordering::Relaxed)),
         ("instances", COUNTS.instances.load(Ordering::Relaxed)),
         ("cached_locks", COUNTS.cached_locks.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),

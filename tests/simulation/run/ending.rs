@@ -11,7 +11,7 @@ use crate::os::threads::{self, machine};
 use crate::{app, comings, files, instances, report};
 
 /// How long the nodes may take to converge after the last fault.
-const CONVERGES: u64 = 30 * SECOND;
+pub const CONVERGES: u64 = 30 * SECOND;
 
 #[derive(Debug, thiserror::Error)]
 enum NotConverged {
@@ -59,7 +59,7 @@ impl World {
         }
     }
 
-    fn tell_positions(&self) {
+    pub(super) fn tell_positions(&self) {
         for node in self.nodes() {
             let Some(up) = self.up(node) else { continue };
             for database in up.databases.all() {

@@ -21,6 +21,7 @@ use crate::{report, vfs};
 mod delivery;
 mod ending;
 mod held_answers;
+mod outage;
 mod plan;
 mod witness;
 
@@ -124,6 +125,7 @@ struct World {
     indispensable: BTreeSet<usize>,
     /// The last life of each node before its disk was wiped.
     wiped: BTreeMap<usize, u64>,
+    outage: Option<outage::Outage>,
     ended: u64,
     verbose: bool,
 }
@@ -181,6 +183,7 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         record: Record::default(),
         indispensable: BTreeSet::new(),
         wiped: BTreeMap::new(),
+        outage: None,
         ended: 0,
         verbose,
         sim,
@@ -237,7 +240,7 @@ impl World {
     // ---- nodes --------------------------------------------------------------------------------
 
     fn start(&mut self, node: usize) {
-        if self.status[node] != Status::Down {
+        if self.status[node] != Status::Down || self.outage.is_some_and(|now| now.lost == node) {
             return;
         }
         self.lives[node] += 1;
@@ -249,6 +252,7 @@ impl World {
         node::start(&self.sim, life);
         for other in self.nodes() {
             self.out_of_reach.remove(&(other, node));
+            self.given_up.remove(&(other, node));
             self.after(30 * MILLI, Do::Join(other, node));
         }
     }
@@ -330,6 +334,7 @@ impl World {
             }
             Do::Look => {
                 self.look();
+                self.watch_outage();
                 self.after(LOOK, Do::Look);
             }
             Do::HoldAnswers => self.hold_answers(),
@@ -517,6 +522,10 @@ impl World {
 
     /// Ends all faults.
     fn calm(&mut self) {
+        // An odd seed may have removed the witness.
+        if self.sim.plan.has_witness && self.seed.is_multiple_of(2) {
+            self.begin_outage();
+        }
         self.tell("calm");
         self.calm = true;
         self.sim.net.heal();
@@ -532,6 +541,8 @@ impl World {
             }
             self.start(node);
         }
-        self.after(1_500 * MILLI, Do::Quiet);
+        if self.outage.is_none() {
+            self.after(1_500 * MILLI, Do::Quiet);
+        }
     }
 }

@@ -57,18 +57,10 @@ impl World {
     /// Rule 93: a node that has never worked alone gets an empty disk, at any moment of its partner's loan or outside of
     /// one. The partner has everything, and must go on.
     fn wipe(&mut self) {
-        let has_vote = |node| {
-            self.up(node).is_some_and(|up| {
-                let membership = up.raft.membership().borrow().clone();
-                !membership.joint
-                    && membership.witness.is_some()
-                    && membership.witness == self.record.voter
-            })
-        };
         let is_expendable = |node: &usize| {
             self.status[*node] == Status::Runs
                 && !self.indispensable.contains(node)
-                && has_vote(3 - node)
+                && self.counts_witness(3 - node)
         };
         let Some(node) = self.nodes().find(is_expendable).filter(|_| self.joining.is_empty())
         else {
@@ -112,10 +104,16 @@ impl World {
 
     /// Whether the witness votes, and nobody holds its vote.
     pub(super) fn is_witness_settled(&self) -> bool {
-        let votes = |node| {
-            let witness = self.up(node).and_then(|up| up.raft.membership().borrow().witness);
-            witness.is_some() && witness == self.record.voter
-        };
-        self.record.holder.is_none() && self.nodes().all(votes)
+        self.record.holder.is_none() && self.nodes().all(|node| self.counts_witness(node))
+    }
+
+    /// Whether the node runs, and has the witness's present vote among its voters.
+    pub(super) fn counts_witness(&self, node: usize) -> bool {
+        self.up(node).is_some_and(|up| {
+            let membership = up.raft.membership().borrow().clone();
+            !membership.joint
+                && membership.witness.is_some()
+                && membership.witness == self.record.voter
+        })
     }
 }

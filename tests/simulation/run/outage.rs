@@ -1,0 +1,63 @@
+//! After the last fault, one of two nodes stays away until the other has committed alone with the witness's vote.
+//!
+//! A node that returns repairs many states by itself, so only this shows that a cluster survives the loss of a machine.
+
+use super::ending::CONVERGES;
+use super::{Do, MILLI, World};
+use crate::app::{COUNTS, add};
+use crate::os::symbols::die;
+use crate::os::threads::machine;
+
+#[derive(Clone, Copy)]
+pub struct Outage {
+    pub lost: usize,
+    deadline: u64,
+    /// The number of acknowledged transactions when the other node began to work alone.
+    acknowledged: Option<u64>,
+}
+
+impl World {
+    /// The node dies at the moment of another fault, such as a switchover.
+    pub(super) fn begin_outage(&mut self) {
+        self.fault();
+        let chance = &mut machine().chance;
+        let (lost, power) = (1 + chance.below(2) as usize, chance.one_in(2));
+        self.tell(&format!("n{lost} is lost until its partner has committed alone"));
+        self.kill(lost, power);
+        self.outage =
+            Some(Outage { lost, deadline: machine().now + CONVERGES, acknowledged: None });
+    }
+
+    /// Ends the outage when the other node has committed alone, or if it is right to wait for its partner.
+    pub(super) fn watch_outage(&mut self) {
+        let Some(mut outage) = self.outage.take() else { return };
+        let survivor = 3 - outage.lost;
+        let acknowledged = self.sim.ledger.lock().unwrap().acknowledged;
+        let has_committed = outage.acknowledged.is_some_and(|before| acknowledged > before);
+        if has_committed {
+            add(&COUNTS.outages);
+        }
+        if has_committed || self.needs_partner(survivor) {
+            self.start(outage.lost);
+            return self.after(1_500 * MILLI, Do::Quiet);
+        }
+        if machine().now > outage.deadline {
+            self.tell_positions();
+            die(&format!("seed {}: n{survivor} commits nothing alone", self.seed), 1);
+        }
+        if self.up(survivor).is_some_and(|up| up.raft.works_alone()) {
+            outage.acknowledged.get_or_insert(acknowledged);
+        }
+        self.outage = Some(outage);
+    }
+
+    fn needs_partner(&self, node: usize) -> bool {
+        let is_stale = self.record.holder.is_some_and(|holder| holder.0 != node as u64);
+        // Only n1 creates the tables.
+        let has_no_tables = node != 1 && self.sim.ledger.lock().unwrap().first.is_empty();
+        is_stale
+            || has_no_tables
+            || self.joining.contains(&node)
+            || (self.up(node).is_some() && !self.counts_witness(node))
+    }
+}
