@@ -33,7 +33,8 @@ from table import Reach
 from harness import LONG, end_process, isolation, run, spawn, wait_for
 from harness.guards import COUNTER, Guard, get, status_of, wait_for_state
 from harness.processes import children
-from harness.site import ADDRESS, PORT, TO, Site, SiteMachine
+from harness.site import ADDRESS, NAMES, PORT, TO, Site, SiteMachine
+from harness.slow_links import distance
 
 NAME = "web"
 FAULTS: dict[str, Callable[[SiteMachine], None]] = {
@@ -43,6 +44,7 @@ FAULTS: dict[str, Callable[[SiteMachine], None]] = {
 }
 # After a fault, the client gives up a connection after this long and opens the next, so TCP's own retries do not count.
 RETRY_SECONDS = 0.05
+WITNESS_ROUND_TRIP_MS = 200
 # Its defaults: an advertisement every second.
 KEEPALIVED = """vrrp_instance web {{
     interface eth0
@@ -125,6 +127,11 @@ def failovers(site: Site, rounds: int) -> Figures:
             found[name].append(wait_after(site, fault, "/count"))
             site.heal()
     return found
+
+
+def failovers_with_witness(site: Site, rounds: int) -> Figures:
+    with distance(site.network, NAMES[-1], WITNESS_ROUND_TRIP_MS):
+        return failovers(site, rounds)
 
 
 def keepalived(site: Site, rounds: int) -> Figures:
@@ -292,7 +299,7 @@ def main() -> None:
     random.seed(1)
     with tempfile.TemporaryDirectory(dir=parent) as folder:
         site = Site(Path(folder).resolve(), Path(program).resolve(), witness=what == "witness")
-        action = {"measure": measure, "soak": soak, "witness": failovers}[what]
+        action = {"measure": measure, "soak": soak, "witness": failovers_with_witness}[what]
         try:
             print(json.dumps(action(site.start(), int(count))))
         finally:

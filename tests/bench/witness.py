@@ -5,7 +5,7 @@ import re
 import time
 from pathlib import Path
 
-from applications import FAULTS, megabytes, run_isolated
+from applications import FAULTS, WITNESS_ROUND_TRIP_MS, megabytes, run_isolated
 from common import DB, Bench, work
 from distance import Relays
 from table import Reach
@@ -13,15 +13,13 @@ from table import Reach
 from harness import LOG_SCHEMA, DevCluster, wait_for
 from harness.witness import Witness, wait_until_vote_is_free
 
-ROUND_TRIP_MS = 200
-
 
 def witness(bench: Bench) -> None:
     program = bench.options.program
     with contextlib.ExitStack() as stack:
         far = stack.enter_context(Witness(bench.folder / "witness", program))
         relays = stack.enter_context(contextlib.closing(Relays()))
-        relays.delay_seconds = ROUND_TRIP_MS / 2000
+        relays.delay_seconds = WITNESS_ROUND_TRIP_MS / 2000
         pair = DevCluster(bench.folder / "pair", nodes=2, program=program)
         stack.callback(pair.clear)
         stack.callback(pair.stop)
@@ -39,7 +37,7 @@ def witness(bench: Bench) -> None:
         bench.note("private memory of the witness", "MB", [memory], reach=Reach(most=10))
     found = run_isolated(bench, "witness")
     for fault in FAULTS:
-        what = f"wait for an application whose machine is {fault}, with a near witness"
+        what = f"wait for an application whose machine is {fault}, with that witness"
         bench.note(what, "s", found[fault], reach=Reach(worst=7))
 
 
@@ -56,7 +54,7 @@ def commits(bench: Bench, pair: DevCluster) -> None:
         ("a follower", pair.followers()[0], three.followers()[0]),
     ):
         cases = [("writes", node.db(DB), bench.options.seconds, "FULL") for node in (ours, theirs)]
-        what = f"small transactions on {place}, with a witness {ROUND_TRIP_MS} ms away"
+        what = f"small transactions on {place}, with a witness {WITNESS_ROUND_TRIP_MS} ms away"
         bench.note(what, "/s", *bench.runs(*cases), Reach(ratio=0.95), "three nodes")
 
 
