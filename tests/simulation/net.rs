@@ -22,6 +22,9 @@ use crate::os::threads::{NODES, machine};
 
 /// A stream whose direction is cut for so long is broken.
 const BROKEN_AFTER: u64 = 1_500_000_000;
+/// TCP's keep-alive ends a connection to a dead machine after this time at the latest (`Purpose::user_timeout`, and
+/// `prepare` in src/mesh/connection/socket.rs).
+const KEEP_ALIVE_TIMEOUT: u64 = 15_000_000_000;
 /// How long the opening of a stream may take.
 const OPENS: Duration = Duration::from_millis(600);
 
@@ -55,6 +58,11 @@ pub enum Event {
     Frames {
         stream: u64,
         there: bool,
+    },
+    /// A node learns that the other end of its stream has died.
+    Reset {
+        to: Life,
+        receiver: mpsc::UnboundedSender<Frame>,
     },
     /// An event of the run itself: a fault, a check, or an end.
     Run(u64),
@@ -290,8 +298,9 @@ impl Net {
         ends.map(|receiver| (receiver, broken())).collect()
     }
 
-    /// Ends all streams and calls of a dead node. Those that other nodes wait for break, and the rest is forgotten.
-    pub fn gone(&self, node: usize) -> Vec<(mpsc::UnboundedSender<Frame>, Frame)> {
+    /// Ends all streams of a dead node. The other nodes notice that at once, unless its machine has lost its power.
+    pub fn gone(&self, node: usize, power: bool) {
+        let noticed = machine().now + if power { KEEP_ALIVE_TIMEOUT } else { 0 };
         let mut inner = self.inner();
         let streams: Vec<u64> = inner
             .streams
@@ -299,21 +308,17 @@ impl Net {
             .filter(|(_, open)| open.there.to.node == node || open.back.to.node == node)
             .map(|(stream, _)| *stream)
             .collect();
-        let mut out = Vec::new();
         for stream in streams {
             let Some(open) = inner.streams.remove(&stream) else { continue };
             for end in [open.there, open.back] {
                 match end.receiver {
                     Some(receiver) if end.to.node == node => std::mem::forget(receiver),
-                    Some(receiver) => {
-                        out.push((receiver, Err(LinkError::new("the other end is gone"))));
-                    }
+                    Some(receiver) => inner.push(noticed, Event::Reset { to: end.to, receiver }),
                     None => {}
                 }
             }
             std::mem::forget(open.opened);
         }
-        out
     }
 }
 

@@ -8,7 +8,7 @@ use litefs_py_raft::links::LinkError;
 
 use super::{Do, MILLI, Status, World};
 use crate::grants::{self, Request};
-use crate::net::Event;
+use crate::net::{Event, Life};
 use crate::os::threads::machine;
 use crate::witness;
 
@@ -26,7 +26,13 @@ impl World {
             Event::Request { to, .. } | Event::Open { to, .. } if self.is_paused(to) => {
                 net.at(later, event);
             }
-            Event::Answer { to, .. } if self.is_paused(to.node) => net.at(later, event),
+            Event::Answer { to, .. } | Event::Reset { to, .. } if self.is_paused(to.node) => {
+                net.at(later, event);
+            }
+            Event::Reset { to, receiver } if self.is_alive(to) => {
+                let _gone = receiver.send(Err(LinkError::new("the other end is gone")));
+            }
+            Event::Reset { receiver, .. } => std::mem::forget(receiver),
             Event::Request { from, to, method, request, call } => {
                 if net.is_cut(from.node, to) {
                     net.inner().counts.cut += 1;
@@ -75,8 +81,7 @@ impl World {
             }
             Event::Answer { to, from, call, answer } => {
                 let sender = net.caller(call);
-                let alive = self.up(to.node).is_some_and(|up| up.life == to)
-                    || self.lives[to.node] == to.life && self.status[to.node] == Status::Runs;
+                let alive = self.is_alive(to);
                 match sender {
                     Some(sender) if alive && !net.is_cut(from, to.node) => {
                         let _gone = sender.send(answer);
@@ -90,7 +95,7 @@ impl World {
                 if net.is_cut(from.node, to) || net.is_cut(to, from.node) {
                     return;
                 }
-                if self.lives[from.node] != from.life || self.status[from.node] != Status::Runs {
+                if !self.is_alive(from) {
                     return;
                 }
                 if self.is_paused(from.node) {
@@ -127,6 +132,10 @@ impl World {
                 }
             }
         }
+    }
+
+    fn is_alive(&self, life: Life) -> bool {
+        self.lives[life.node] == life.life && self.status[life.node] == Status::Runs
     }
 
     fn released(&self, term: u64, database: &DatabaseName, node: usize, ticket: u64) {

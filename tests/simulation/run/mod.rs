@@ -29,6 +29,8 @@ const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
 /// The other nodes treat a node as lost when they have not reached it for this long.
 const SILENT: u64 = 1_500 * MILLI;
+/// How long the applications go on writing when all nodes are back.
+const LAST_WRITES: u64 = 1_500 * MILLI;
 const LOOK: u64 = 100 * MILLI;
 
 /// What the world is to do at some time.
@@ -110,9 +112,8 @@ struct World {
     lives: Vec<u64>,
     faults: Faults,
     calm: bool,
-    /// Since when a node cannot reach another.
-    out_of_reach: BTreeMap<(usize, usize), u64>,
-    given_up: BTreeMap<(usize, usize), bool>,
+    /// When a node will report another one that it cannot reach as lost, or `None` if it has done so.
+    out_of_reach: BTreeMap<(usize, usize), Option<u64>>,
     /// The one node of the run whose disk may lie.
     liar: Option<usize>,
     /// The nodes that may not vote yet. No disk lies until they may, because the loss of its node would leave no quorum.
@@ -175,7 +176,6 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         faults: Faults::new(&mut chance),
         calm: false,
         out_of_reach: BTreeMap::new(),
-        given_up: BTreeMap::new(),
         // During a loan, data has one copy.
         liar: (chance.one_in(3) && !has_witness).then(|| 1 + chance.below(nodes as u64) as usize),
         joining: (1..=nodes).collect(),
@@ -252,7 +252,6 @@ impl World {
         node::start(&self.sim, life);
         for other in self.nodes() {
             self.out_of_reach.remove(&(other, node));
-            self.given_up.remove(&(other, node));
             self.after(30 * MILLI, Do::Join(other, node));
         }
     }
@@ -270,15 +269,7 @@ impl World {
         if let Some(up) = self.sim.up.lock().unwrap().remove(&node) {
             std::mem::forget(up);
         }
-        for (receiver, frame) in self.sim.net.gone(node) {
-            // A paused node is noticed only by its silence.
-            let asleep = self.nodes().any(|node| self.is_paused(node));
-            if asleep || power {
-                std::mem::forget(receiver);
-            } else {
-                let _gone = receiver.send(frame);
-            }
-        }
+        self.sim.net.gone(node, power);
         if power {
             let owes = machine().disk.owes(node);
             let mut chance = machine().chance.clone();
@@ -399,14 +390,12 @@ impl World {
             for b in self.nodes().filter(|b| *b != a) {
                 if self.reaches(a, b) {
                     if self.out_of_reach.remove(&(a, b)).is_some() {
-                        self.given_up.remove(&(a, b));
                         self.after(MILLI, Do::Join(a, b));
                     }
                     continue;
                 }
-                let since = *self.out_of_reach.entry((a, b)).or_insert(now);
-                if now - since >= SILENT
-                    && self.given_up.insert((a, b), true).is_none()
+                let due = self.out_of_reach.entry((a, b)).or_insert(Some(now + SILENT));
+                if due.take_if(|due| now >= *due).is_some()
                     && let Some(up) = self.up(a)
                 {
                     self.sim.ledger.lock().unwrap().gives_up();
@@ -542,7 +531,7 @@ impl World {
             self.start(node);
         }
         if self.outage.is_none() {
-            self.after(1_500 * MILLI, Do::Quiet);
+            self.after(LAST_WRITES, Do::Quiet);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A node that returns repairs many states by itself, so only this shows that a cluster survives the loss of a machine.
 
 use super::ending::CONVERGES;
-use super::{Do, MILLI, World};
+use super::{Do, LAST_WRITES, World};
 use crate::app::{COUNTS, add};
 use crate::os::symbols::die;
 use crate::os::threads::machine;
@@ -39,7 +39,7 @@ impl World {
         }
         if has_committed || self.needs_partner(survivor) {
             self.start(outage.lost);
-            return self.after(1_500 * MILLI, Do::Quiet);
+            return self.after(LAST_WRITES, Do::Quiet);
         }
         if machine().now > outage.deadline {
             self.tell_positions();
