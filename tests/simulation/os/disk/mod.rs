@@ -285,16 +285,22 @@ impl Disk {
     }
 }
 
-/// Called before a write. Returns an errno if the write has to fail.
-pub unsafe fn write(file: c_int, bytes: *const u8, len: usize, offset: Option<u64>) -> Option<i32> {
+/// Sometimes lets other threads run, and returns the file's state after that. Returns `None` for an untracked file.
+fn before_change(file: c_int) -> Option<Stat> {
     if machine().disk.quiet {
         return None;
     }
-    if !machine().disk.files.contains_key(&stat(file)?.number) {
-        return None;
+    let before = stat(file).filter(|stat| machine().disk.files.contains_key(&stat.number))?;
+    if !machine().chance.one_in(8) {
+        return Some(before);
     }
-    threads::maybe_give_way(8);
-    let stat = stat(file)?;
+    threads::give_way();
+    stat(file)
+}
+
+/// Called before a write. Returns an errno if the write has to fail.
+pub unsafe fn write(file: c_int, bytes: *const u8, len: usize, offset: Option<u64>) -> Option<i32> {
+    let stat = before_change(file)?;
     let disk = &mut machine().disk;
     let tracked = disk.files.get_mut(&stat.number)?;
     let offset = offset.unwrap_or_else(|| {
@@ -318,11 +324,7 @@ pub unsafe fn write(file: c_int, bytes: *const u8, len: usize, offset: Option<u6
 
 /// Called before a file's length changes.
 pub fn set_len(file: c_int, len: u64) -> Option<i32> {
-    if machine().disk.quiet || !machine().disk.files.contains_key(&stat(file)?.number) {
-        return None;
-    }
-    threads::maybe_give_way(8);
-    let stat = stat(file)?;
+    let stat = before_change(file)?;
     let disk = &mut machine().disk;
     let tracked = disk.files.get_mut(&stat.number)?;
     let tail = if len < stat.len { read_at(file, len, stat.len - len) } else { Vec::new() };
