@@ -270,8 +270,9 @@ fn one_of_many(
     let figures = figures(&output).filter(|_| good);
     let Some(figures) = figures else {
         crate::say(output.trim_end());
-        let again = format!("cargo test --test simulation -- --seed {seed} --verbose");
-        crate::say(&format!("seed {seed} FAILED; once more: {again}"));
+        // Another build, or `--verbose`, would give the seed another schedule.
+        let program = std::env::current_exe().unwrap_or_default();
+        crate::say(&format!("seed {seed} FAILED; once more: {} --seed {seed}", program.display()));
         failed.lock().unwrap().push(format!("seed {seed}"));
         return;
     };
