@@ -45,14 +45,14 @@ class Container:
         self.process, self.init = None, None
 
     def start(self):
-        options, environment = [], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
+        # All machines of the scenario have this directory, as they would a NAS.
+        share = self.folder.parent / "share"
+        share.mkdir(exist_ok=True)
+        options, environment = [f"--bind={share}:/share"], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         if self.has_docker:
             # Docker's overlays cannot be on the machine's overlay, and its engine changes the network's settings.
-            options = [f"--bind={self.folder / 'docker'}:/var/lib/docker"]
+            options.append(f"--bind={self.folder / 'docker'}:/var/lib/docker")
             options.append("--system-call-filter=@keyring bpf")
-            # All machines of the scenario have this directory, as they would a NAS.
-            (self.folder.parent / "share").mkdir(exist_ok=True)
-            options.append(f"--bind={self.folder.parent / 'share'}:/share")
             environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
         self.process = subprocess.Popen(
             [
