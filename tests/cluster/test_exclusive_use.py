@@ -399,9 +399,7 @@ def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
             run_all(clients[-1], "BEGIN IMMEDIATE", "COMMIT")
         set_timeout("unlink", "2s")
         set_timeout("commit", "3s")
-        # The leader goes last, so that nobody is elected who would keep the transactions in its log.
-        for other in sorted(set(cluster.nodes) - {node}, key=lambda other: other.is_primary()):
-            cluster.kill(other)
+        cluster.kill_all_but(node)
         for client in clients:
             client.start(sql="INSERT INTO failed VALUES (randomblob(20000))", args=[])
         for client in clients:

@@ -11,9 +11,7 @@ def alone(cluster, db):
     """Creates a database with one row, and returns the only node that is left, which was a follower."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "INSERT INTO log VALUES ('a', 1)")
     left = cluster.followers()[0]
-    for node in cluster.nodes:
-        if node is not left:
-            cluster.kill(node)
+    cluster.kill_all_but(left)
     wait_for(lambda: left.ask("/cluster")[1]["quorum"]["ok"] is False, what="the lost quorum")
     return left
 
@@ -46,9 +44,7 @@ def test_the_last_writer_also_gets_busy(cluster, db, leads):
     with left.client(db) as client:
         client.run("INSERT INTO log VALUES ('a', 1)")
         client.run("PRAGMA busy_timeout = 1000")
-        for node in cluster.nodes:
-            if node is not left:
-                cluster.kill(node)
+        cluster.kill_all_but(left)
 
         def is_refused():
             try:

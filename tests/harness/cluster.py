@@ -66,6 +66,14 @@ class Cluster:
         # The last thread releases the data directory. One that waits for a hung disk never ends.
         wait_until(lambda: count_threads(node.pid) <= 1, 5)
 
+    def kill_all_but(self, survivor):
+        """Kills the other nodes, and the leader last. Otherwise the survivor could be elected between two kills, and
+        would accept writes until it notices that it is alone."""
+        leader = self.leader()
+        for node in sorted(self.nodes, key=lambda node: node is leader):
+            if node is not survivor:
+                self.kill(node)
+
     def pause(self, node):
         os.kill(node.pid, signal.SIGSTOP)
         node.paused = True

@@ -107,9 +107,7 @@ def test_a_name_is_free_again_once_its_database_was_removed(cluster, tmp_path):
 def test_an_import_without_a_primary_fails_and_works_later(make_cluster, tmp_path):
     cluster = make_cluster()
     node = cluster.followers()[0]
-    others = [other for other in cluster.nodes if other is not node]
-    for other in others:
-        cluster.kill(other)
+    cluster.kill_all_but(node)
     path = make(tmp_path / "x.db")
     done = bring_in(cluster, node, path, "late.db", check=False)
     assert done.returncode == TRY_AGAIN, done.stderr
