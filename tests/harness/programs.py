@@ -59,7 +59,7 @@ def find_litefs():
 
 
 @functools.cache
-def native_library():
-    """Returns the path of the native library, for LD_PRELOAD."""
-    command = [PROGRAM, "native", "--to", ROOT / "target" / "native.so"]
+def native_library(program=PROGRAM):
+    """Returns the path of the program's native library, for LD_PRELOAD."""
+    command = [program, "native", "--to", ROOT / "target" / "native.so"]
     return subprocess.check_output(command, text=True).strip()

@@ -1,5 +1,6 @@
 """The runner behind `make test`: a test that did not run never counts as passed."""
 
+import runpy
 import sys
 
 import pytest
@@ -122,3 +123,13 @@ def test_a_rust_test_is_of_one_kind_and_a_crash_fails_it(tmp_path, crate, kind, 
     command = [sys.executable, rust_tests.__file__, "--run", kind, str(program)]
     step = Step("units", [command], count_cargo, {"CARGO_PKG_NAME": crate})
     assert totals(tmp_path, step) == ([counts], counts[1])
+
+
+def test_a_part_of_torture_runs_the_program_that_it_builds():
+    """A fresh clone has no debug build, and any other clone may have an outdated one."""
+    # The name `torture` is also that of a directory and of a module of tests/litefs.
+    torture = runpy.run_path(str(ROOT / "tests/scripts/torture.py"))
+    for part in ("soak", "nemesis-3", "files", "django-1", "packages", "wheels", "pythons"):
+        step = torture["PARTS"][part]()
+        assert torture["BUILD"] in step.commands, part
+        assert step.environment["LITEFS_PY"] == str(ROOT / "target/release/litefs-py"), part

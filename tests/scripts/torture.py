@@ -43,10 +43,15 @@ def cargo(name: str, *arguments: str, **environment: str) -> Step:
     )
 
 
+def with_release_build(step: Step) -> Step:
+    """Builds the program first, and makes the step use it. By default, the harness uses the debug build."""
+    environment = step.environment | {"LITEFS_PY": str(ROOT / "target/release/litefs-py")}
+    return replace(step, commands=[BUILD, *step.commands], environment=environment)
+
+
 def pytest(name: str, *arguments: str) -> Step:
     command = [str(VENV / "pytest"), "-q", "-ra", f"--junitxml={LOGS / name}.xml", *arguments]
-    environment = {"LITEFS_PY_SLOW": "1", "LITEFS_PY": str(ROOT / "target/release/litefs-py")}
-    return Step(name, [BUILD, command], count_junit, environment)
+    return with_release_build(Step(name, [command], count_junit, {"LITEFS_PY_SLOW": "1"}))
 
 
 def with_tools(name: str) -> Step:
@@ -57,7 +62,7 @@ def with_tools(name: str) -> Step:
 
 
 def script(name: str, *command: str) -> Step:
-    return Step(name, [BUILD, [sys.executable, *command]], count_closing_line)
+    return with_release_build(Step(name, [[sys.executable, *command]], count_closing_line))
 
 
 def power(name: str, *options: str, **environment: str) -> Step:
@@ -75,10 +80,7 @@ def beside_earlier(step: Step) -> Step:
 
 def django(number: int) -> Step:
     """Runs a quarter of Django's own tests, with the databases on a mount."""
-    step = django_step(f"django-{number}", "--part", f"{number}/4")
-    step.commands.insert(0, BUILD)
-    step.environment["LITEFS_PY"] = str(ROOT / "target/release/litefs-py")
-    return step
+    return with_release_build(django_step(f"django-{number}", "--part", f"{number}/4"))
 
 
 def wheels() -> Step:
@@ -89,21 +91,13 @@ def wheels() -> Step:
     step = python_step(
         "wheels", "-m", "integration", f"{folder}/test_wheel.py", f"{folder}/test_sdist.py"
     )
-    step.commands[:0] = [BUILD, build, [*build, "--arch", "aarch64", "--or-skip"]]
+    step.commands[:0] = [build, [*build, "--arch", "aarch64", "--or-skip"]]
     step.environment |= {
-        "LITEFS_PY": str(ROOT / "target/release/litefs-py"),
         "LITEFS_PY_DIST": str(dist),
         "LITEFS_PY_SLOW": "1",
         "LITEFS_PY_STATIC": str(ROOT / "target" / STATIC / "dist" / "litefs-py"),
     }
-    return step
-
-
-def pythons() -> Step:
-    """Runs the unit tests of the Python packages with every version of Python and Django."""
-    step = script("pythons", "tests/scripts/pythons.py")
-    step.environment["LITEFS_PY"] = str(ROOT / "target/release/litefs-py")
-    return step
+    return with_release_build(step)
 
 
 def simulation(name: str, first: int, count: int) -> Step:
@@ -130,7 +124,7 @@ def packages() -> Step:
     """Tests the packages with the release build of the program."""
     static, looked, _ = package_steps("dist")
     looked.commands[:0] = static.commands
-    return looked
+    return with_release_build(looked)
 
 
 def machines(*options: str) -> Step:
@@ -214,7 +208,7 @@ PARTS: dict[str, Callable[[], Step]] = {
     "soak": lambda: script("soak", "tests/torture/soak.py", "--seconds", "1800"),
     "wheels": wheels,
     "release": release,
-    "pythons": pythons,
+    "pythons": lambda: script("pythons", "tests/scripts/pythons.py"),
     "packages": packages,
     "machines": machines,
     "machines-debian13": lambda: machines("--debian", "13"),

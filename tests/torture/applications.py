@@ -9,7 +9,7 @@ import threading
 import time
 from pathlib import Path
 
-from harness.programs import native_library
+from harness.programs import native_library, newest_build
 
 HERE = Path(__file__).parent
 # A client must end within this many seconds after it is told to stop. That is the longest statement plus a margin
@@ -123,7 +123,10 @@ class Applications:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                env={**os.environ, "LD_PRELOAD": native_library() if self.wid % 2 else ""},
+                env={
+                    **os.environ,
+                    "LD_PRELOAD": native_library(newest_build()) if self.wid % 2 else "",
+                },
             )
         application.paused = False
 
