@@ -123,6 +123,7 @@ def lease_ends(world, rng):
     node, is_paused, writes_early = some_node(world, rng), rng.random() < 0.3, rng.random() < 0.5
     world.note(paused=is_paused, writes_early=writes_early)
     with stopped_at_gates(world, node, "flock") as open_gate:
+        begin = time.monotonic_ns()
         if is_paused:
             world.daemons.pause(node)
         else:
@@ -132,6 +133,8 @@ def lease_ends(world, rng):
         wait_for_others(world, node, "flock", "count", 2)
         world.network.heal()
         world.daemons.resume(node)
+        if is_paused:
+            world.events.add("long-pause", node=node.name, begin=begin)
         time.sleep(rng.choice([0, 0.3, 1.0]))
 
 

@@ -36,21 +36,29 @@ UNLINK_TIMEOUT = 1.8
 NOTICED = 0.5
 # An operation that takes longer than this many seconds counts as a stall.
 SLOW = 0.05
-# No statement takes longer (bounded-answer): busy timeout, commit_timeout, and a pause of a daemon.
+# No statement takes longer (bounded-answer): busy timeout, commit_timeout, and a short pause of a daemon.
 LONGEST = 30
 
 
 class Tally:
     """What the clients of a round did, in numbers."""
 
-    def __init__(self):
+    def __init__(self, long_pauses=()):
+        self.long_pauses = long_pauses
         self.ok, self.fail, self.unknown, self.reads, self.barriers = 0, 0, 0, 0, 0
         self.errors = Counter()
         self.acknowledged = {}  # node -> times of acknowledged writes
-        self.slow, self.dead_slow = [], []  # (begin, end, what) of what took long
+        self.slow, self.dead_slow = [], []  # (begin, end, wait_ns, what) of what took long
         self.by_workload = Counter()
         # Answers of connections whose daemon was gone: what they saw, and what they were told.
         self.dead_reads, self.dead_errors = 0, Counter()
+
+    def wait_ns(self, op):
+        """The time of an operation without the long pauses of its daemon. These last until the other nodes have made
+        progress, so LONGEST cannot allow for them."""
+        pauses = (pause for pause in self.long_pauses if pause["node"] == op.node)
+        overlaps = (min(op.end, pause["t"]) - max(op.begin, pause["begin"]) for pause in pauses)
+        return op.end - op.begin - sum(max(overlap, 0) for overlap in overlaps)
 
     def add(self, op, write, workload, dead):
         if op.error and dead:
@@ -60,7 +68,8 @@ class Tally:
         if dead and not write and op.status == "ok":
             self.dead_reads += 1
         if op.end is not None and op.end - op.begin > SLOW * 1e9 and not op.op.get("hold"):
-            (self.dead_slow if dead else self.slow).append((op.begin, op.end, str(op)))
+            slow = self.dead_slow if dead else self.slow
+            slow.append((op.begin, op.end, self.wait_ns(op), str(op)))
         if not write:
             self.reads += op.status == "ok"
             self.barriers += op.status == "ok" and op.barrier is not None
@@ -113,7 +122,7 @@ def load(folder, name, tally, lives):
 
 def judge(folder, daemons, databases, events):
     """(tally, {database: anomalies})."""
-    tally, found = Tally(), {}
+    tally, found = Tally(events.of("long-pause")), {}
     lives = Lives(events.times("start"), events.times("down"), unclosed_lives(events))
     node = daemons.nodes[0]
     for name in databases:
@@ -145,5 +154,5 @@ def longest_wait(slow):
     """(seconds, what it was) of the operation that took longest."""
     if not slow:
         return 0.0, ""
-    begin, end, what = max(slow, key=lambda each: each[1] - each[0])
-    return (end - begin) / 1e9, what
+    _, _, wait_ns, what = max(slow, key=lambda each: each[2])
+    return wait_ns / 1e9, what

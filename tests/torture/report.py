@@ -71,7 +71,7 @@ class Report:
             self.faults[kind] += 1
             gap = longest_gap(times, begin, end + int(AFTERMATH * 1e9))
             self.gaps.setdefault(kind, []).append(gap)
-            waits = (e - b for b, e, _ in tally.slow if e >= begin and b <= end)
+            waits = (wait for b, e, wait, _ in tally.slow if e >= begin and b <= end)
             self.stalls.setdefault(kind, []).append(max(waits, default=0) / 1e9)
             self.bands.append((kind, (begin - origin) / 1e9, (end - origin) / 1e9))
         for node, each in tally.acknowledged.items():

@@ -368,3 +368,14 @@ def test_a_connection_that_outlived_its_mount_is_recognised():
 def test_a_commit_is_refused_only_before_its_timeout(error, seconds, is_refused):
     op = Operation(1, "n1", {"n": 1}, begin=0, end=int(seconds * 1e9), error=error)
     assert judge.refused(op, LIVES, is_exclusive=False) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("node", "begin", "end", "seconds"),
+    [("n1", 20, 47, 13), ("n1", 0, 15, 35), ("n1", 0, 5, 40), ("n2", 20, 47, 40)],
+)
+def test_a_wait_excludes_only_the_long_pauses_of_its_own_daemon(node, begin, end, seconds):
+    tally = judge.Tally([{"node": node, "begin": begin * 10**9, "t": end * 10**9}])
+    op = Operation(1, "n1", {"n": 1}, begin=10 * 10**9, end=50 * 10**9)
+    tally.add(op, write=True, workload="counter", dead=False)
+    assert judge.longest_wait(tally.slow)[0] == seconds
