@@ -78,6 +78,8 @@ pub struct Database {
     pub(super) wal_left: AtomicBool,
     /// An application reads the file without the WAL, though the file says WAL.
     pub(super) wal_rests: AtomicBool,
+    /// Programs of this node see a WAL, whatever the file says.
+    pub(super) wal_shown: AtomicBool,
 }
 
 /// Grants every lock. It is used while the log is replayed, before any application can open the
@@ -174,6 +176,7 @@ impl Database {
             inherited: Mutex::new(None),
             wal_left: AtomicBool::new(left_wal::was_left(folder)),
             wal_rests: AtomicBool::new(false),
+            wal_shown: AtomicBool::new(false),
         }
     }
 

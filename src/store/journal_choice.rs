@@ -51,12 +51,25 @@ impl Database {
         left_wal::keep(&self.folder(), self.is_wal_left())
     }
 
+    /// Whether programs of this node see a WAL.
+    pub fn is_wal_shown(&self) -> bool {
+        self.wal_shown.load(Ordering::Acquire)
+    }
+
+    /// Sets whether programs of this node see a WAL.
+    pub fn show_wal(&self, is_shown: bool) {
+        self.wal_shown.store(is_shown, Ordering::Release);
+    }
+
     /// The journal mode in which this node uses the database.
+    ///
+    /// SQLite uses a WAL that exists, whatever the header says (`pagerOpenWalIfPresent`, pager.c). A program that leaves
+    /// WAL mode without removing the WAL even commits the new header through it, and that header reaches all nodes.
     pub fn journal_mode(&self) -> Result<JournalMode, StoreError> {
         if self.is_wal_unused() {
             return Ok(JournalMode::Rollback);
         }
-        self.mode_in_file()
+        if self.is_wal_shown() { Ok(JournalMode::Wal) } else { self.mode_in_file() }
     }
 
     /// The journal mode in the file's header, which is the same on all nodes.

@@ -129,6 +129,29 @@ def test_a_user_commits_to_the_database_of_another_in_a_sticky_folder(programs):
     assert a(f"calls.as_user(1002, calls.sql, 'app.db', 'rw', {script})") == [[7]]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_all_nodes_go_on_after_a_user_leaves_a_wal_that_it_cannot_remove(
+    cluster, programs, settle, restarts
+):
+    """SQLite opens that WAL again, and commits a header without WAL mode through it."""
+    a, b, _ = programs
+    a("os.chmod('.', 0o1777); write('app.db', ''); os.chmod('app.db', 0o666)")
+    assert sql(a, "app.db", "PRAGMA journal_mode = wal", *NEW, COUNT) == [[1]]
+    assert sql(a, "app.db", "PRAGMA journal_mode = delete", INSERT, COUNT, user=1001) == [[2]]
+    settle()
+    for program in programs:
+        # Reading the file makes the node run a checkpoint.
+        assert program("open('app.db', 'rb').read()[18]") == 1
+    if restarts:
+        assert b(f"calls.connect('app.db', 'rw', {COUNT!r})") == [[2]]
+        cluster.kill(b.node)
+        cluster.restart(b.node)
+    for rows, program in enumerate(programs * 2, 3):
+        assert sql(program, "app.db", INSERT, COUNT) == [[rows]]
+        settle()
+    assert [sql(program, "app.db", COUNT) for program in programs] == [[[8]]] * 3
+
+
 def test_a_new_database_hides_no_file_with_the_name_of_its_position(programs, settle):
     """database-is-a-file: the position shows only when the ordinary file is gone."""
     a, b, _ = programs

@@ -21,7 +21,7 @@ use super::open_transaction::{Follow, InheritedProposal, JournalEnd, OpenTransac
 use super::restart_state::{Proposal, read_users};
 use super::state::State;
 use crate::consensus::propose;
-use crate::file_api::Errno;
+use crate::file_api::{Errno, FileKind};
 use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::cluster::{Refusal, Verdict};
 use litefs_py_logic::gate::{Event, Hold, Life, Phase, Queued};
@@ -37,6 +37,9 @@ impl Database {
         let (users, change, fenced) =
             read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
         let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
+        // The header alone does not tell whether the previous daemon showed a WAL.
+        let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);
+        self.store.show_wal(is_wal_open || self.store.wal_len()? > 0);
         let mut state = self.state.lock();
         state.journal_choice.set_reader_without_wal(&self.storage, change.reads_without_wal)?;
         let writes = users.hold.filter(|hold| hold.application().is_some());

@@ -7,7 +7,6 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -37,8 +36,6 @@ pub struct Storage {
     pub notices: Notices,
     pub last_commit: LastCommit,
     cache: RwLock<Arc<dyn KernelCache>>,
-    /// Whether the database is in WAL mode.
-    wal: AtomicBool,
 }
 
 impl Storage {
@@ -50,22 +47,20 @@ impl Storage {
             notices: Notices::default(),
             last_commit: LastCommit::default(),
             cache: RwLock::new(Arc::new(NoKernelCache)),
-            wal: AtomicBool::new(false),
         }
     }
 
     pub(super) fn mode(&self) -> JournalMode {
-        if self.wal.load(Ordering::Acquire) { JournalMode::Wal } else { JournalMode::Rollback }
+        if self.store.is_wal_shown() { JournalMode::Wal } else { JournalMode::Rollback }
     }
 
     pub(super) fn is_wal(&self) -> bool {
         self.mode() == JournalMode::Wal
     }
 
-    /// Reads the journal mode from the file again. Call it after the first page was changed in place.
+    /// Shows or hides the WAL to match the journal mode. Call it after the first page was changed in place.
     pub(super) fn mode_may_have_changed(&self) -> Result<(), store::StoreError> {
-        let wal = self.store.journal_mode()? == JournalMode::Wal;
-        self.wal.store(wal, Ordering::Release);
+        self.store.show_wal(self.store.journal_mode()? == JournalMode::Wal);
         Ok(())
     }
 
