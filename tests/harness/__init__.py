@@ -27,6 +27,7 @@ from here, and the others from their modules:
     small_disk.py        a disk that runs out of room for blocks
     faulty_disk.py       a disk that is slow, hangs or is full
     stuck_mount.py       a mount that reads no more requests
+    slow_calls.py        a daemon whose system calls are delayed
     slow_links.py        a distant machine, and a router with long queues
     witness.py           `litefs-py witness`
     exit_codes.py        the exit codes of litefs-py

@@ -7,7 +7,8 @@ import sqlite3
 import time
 from contextlib import closing, contextmanager
 
-from harness import wait_for
+from harness import LONG, end_process, wait_for
+from harness.slow_calls import slow_calls
 
 
 def commit_in_flight(node, db, folder, who):
@@ -52,10 +53,10 @@ def test_a_commit_in_flight_survives_the_loss_of_all_nodes(cluster, db, tmp_path
 
 @contextmanager
 def slow_start(cluster):
-    """Delays a node's first use of LiteFS, and with it the recovery of its commits."""
+    """Delays a node's first use of LiteFS, and with it the recovery of its commits. LiteFS then starts late, too."""
     link = cluster.folder.parent / "bin" / "litefs"
     link.unlink()
-    link.write_text(f'#!/bin/sh\n[ "$1" != version ] || sleep 2\nexec {cluster.binary} "$@"\n')
+    link.write_text(f'#!/bin/sh\nsleep 2\nexec {cluster.binary} "$@"\n')
     link.chmod(0o755)
     try:
         yield
@@ -64,13 +65,27 @@ def slow_start(cluster):
         link.symlink_to(cluster.binary)
 
 
+def is_empty(path):
+    try:
+        return path.stat().st_size == 0
+    except FileNotFoundError:
+        return True
+
+
 def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path):
-    """nothing-discarded, one-history."""
+    """nothing-discarded, one-history: LiteFS starts, and empties the WAL, between the copies of the database and the WAL."""
     leader = stop_beneath_an_application(cluster, db, tmp_path / "log", lambda leader: [leader])
     commit_in_flight(leader, db, tmp_path, "in flight")
     cluster.write(db, "INSERT INTO log VALUES ('elsewhere', 1)")
     with slow_start(cluster):
-        cluster.restart(leader)
+        restart = cluster.restarting(leader)
+        daemon = wait_for(lambda: cluster.next_pid(leader), LONG, "the next daemon")
+        files = leader.folder / "data/litefs/dbs" / db
+        options = ("-f", "-P", files / "database")
+        with slow_calls(daemon, "copy_file_range", 600, tmp_path / "trace", *options):
+            wait_for(lambda: is_empty(files / "wal"), LONG, "LiteFS's checkpoint")
+        assert end_process(restart) == 0
+    cluster.has_restarted(leader)
     cluster.same(db)
     assert "elsewhere" in who_wrote(leader, db) and "in flight" not in who_wrote(leader, db)
 

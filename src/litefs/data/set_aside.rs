@@ -3,17 +3,18 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_store::{ForeignDatabase, play_back};
 
-/// Copies a database that LiteFS does not write to at the moment into the directory `aside`, durably.
+/// Copies a database that gets no transactions at the moment into the directory `aside`, durably.
 /// There it is listed and exported like every other database that was set aside. Returns the new
 /// directory. `None`: a copy of this position exists already.
 ///
 /// # Errors
-/// A file could not be copied.
+/// A file could not be copied, or changed during the copy. Nothing is left in `aside` then.
 pub fn set_litefs_aside(
     folder: &Path,
     database: &DatabaseName,
@@ -25,10 +26,17 @@ pub fn set_litefs_aside(
     let from = folder.join("dbs").join(database.as_str());
     let foreign = ForeignDatabase { name: database, position, why, seconds };
     foreign.set_aside(aside, |to| {
+        // LiteFS checkpoints the WAL and rolls the journal back when it starts and when its role changes (`DB.recover`,
+        // db.go). A database from before that, beside an emptied WAL, would lack all transactions of the WAL.
+        let stamps = || ["wal", "journal"].map(|name| stamp(&from.join(name)));
+        let before = stamps();
         copy(&from.join("database"), &to.join("database"))?;
         copy(&from.join("wal"), &to.join("database-wal"))?;
         // An open transaction may be half written into the database. The journal rolls it back.
         copy(&from.join("journal"), &to.join("database-journal"))?;
+        if stamps() != before {
+            return Err(io::Error::other("its WAL or journal changed during the copy"));
+        }
         if let Err(error) = play_back(&to.join("database")) {
             tracing::warn!(%database, %error, "cannot play back the journal; it is kept beside the copy");
         }
@@ -39,6 +47,12 @@ pub fn set_litefs_aside(
         }
         durable::sync_folder(&to.join("ltx"))
     })
+}
+
+/// The size and time of a file that has content. Readers create and remove empty WALs all the time.
+fn stamp(path: &Path) -> Option<(u64, SystemTime)> {
+    let found = fs::metadata(path).ok().filter(|found| found.len() > 0)?;
+    Some((found.len(), found.modified().ok()?))
 }
 
 /// Copies a file, if it exists, and syncs the copy.

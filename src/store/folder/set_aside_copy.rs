@@ -53,7 +53,8 @@ impl ForeignDatabase<'_> {
             fs::remove_dir_all(&incomplete)?;
         }
         fs::create_dir(&incomplete)?;
-        copy_files(&incomplete)?;
+        // The caller tries again, under another name.
+        copy_files(&incomplete).inspect_err(|_| _ = fs::remove_dir_all(&incomplete))?;
         let record = Record { position, ..Record::empty(name.clone()) };
         let record = record.encode().map_err(io::Error::other)?;
         durable::write(&incomplete.join("record"), &record)?;
