@@ -32,6 +32,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SILENCE_MAX: Duration = Duration::from_millis(2500);
 const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Rule 15: how long a recall waits for a node's transaction. A disk that hangs during a turn holds up the other nodes'
+/// changes for this long, so it is far shorter than the lease of their file locks.
+const TURN_MAX: Duration = Duration::from_secs(2);
+
 /// This node has the cluster's write lock, and shows all that was committed before.
 pub struct Turn(Option<Arc<Database>>);
 
@@ -138,22 +142,36 @@ impl AllDatabases {
 
     /// Waits until this node has the cluster's write lock and has caught up. Fails at once without a quorum.
     pub fn take_turn(&self, name: &DatabaseName, deadline: Instant) -> Result<Turn, TransferError> {
+        let mut missed_index = None;
         let shared = self.shared();
         loop {
-            if !self.hears_majority() || Instant::now() >= deadline {
+            if !self.hears_majority() {
                 return Err(unavailable("no quorum answers in time"));
+            }
+            if Instant::now() >= deadline {
+                return Err(unavailable(format_args!(
+                    "this node was behind or other nodes were changing {name} until commit_timeout"
+                )));
             }
             let Some(database) = self.find(name) else { return Ok(Turn(None)) };
             database.step(gate::Event::AskAhead);
             let (mut state, until) = (database.state.lock(), Instant::now() + POLL_INTERVAL);
             loop {
-                // The log counts, too: a snapshot may have brought this database, and not yet the others.
                 if let Some(held) =
                     state.gate.cluster.usable(database.leadership().term, shared.now())
-                    && shared.applied.borrow().index >= held.index
-                    && state.gate.shows(u64::MAX)
                 {
-                    return Ok(Turn(Some(Arc::clone(&database))));
+                    // The log counts, too: a snapshot may have brought this database, and not yet the others.
+                    let applied = shared.applied.borrow().index;
+                    if applied >= held.index && state.gate.shows(u64::MAX) {
+                        state.gate.reserve(shared.now() + TURN_MAX);
+                        return Ok(Turn(Some(Arc::clone(&database))));
+                    }
+                    // A node that has caught up with a turn that it missed is slow, but not stuck. The others wait for it.
+                    let missed = *missed_index.get_or_insert(held.index);
+                    if missed < held.index && applied >= missed && state.gate.shows(missed) {
+                        state.gate.reserve(shared.now() + TURN_MAX);
+                        missed_index = Some(held.index);
+                    }
                 }
                 if database.stepped.wait_until(&mut state, until).timed_out()
                     || state.gate.cluster == ClusterLock::None
@@ -170,6 +188,7 @@ impl AllDatabases {
     pub fn commit_own(
         &self,
         name: &DatabaseName,
+        turn: Turn,
         transaction: &OwnTransaction,
         keys: Vec<u64>,
         timeout: Duration,
@@ -204,6 +223,8 @@ impl AllDatabases {
         let Verdict::Accepted { index, .. } = self.verdict_on(make, timeout)? else {
             return Ok(false);
         };
+        // The next node need not wait until this one has applied the transaction.
+        drop(turn);
         // It only fails if the node is stopping.
         let _ = announced.map(futures::executor::block_on);
         let deadline = Instant::now() + shared.settings.now().commit_timeout;

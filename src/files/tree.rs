@@ -141,7 +141,7 @@ impl Tree {
             work(tables).map(|()| tables.changed.take())
         };
         loop {
-            let _turn = self.databases.take_turn(&self.name, deadline)?;
+            let turn = self.databases.take_turn(&self.name, deadline)?;
             let take = |connection: &mut OwnConnection| {
                 connection.has_written().then(|| connection.take_transaction())
             };
@@ -166,7 +166,7 @@ impl Tree {
             }
             keys.sort_unstable();
             keys.dedup();
-            if self.databases.commit_own(&self.name, &transaction, keys, VERDICT_TIMEOUT)? {
+            if self.databases.commit_own(&self.name, turn, &transaction, keys, VERDICT_TIMEOUT)? {
                 self.new_names.lock().settle(&names);
                 return Ok(());
             }

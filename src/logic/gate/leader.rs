@@ -92,6 +92,13 @@ impl Gate {
         }
     }
 
+    /// Makes a recall wait until `until`, counted from the node's start.
+    pub fn reserve(&mut self, until: Duration) {
+        if let ClusterLock::Held(held) = &mut self.cluster {
+            held.reserved_until = until;
+        }
+    }
+
     /// Lets the cluster's lock go, if this node has it.
     pub(super) fn give_back(&mut self, step: &mut Step<'_>) {
         if let ClusterLock::Held(Held { ticket, term, .. }) = self.cluster {
