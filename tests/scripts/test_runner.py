@@ -129,7 +129,9 @@ def test_a_part_of_torture_runs_the_program_that_it_builds():
     """A fresh clone has no debug build, and any other clone may have an outdated one."""
     # The name `torture` is also that of a directory and of a module of tests/litefs.
     torture = runpy.run_path(str(ROOT / "tests/scripts/torture.py"))
-    for part in ("soak", "nemesis-3", "files", "django-1", "packages", "wheels", "pythons"):
+    for part in ("soak", "nemesis-3", "files", "django-1", "wheels", "pythons"):
         step = torture["PARTS"][part]()
         assert torture["BUILD"] in step.commands, part
         assert step.environment["LITEFS_PY"] == str(ROOT / "target/release/litefs-py"), part
+    for part in ("packages", "release"):
+        assert torture["PARTS"][part]().environment["LITEFS_PY"].endswith("/dist/litefs-py"), part

@@ -31,6 +31,7 @@ from steps import (
 )
 
 RESULTS = ROOT / "target" / "torture" / "parts"
+SHIPPED_PROGRAM = ROOT / "target" / STATIC / "dist" / "litefs-py"
 BUILD = ["cargo", "build", "--locked", "--release"]
 # The number of simulation seeds, and of those in one part. The seeds with a witness begin later, and take longer.
 ALL_SEEDS, SEEDS = 10_000, 1250
@@ -95,7 +96,7 @@ def wheels() -> Step:
     step.environment |= {
         "LITEFS_PY_DIST": str(dist),
         "LITEFS_PY_SLOW": "1",
-        "LITEFS_PY_STATIC": str(ROOT / "target" / STATIC / "dist" / "litefs-py"),
+        "LITEFS_PY_STATIC": str(SHIPPED_PROGRAM),
     }
     return with_release_build(step)
 
@@ -124,7 +125,8 @@ def packages() -> Step:
     """Tests the packages with the release build of the program."""
     static, looked, _ = package_steps("dist")
     looked.commands[:0] = static.commands
-    return with_release_build(looked)
+    looked.environment["LITEFS_PY"] = str(SHIPPED_PROGRAM)
+    return looked
 
 
 def machines(*options: str) -> Step:
@@ -163,7 +165,7 @@ def release() -> Step:
     """Makes and checks all downloads. The part `wheels` has built their programs, which takes most of the time."""
     step = pytest("release", "tests/packaging/test_release.py")
     step.commands[0] = ["make", "release"]
-    step.environment["LITEFS_PY"] = str(ROOT / "target" / STATIC / "dist" / "litefs-py")
+    step.environment["LITEFS_PY"] = str(SHIPPED_PROGRAM)
     return step
 
 
