@@ -223,7 +223,7 @@ def test_nothing_moves_when_all_disks_hang(site, name):
 
 def test_the_leadership_stays_when_the_disks_of_a_quorum_hang(site, name):
     """Rule 78: the election could not end, and no grant would be renewed meanwhile."""
-    holder, leader, third = site.nodes
+    third, (holder, leader) = site.leader(), site.followers()
     before = site.run_application(name, holder, *LEASE)
     site.lead(leader)
     for machine in (leader, third):

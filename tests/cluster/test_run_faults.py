@@ -165,10 +165,11 @@ def test_an_orphan_loses_its_locks_and_the_next_guard_kills_it(site, name):
 
 
 def test_the_instance_survives_elections_and_daemon_restarts(site, name):
-    holder, leader = site.followers()[0], site.leader()
+    third, (holder, leader) = site.leader(), site.followers()
     guard, before = start(
-        site, name, holder, "--lease", f"{4 * TIMEOUT_FACTOR:.0f}s", standbys=site.followers()[1:]
+        site, name, holder, "--lease", f"{4 * TIMEOUT_FACTOR:.0f}s", standbys=[third]
     )
+    site.lead(leader)
     client = site.call(lambda: socket.create_connection((ADDRESS, PORT), LONG * TIMEOUT_FACTOR))
     leader.power_off()
     answers = [site.answer("/count")]
@@ -204,8 +205,9 @@ def test_the_instance_restarts_on_a_new_mount(site, name):
 
 def test_the_application_moves_when_its_node_cannot_reach_the_leader(site, name):
     """Rule 60. It could not commit either, so the application moves, and each forwarder has another view meanwhile."""
-    leader, (holder, third) = site.leader(), site.followers()
+    third, (holder, leader) = site.leader(), site.followers()
     _, before = start(site, name, holder)
+    site.lead(leader)
     tunnel = site.call(
         lambda: socket.create_connection((third.address, PORT), LONG * TIMEOUT_FACTOR)
     )
@@ -237,8 +239,9 @@ def test_a_forwarder_closes_its_connections_to_a_frozen_instance(site, name):
 
 def test_clients_reach_the_instance_across_a_cut_between_two_followers(site, name):
     """Rule 60."""
-    holder, third = site.followers()
+    third, (holder, leader) = site.leader(), site.followers()
     _, before = start(site, name, holder, *LONG_LEASE, standbys=[third], address=None)
+    site.lead(leader)
     site.network.cut(between([holder.name], [third.name]))
     assert site.get(host=third.address, timeout=LONG * TIMEOUT_FACTOR).get("pid") == before["pid"]
 
@@ -370,12 +373,12 @@ def test_a_handle_stays_fenced_when_it_is_first_used_after_the_return(site, name
 
 @pytest.mark.parametrize("keeps_running", [False, True])
 def test_without_a_quorum_the_instance_is_killed_or_only_reads(site, name, keeps_running):
-    holder = site.followers()[0]
+    holder, observer = site.followers()
     options = ["--keep-running"] * keeps_running
     _, before = start(site, name, holder, *options, standbys=[])
     wait_for(lambda: holder.has(ADDRESS), LONG, "the address")
     site.network.cut(between([holder.name], [one.name for one in site.nodes if one is not holder]))
-    wait_for_state(site.leader(), name, "waiting")
+    wait_for_state(observer, name, "waiting")
     wait_for(lambda: not holder.has(ADDRESS), LONG, "the end of the address")
     if keeps_running:
         assert site.answer(host=holder.address)["pid"] == before["pid"]

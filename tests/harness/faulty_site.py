@@ -17,13 +17,6 @@ class FaultySite(Site):
         for machine, disk in self.disks.items():
             machine.data = disk.folder / "data"
 
-    def lead(self, machine: SiteMachine) -> None:
-        def leads() -> bool:
-            machine.ask_cli("switchover", "--to", machine.name, check=False)
-            return self.leading() is machine
-
-        wait_for(leads, LONG, f"{machine} to lead")
-
     def run_application(
         self, name: str, holder: SiteMachine, *options: str, address: str | None = None
     ) -> dict:

@@ -112,6 +112,19 @@ class Site(Cluster):
             wait_until_vote_is_free(self.nodes)
         return self
 
+    def lead(self, machine: SiteMachine) -> None:
+        """Makes this machine the leader.
+
+        Starting an application can make enough commits for the leadership to follow it. A test that needs the two apart
+        calls this afterwards with a follower, which has counted none of those commits (`follow_writes`, leadership.rs).
+        """
+
+        def leads() -> bool:
+            machine.ask_cli("switchover", "--to", machine.name, check=False)
+            return self.leading() is machine
+
+        wait_for(leads, LONG, f"{machine} to lead")
+
     def guard(self, machine, name, *options, address=f"{ADDRESS}/24", **more):
         """A guard that has not been started yet."""
         floating = ["--address", address] if address else []
