@@ -75,7 +75,7 @@ def restores(bench: Bench, s3: Minio, size: float) -> None:
     with backing_up([node], folder, bucket):
         back_up(bench, node)
     bench.remove_cluster()
-    (whole,) = folder.folder.glob("*/*/ltx/9/*")
+    (whole,) = folder.folder.glob(f"{DB}/*/ltx/9/*")
     listed = [bench.options.program, "backup", "list", "--from", bucket.url, *bucket.secrets]
     line = run(*listed).stdout.partition(f"/{DB}/")[2].partition("?")[0]
     url = f"http://127.0.0.1:{s3.port}/backups/large/{DB}/{line}/0009/{whole.name}"

@@ -15,6 +15,7 @@ import signal
 import sqlite3
 import sys
 import tempfile
+import traceback
 from datetime import datetime
 from pathlib import Path
 
@@ -41,7 +42,7 @@ from table import markdown
 from wear import wear
 from witness import witness
 
-from harness import ROOT, Hung
+from harness import ROOT
 
 # The program of the wheels and of the Debian package.
 SHIPPED = ROOT / "target" / f"{platform.machine()}-unknown-linux-musl" / "dist" / "litefs-py"
@@ -83,19 +84,21 @@ def read_options():
 
 
 def measure(bench, parts):
-    """Runs the parts; what could not be measured, and why."""
-    left_out = []
+    """Runs the parts; returns what could not be measured and why, and whether a part has failed."""
+    left_out, has_failed = [], False
     for name in parts:
         print(name, file=sys.stderr, flush=True)
         try:
             PARTS[name](bench)
-        except (AssertionError, Hung, Skipped) as problem:
-            word = "skipped" if isinstance(problem, Skipped) else "could not be measured"
-            left_out.append(f"{name} {word}: {problem}")
-            print(f"  {left_out[-1]}", file=sys.stderr, flush=True)
-            if not isinstance(problem, Skipped):
-                bench.heal()
-    return left_out
+        except Skipped as reason:
+            left_out.append(f"{name} skipped: {reason}")
+        except Exception as problem:
+            # One broken part must not cost the figures of the others.
+            traceback.print_exc()
+            left_out.append(f"{name} could not be measured: {problem!r}")
+            has_failed = True
+            bench.heal()
+    return left_out, has_failed
 
 
 def keep(options, started, rows, left_out):
@@ -121,11 +124,12 @@ def main():
     # So that an end by SIGTERM takes everything down, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     options = read_options()
+    parts = [name for name in PARTS if name in (options.parts or PARTS)]
     started = datetime.now()
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.folder) as folder:
         bench = Bench(folder, options)
         try:
-            left_out = measure(bench, [name for name in PARTS if name in (options.parts or PARTS)])
+            left_out, has_failed = measure(bench, parts)
         finally:
             bench.remove_cluster()
     results = keep(options, started, bench.rows, left_out)
@@ -135,7 +139,8 @@ def main():
     )
     for line in left_out:
         print(line)
+    return int(has_failed)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
