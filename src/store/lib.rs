@@ -83,6 +83,7 @@ pub use external::sqlite_check::{
     beside, find_corruption, immutable_uri, play_back, quick_check, read_schema,
 };
 pub use external::sqlite_file::{Encoded, SqliteFile};
+pub use external::stamp::Stamp;
 pub use files::bytes::read_or_zeros;
 pub use files::open_files::OpenFiles;
 pub use files::page_file::PageFile;

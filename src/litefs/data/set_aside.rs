@@ -3,11 +3,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_store::{ForeignDatabase, play_back};
+use litefs_py_store::{ForeignDatabase, Stamp, play_back};
 
 /// Copies a database that gets no transactions at the moment into the directory `aside`, durably.
 /// There it is listed and exported like every other database that was set aside. Returns the new
@@ -28,13 +27,12 @@ pub fn set_litefs_aside(
     foreign.set_aside(aside, |to| {
         // LiteFS checkpoints the WAL and rolls the journal back when it starts and when its role changes (`DB.recover`,
         // db.go). A database from before that, beside an emptied WAL, would lack all transactions of the WAL.
-        let stamps = || ["wal", "journal"].map(|name| stamp(&from.join(name)));
-        let before = stamps();
+        let before = stamps(&from)?;
         copy(&from.join("database"), &to.join("database"))?;
         copy(&from.join("wal"), &to.join("database-wal"))?;
         // An open transaction may be half written into the database. The journal rolls it back.
         copy(&from.join("journal"), &to.join("database-journal"))?;
-        if stamps() != before {
+        if stamps(&from)? != before {
             return Err(io::Error::other("its WAL or journal changed during the copy"));
         }
         if let Err(error) = play_back(&to.join("database")) {
@@ -49,10 +47,10 @@ pub fn set_litefs_aside(
     })
 }
 
-/// The size and time of a file that has content. Readers create and remove empty WALs all the time.
-fn stamp(path: &Path) -> Option<(u64, SystemTime)> {
-    let found = fs::metadata(path).ok().filter(|found| found.len() > 0)?;
-    Some((found.len(), found.modified().ok()?))
+/// The stamps of the WAL and the journal. An empty file has none, because readers create and remove empty WALs all the time.
+fn stamps(folder: &Path) -> io::Result<[Option<Stamp>; 2]> {
+    let stamps = [Stamp::of(&folder.join("wal"))?, Stamp::of(&folder.join("journal"))?];
+    Ok(stamps.map(|stamp| stamp.filter(|stamp| stamp.bytes > 0)))
 }
 
 /// Copies a file, if it exists, and syncs the copy.

@@ -6,3 +6,4 @@ pub mod error;
 pub mod replace;
 pub mod sqlite_check;
 pub mod sqlite_file;
+pub mod stamp;

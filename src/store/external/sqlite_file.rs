@@ -6,12 +6,13 @@
 use std::borrow::Borrow;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::committed_frames::CommittedFrames;
 use super::error::SqliteFileError;
 use super::sqlite_check::{beside, is_hot, quick_check};
+use super::stamp::Stamp;
 use crate::files::bytes::{read_full, read_or_zeros};
 use litefs_py_base::engine::JournalMode;
 use litefs_py_base::{Checksum, Position, Txid};
@@ -22,9 +23,6 @@ use litefs_py_logic::sqlite::{DatabaseHeader, header};
 /// Bytes that are copied at once.
 const COPY_BUFFER: usize = 1 << 20;
 
-/// Size, modification time and change time of a file. Any write changes one of them.
-type Stamp = Option<(u64, (i64, i64), (i64, i64))>;
-
 /// An open database file.
 pub struct SqliteFile {
     path: PathBuf,
@@ -32,7 +30,7 @@ pub struct SqliteFile {
     journal: PathBuf,
     main: File,
     /// The stamps of the file and its WAL when they were opened.
-    stamps: [Stamp; 2],
+    stamps: [Option<Stamp>; 2],
     frames: Option<CommittedFrames>,
     header: DatabaseHeader,
     pages: u32,
@@ -345,14 +343,6 @@ impl<D: Borrow<SqliteFile>> Read for Reader<D> {
     }
 }
 
-fn stamp(path: &Path) -> Result<Stamp, SqliteFileError> {
-    match std::fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(SqliteFileError::io("read", path)(error)),
-        Ok(found) => {
-            let (modified, changed) =
-                ((found.mtime(), found.mtime_nsec()), (found.ctime(), found.ctime_nsec()));
-            Ok(Some((found.len(), modified, changed)))
-        }
-    }
+fn stamp(path: &Path) -> Result<Option<Stamp>, SqliteFileError> {
+    Stamp::of(path).map_err(SqliteFileError::io("read", path))
 }
