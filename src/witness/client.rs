@@ -13,7 +13,7 @@ use litefs_py_base::engine::BoxedFuture;
 use litefs_py_mesh::{Connection, connect_pinned};
 
 /// This is enough to connect across an ocean, and for a sync on an SD card.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// After an error, a swap may have happened, or may still happen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

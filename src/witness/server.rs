@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use crate::Store;
+use crate::client::ANSWER_TIMEOUT;
 use crate::messages::{Reply, Request, encode};
 use litefs_py_mesh::{Connection, PinnedServer, secret_sha256};
 
@@ -31,8 +32,7 @@ struct Server {
 
 /// Serves until it is dropped.
 pub async fn serve(listener: TcpListener, store: Store) {
-    let (tls, secret_sha256) = (store.tls.clone(), secret_sha256(&store.token().secret));
-    let server = Server { store: Arc::new(Mutex::new(store)), tls, secret_sha256 };
+    let server = Server::new(store);
     let (mut strangers, mut nodes) = (JoinSet::new(), JoinSet::new());
     let mut arrivals: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -60,6 +60,11 @@ pub async fn serve(listener: TcpListener, store: Store) {
 }
 
 impl Server {
+    fn new(store: Store) -> Self {
+        let (tls, secret_sha256) = (store.tls.clone(), secret_sha256(&store.token().secret));
+        Self { store: Arc::new(Mutex::new(store)), tls, secret_sha256 }
+    }
+
     async fn admit(self, stream: TcpStream) -> Option<(Connection, Request)> {
         let mut connection = self.tls.accept(stream).await.ok()?;
         let request = self.receive(&mut connection).await?;
@@ -79,11 +84,37 @@ impl Server {
 
     async fn answer(self, mut connection: Connection, mut request: Request) -> Option<()> {
         loop {
-            let store = Arc::clone(&self.store);
-            let answer = tokio::task::spawn_blocking(move || store.lock().answer(request.swap));
+            // While the disk hangs, each retry of a node would otherwise keep a connection and a thread.
+            let store = timeout(ANSWER_TIMEOUT, Arc::clone(&self.store).lock_owned());
+            let mut store = store.await.ok()?;
+            let answer = tokio::task::spawn_blocking(move || store.answer(request.swap));
             let reply = Reply::Answer(answer.await.ok()?);
             connection.sender.send(encode(&reply).into()).await.ok()?;
             request = timeout(IDLE_TIMEOUT, self.receive(&mut connection)).await.ok()??;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Client, Witness};
+
+    #[tokio::test]
+    async fn requests_do_not_pile_up_behind_a_disk_that_hangs() {
+        let directory = tempfile::tempdir().unwrap();
+        let server = Server::new(Store::open(directory.path()).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let hanging_write = server.store.lock().await;
+        let address = listener.local_addr().unwrap().to_string();
+        let client = Client::new(&address, &hanging_write.token().to_string());
+        let served = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            let (connection, request) = server.clone().admit(stream).await.unwrap();
+            timeout(IDLE_TIMEOUT, server.clone().answer(connection, request)).await
+        };
+        let (ended, answer) = tokio::join!(served, client.ask(None));
+        assert!(ended.is_ok(), "the request still waits");
+        assert!(answer.is_err());
     }
 }
