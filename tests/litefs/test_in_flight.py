@@ -52,15 +52,18 @@ def test_a_commit_in_flight_survives_the_loss_of_all_nodes(cluster, db, tmp_path
 
 
 @contextmanager
-def slow_start(cluster):
-    """Delays a node's first use of LiteFS, and with it the recovery of its commits. LiteFS then starts late, too."""
+def held_start(cluster, gates):
+    """Makes each call of LiteFS wait until the directory `gates` has a file that is named after its subcommand."""
     link = cluster.folder.parent / "bin" / "litefs"
     link.unlink()
-    link.write_text(f'#!/bin/sh\nsleep 2\nexec {cluster.binary} "$@"\n')
+    wait = f'until [ -e "{gates}/$1" ]; do sleep 0.05; done'
+    link.write_text(f'#!/bin/sh\n{wait}\nexec {cluster.binary} "$@"\n')
     link.chmod(0o755)
     try:
         yield
     finally:
+        for subcommand in ("version", "mount"):
+            (gates / subcommand).touch()
         link.unlink()
         link.symlink_to(cluster.binary)
 
@@ -77,12 +80,15 @@ def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path)
     leader = stop_beneath_an_application(cluster, db, tmp_path / "log", lambda leader: [leader])
     commit_in_flight(leader, db, tmp_path, "in flight")
     cluster.write(db, "INSERT INTO log VALUES ('elsewhere', 1)")
-    with slow_start(cluster):
+    with held_start(cluster, tmp_path):
         restart = cluster.restarting(leader)
         daemon = wait_for(lambda: cluster.next_pid(leader), LONG, "the next daemon")
         files = leader.folder / "data/litefs/dbs" / db
-        options = ("-f", "-P", files / "database")
-        with slow_calls(daemon, "copy_file_range", 600, tmp_path / "trace", *options):
+        trace = tmp_path / "trace"
+        with slow_calls(daemon, "copy_file_range", 600, trace, "-f", "-P", files / "database"):
+            (tmp_path / "version").touch()
+            wait_for(lambda: "copy_file_range(" in trace.read_text(), LONG, "the daemon's copy")
+            (tmp_path / "mount").touch()
             wait_for(lambda: is_empty(files / "wal"), LONG, "LiteFS's checkpoint")
         assert end_process(restart) == 0
     cluster.has_restarted(leader)
