@@ -93,6 +93,8 @@ def two_nodes(folder, prepare=lambda second: None):
 
 def test_a_stale_node_waits_for_the_holder_or_for_a_recovery(tmp_path):
     with two_nodes(tmp_path) as (holder, stale, _, witness):
+        # The commit mark of the first row reaches the log with this entry, and otherwise after `COMMITTED_MARK_DELAY`.
+        stale.sql("app.db", "CREATE TABLE later(x)")
         stale.stop(signal.SIGKILL)
         holder.sql("app.db", "INSERT INTO t VALUES (2)")
         recover = ["recover", "--i-accept-data-loss", "--config", stale.config]
@@ -108,7 +110,10 @@ def test_a_stale_node_waits_for_the_holder_or_for_a_recovery(tmp_path):
 
         stale.stop()
         assert "The other node has to be off" in stale.cli(*recover, check=True).stdout
-        stale.start().sql("app.db", "INSERT INTO t VALUES (4)")
+        kept = stale.start().sql(
+            "app.db", "INSERT INTO later VALUES (4)", "SELECT x FROM t UNION SELECT x FROM later"
+        )
+        assert kept == [[1], [4]]
         assert witness_of(stale) == {}
         # The former holder must not go on with the old history.
         assert json.loads((witness.data / "witness.json").read_text())["record"]["voter"] is None
