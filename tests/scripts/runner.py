@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
@@ -48,6 +50,17 @@ class Step:
 
 def log_of(name: str, logs: Path = LOGS) -> Path:
     return logs / f"{name.replace(' ', '-')}.log"
+
+
+def temporary_of(name: str) -> Path:
+    """The directory for a step's nodes and their logs. It is kept only if the step fails."""
+    return Path(tempfile.gettempdir()) / f"pytest-{os.getpid()}-{name.replace(' ', '-')}"
+
+
+def pytest_options(name: str, logs: Path = LOGS) -> list[str]:
+    """Without `--basetemp`, pytest keeps the directories of its last three runs, so later steps would delete this one's."""
+    report = log_of(name, logs).with_suffix(".xml")
+    return [f"--junitxml={report}", f"--basetemp={temporary_of(name)}"]
 
 
 def last_lines(log: Path, number: int) -> str:
@@ -106,9 +119,13 @@ def run_step(step: Step, logs: Path = LOGS) -> Result:
             counts.failed, counts.failures = 1, [(step.name, "it ran no test")]
     fail_unlisted_skips(step.name, counts, AllowedSkips.parse((ROOT / SKIPS_FILE).read_text()))
     seconds = time.monotonic() - began
+    temporary = temporary_of(step.name)
     if counts.failed:
         end = f"FAILED after {seconds:.0f} s; the end of {log}:\n{last_lines(log, 40)}"
+        if temporary.exists():
+            end += f"\nThe files of its tests are kept in {temporary}."
     else:
+        shutil.rmtree(temporary, ignore_errors=True)
         end = f"skipped: {step.skip}" if step.skip else f"passed, {seconds:.0f} s"
     print(f"{step.name:<16} {end}", flush=True)
     return Result(step.name, counts, seconds, cpu_seconds)

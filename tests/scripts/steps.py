@@ -26,7 +26,7 @@ from reports import (
     report,
     write_times,
 )
-from runner import LOGS, ROOT, SLOTS, Step, log_of, run_all
+from runner import LOGS, ROOT, SLOTS, Step, log_of, pytest_options, run_all
 
 VENV = ROOT / ".venv" / "bin"
 TOOLS = ROOT / "target" / "tools" / "bin"
@@ -159,10 +159,6 @@ def other_lint_steps() -> list[Step]:
 # Tests
 
 
-def junit_option(name: str) -> str:
-    return f"--junitxml={log_of(name).with_suffix('.xml')}"
-
-
 def parallel_options(slots: int) -> list[str]:
     """The tests of one file share their cluster, so they stay together."""
     return [f"--numprocesses={slots}", "--dist=loadfile", "--max-worker-restart=0"] * (slots > 1)
@@ -197,7 +193,8 @@ def simulation_step(*arguments: str) -> Step:
 
 def pytest_step(name: str, *arguments: str, slots: int = 1) -> Step:
     """A suite of tests/, with the program of the step `build`."""
-    command = [str(VENV / "pytest"), "-q", junit_option(name), *parallel_options(slots), *arguments]
+    options = [*pytest_options(name), *parallel_options(slots)]
+    command = [str(VENV / "pytest"), "-q", *options, *arguments]
     return Step(
         name, [command], count_junit, dict(TEST_ENVIRONMENT), needs=("build", "tools"), slots=slots
     )

@@ -2,12 +2,13 @@
 
 import runpy
 import sys
+import tempfile
 
 import pytest
 import rust_tests
 import steps
 from reports import count_cargo, count_closing_line, count_junit, report
-from runner import ROOT, Step, run_all
+from runner import ROOT, Step, pytest_options, run_all
 from skips import AllowedSkips
 
 NO_NIXPKGS = "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
@@ -77,6 +78,24 @@ def test_no_background_step_is_the_first_to_install_a_tool(plan):
 def test_the_report_of_an_earlier_run_is_not_counted(tmp_path):
     (tmp_path / "suite.xml").write_text('<testsuite><testcase name="old"/></testsuite>')
     assert totals(tmp_path, Step("suite", [["true"]], count_junit)) == ([(0, 1, 0)], 1)
+
+
+def test_only_a_failed_step_keeps_the_files_of_its_tests(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    plan = []
+    for name in ("bad", "good"):
+        test = tmp_path / f"test_{name}.py"
+        test.write_text(
+            f"def test_it(tmp_path):\n"
+            f"    (tmp_path / 'node.txt').write_text('{name}')\n"
+            f"    assert {name == 'good'}\n"
+        )
+        command = [sys.executable, "-m", "pytest", *pytest_options(name, tmp_path), str(test)]
+        plan.append(Step(name, [command], count_junit, folder=tmp_path))
+    assert totals(tmp_path, *plan) == ([(0, 1, 0), (1, 0, 0)], 1)
+    (kept,) = tmp_path.glob("*/test_it0/node.txt")
+    assert kept.read_text() == "bad"
+    assert f"kept in {kept.parents[1]}." in capsys.readouterr().out
 
 
 def test_only_a_star_is_special_in_the_list():

@@ -18,7 +18,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from reports import Counts, Result, count_cargo, count_closing_line, count_junit, report
-from runner import LOGS, ROOT, Step, run_step
+from runner import LOGS, ROOT, Step, pytest_options, run_step
 from steps import (
     PYTHON_TOOLS,
     STATIC,
@@ -51,7 +51,7 @@ def with_release_build(step: Step) -> Step:
 
 
 def pytest(name: str, *arguments: str) -> Step:
-    command = [str(VENV / "pytest"), "-q", "-ra", f"--junitxml={LOGS / name}.xml", *arguments]
+    command = [str(VENV / "pytest"), "-q", "-ra", *pytest_options(name), *arguments]
     return with_release_build(Step(name, [command], count_junit, {"LITEFS_PY_SLOW": "1"}))
 
 
@@ -258,7 +258,7 @@ def kept(part: str, now: str) -> Result | None:
 
 def run_part(part: str, now: str) -> Result:
     print(f"{part:<16} …", flush=True)
-    result = replace(run_step(PARTS[part]()), name=part)
+    result = run_step(replace(PARTS[part](), name=part))
     RESULTS.mkdir(parents=True, exist_ok=True)
     (RESULTS / f"{part}.json").write_text(json.dumps({"source": now, **asdict(result)}))
     return result
