@@ -1,4 +1,4 @@
-"""A cluster with two consecutive versions, and a rolling upgrade between them under load.
+"""A cluster with two versions, and a rolling upgrade between them under load.
 
 LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    `make torture PART=upgrade` builds it from history
 """
@@ -6,13 +6,14 @@ LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    `make torture PART=upgrade` b
 import json
 import os
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from harness import PROGRAM, DevCluster, Writer, run, wait_for
-from harness.backups import refusal
-from harness.guards import Guard, status_of
+from harness import LONG, PROGRAM, DevCluster, Writer, run, wait_for
+from harness.backups import Target, back_up, configure, refusal
+from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
 from harness.node import Daemon
 from harness.witness import Witness, witness_of
 
@@ -20,6 +21,19 @@ EARLIER = os.environ.get("LITEFS_PY_EARLIER")
 
 pytestmark = pytest.mark.skipif(
     not EARLIER, reason="needs an earlier version: LITEFS_PY_EARLIER (make torture PART=upgrade)"
+)
+
+
+def has_applications(program):
+    return not run(program, "run", "--help", check=False).returncode
+
+
+before_applications = pytest.mark.skipif(
+    bool(EARLIER) and has_applications(EARLIER), reason="make torture PART=upgrade runs this"
+)
+since_applications = pytest.mark.skipif(
+    bool(EARLIER) and not has_applications(EARLIER),
+    reason="make torture PART=upgrade-previous runs this",
 )
 
 
@@ -59,6 +73,11 @@ def start_all(nodes, program):
     wait_for(lambda: all(node.is_ready() for node in nodes), 60, "all nodes")
 
 
+def make_leader(node, through):
+    switch = [PROGRAM, "switchover", "--to", node.name, "--config", through.config]
+    wait_for(lambda: node.is_primary() or not run(*switch, check=False), 60, node)
+
+
 def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes, tmp_path):
     """A downgrade by one version works too, as long as no new feature was used."""
     start_all(nodes, EARLIER)
@@ -93,6 +112,73 @@ def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes,
     assert len(contents) == 1
 
 
+def upgrade_and_downgrade(nodes):
+    """The steps, each as a node and its next program."""
+    return [(node, program) for program in (PROGRAM, Path(EARLIER)) for node in nodes]
+
+
+@since_applications
+def test_an_application_moves_between_the_versions(nodes):
+    """one-instance: each version takes the application over from the other, and forwards clients to it."""
+    start_all(nodes, EARLIER)
+    guards = {node: Guard(node, "web", *LONG_LEASE, program=EARLIER) for node in nodes}
+    answers = []
+
+    def count_on(holder):
+        move = [guards[holder].program, "app", "move", "web", "--to", holder.name]
+        if wait_for_state(holder, "web", "running")["node"] != holder.name:
+            wait_for(lambda: holder.name in status_of(holder, "web")["standbys"], LONG, holder)
+            run(*move, "--config", holder.config, deadline=90)
+        for node, guard in guards.items():
+            wait_for_state(node, "web", "running", node=holder.name)
+            answers.append(guard.get("/count"))
+            assert (answers[-1]["node"], answers[-1].get("count")) == (holder.name, len(answers))
+
+    with ExitStack() as stack:
+        for guard in guards.values():
+            stack.callback(guard.stop)
+            guard.start()
+        for node, program in upgrade_and_downgrade(nodes):
+            count_on(nodes[nodes.index(node) - 1])
+            assert guards[node].stop() == 0
+            node.end()
+            node.run(program)
+            guards[node].program = program
+            guards[node].start()
+            count_on(node)
+        for node in nodes:
+            check_counts(node, "web", answers)
+
+
+@since_applications
+def test_both_versions_share_large_files_and_continue_one_backup(nodes, tmp_path):
+    start_all(nodes, EARLIER)
+    target, expected = Target.in_folder(tmp_path / "backup"), tmp_path / "expected"
+    configure(nodes, targets=[target.settings])
+    expected.mkdir()
+    run("mkdir", nodes[0].mount / "uploads")
+
+    def upload(node, name):
+        (expected / name).write_bytes(os.urandom(3 << 20))
+        node.barrier()
+        run("cp", expected / name, node.mount / "uploads")
+
+    for step, (node, program) in enumerate(upgrade_and_downgrade(nodes)):
+        node.end()
+        upload(nodes[nodes.index(node) - 1], f"missed-{step}")
+        node.run(program)
+        make_leader(node, node)
+        upload(node, f"own-{step}")
+        for reader in nodes:
+            reader.barrier()
+            run("diff", "-r", expected, reader.mount / "uploads")
+        back_up(node)
+        for name, restorer in (("new", PROGRAM), ("old", EARLIER)):
+            restored = tmp_path / f"restored-{step}-{name}"
+            run(restorer, "restore", "uploads", restored, "--from", target.url)
+            run("diff", "-r", expected, restored)
+
+
 def test_the_earlier_version_lists_a_token_of_the_new_one(nodes):
     new, old, _ = nodes
     start_all(nodes, EARLIER)
@@ -104,6 +190,7 @@ def test_the_earlier_version_lists_a_token_of_the_new_one(nodes):
     assert token_id in run(EARLIER, "token", "list", "--config", old.config).stdout
 
 
+@before_applications
 def test_files_wait_until_all_nodes_are_upgraded(nodes):
     """The earlier version could not read its log any more."""
     first, *others = nodes
@@ -119,6 +206,7 @@ def test_files_wait_until_all_nodes_are_upgraded(nodes):
     run("mkdir", first.mount / "folder")
 
 
+@before_applications
 def test_no_application_starts_while_a_member_is_too_old(nodes):
     *newer, older = nodes
     older.spawn(EARLIER)
@@ -138,7 +226,6 @@ def test_no_witness_is_added_while_a_member_is_too_old(nodes, tmp_path):
     wait_for(older.is_ready, 60, older)
     with Witness(tmp_path / "witness", PROGRAM) as witness:
         for leader in (older, newer[0]):
-            switch = [PROGRAM, "switchover", "--to", leader.name, "--config", newer[0].config]
-            wait_for(lambda: leader.is_primary() or not run(*switch, check=False), 60, leader)  # noqa: B023
+            make_leader(leader, newer[0])
             assert "upgrade" in refusal(witness.add_to(newer[1], check=False))
     assert not any(map(witness_of, newer))

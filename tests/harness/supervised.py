@@ -43,6 +43,8 @@ class SupervisedNode(Daemon):
         # The node's disk is full, so it may exit by itself until this time.
         self.may_end = 0.0
         self.killed_at = 0.0
+        # The size of the log before the latest start.
+        self.log_start_bytes = 0
 
     def positions(self):
         """Returns the position of each database on the mount, or None if the node does not answer."""
@@ -55,6 +57,11 @@ class SupervisedNode(Daemon):
             return self.resident(), self.open_files()
         except (OSError, IndexError):
             return 0, 0
+
+    def errors(self) -> list[str]:
+        """The distinct errors since the latest start. A repeated one can push the cause of an exit out of `log_end`."""
+        log = (self.folder / "log").read_bytes()[self.log_start_bytes :].decode(errors="replace")
+        return list(dict.fromkeys(re.findall(r" ERROR (.+)", log)))
 
     def log_end(self, lines=30):
         return self.log().splitlines()[-lines:] if self.process else []
@@ -156,6 +163,8 @@ class SupervisedCluster(Cluster):
         node.store = node.store or DescriptorStore(node.folder)
         keeping, options = node.store.inside()
         inside = [*self.network.inside(node.name), *keeping]
+        log = node.folder / "log"
+        node.log_start_bytes = log.stat().st_size if log.exists() else 0
         node.spawn(node.program, inside, preexec_fn=None, **options)
         node.killed_at = float("inf")
         self.events.add("start", node=node.name, program=str(node.program))
@@ -188,7 +197,7 @@ class SupervisedCluster(Cluster):
         if not node.killed:
             self.events.add("down", node=node.name)
             facts["allowed"] = time.monotonic() < node.may_end
-            facts["log"] = node.log_end()
+            facts |= {"program": str(node.program), "errors": node.errors(), "log": node.log_end()}
         self.events.add("end", **facts)
 
     def stop(self):

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""Builds the earlier version that upgrades are tested from.
+"""Builds an earlier version that upgrades are tested from.
 
-    tests/scripts/earlier.py              the program of the commit in tests/cluster/EARLIER:
-                                          target/earlier/build/release/litefs-py
+    tests/scripts/earlier.py COMMIT       the program of that commit: target/earlier/COMMIT/target/release/litefs-py
     tests/scripts/earlier.py --package    the Debian package of the commit in tests/packaging/EARLIER, by its own
                                           deb.py: target/earlier/package/litefs-py-earlier.deb
 
@@ -20,29 +19,25 @@ FOLDER = ROOT / "target" / "earlier"
 STATIC = f"{os.uname().machine}-unknown-linux-musl"
 
 
-def source_of(commit, name):
+def source_of(commit: str) -> Path:
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         sys.exit(f"the history has no commit {commit}: fetch all of it (git fetch --unshallow)")
-    source = FOLDER / name
+    source = FOLDER / commit
     source.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
     return source
 
 
 def build(source, *options):
-    command = ["cargo", "build", "--locked", "--release", "--target-dir", str(FOLDER / "build")]
+    command = ["cargo", "build", "--locked", "--release", "--target-dir", str(source / "target")]
     subprocess.run([*command, *options], cwd=source, check=True)
-    return FOLDER / "build"
-
-
-def program():
-    build(source_of((ROOT / "tests/cluster/EARLIER").read_text().strip(), "source"))
+    return source / "target"
 
 
 def package():
     """Its revision makes the package older than the current one, whatever its version is."""
-    source = source_of((ROOT / "tests/packaging/EARLIER").read_text().strip(), "package-source")
+    source = source_of((ROOT / "tests/packaging/EARLIER").read_text().strip())
     built = build(source, "--target", STATIC) / STATIC / "release" / "litefs-py"
     # Older commits have packaging/ at the top.
     (script,) = source.glob("**/packaging/deb.py")
@@ -60,8 +55,10 @@ def package():
 
 
 def main():
+    if len(sys.argv) != 2:
+        sys.exit(f"usage: {sys.argv[0]} COMMIT | --package")
     try:
-        package() if sys.argv[1:] == ["--package"] else program()
+        package() if sys.argv[1] == "--package" else build(source_of(sys.argv[1]))
     except subprocess.CalledProcessError as failed:
         sys.exit(f"the earlier version cannot be built: {failed}")
 

@@ -36,6 +36,8 @@ BUILD = ["cargo", "build", "--locked", "--release"]
 # The number of simulation seeds, and of those in one part. The seeds with a witness begin later, and take longer.
 ALL_SEEDS, SEEDS = 10_000, 1250
 WITNESS_SEED, WITNESS_SEEDS = 1_000_000, 625
+# The releases that run in one cluster with this version (docs/upgrades.md).
+FIRST_RELEASE, PREVIOUS_RELEASE = "af7d2a4", "105d7ca"
 
 
 def cargo(name: str, *arguments: str, **environment: str) -> Step:
@@ -71,12 +73,16 @@ def power(name: str, *options: str, **environment: str) -> Step:
     return cargo(name, *arguments, **environment)
 
 
-def beside_earlier(step: Step) -> Step:
-    """Runs the step with the earlier version, which is built from the project's history."""
-    step.commands.insert(0, [sys.executable, "tests/scripts/earlier.py"])
-    earlier = ROOT / "target" / "earlier" / "build" / "release" / "litefs-py"
+def beside_earlier(commit: str, step: Step) -> Step:
+    """Runs the step with an earlier version, which is built from the project's history."""
+    step.commands.insert(0, [sys.executable, "tests/scripts/earlier.py", commit])
+    earlier = ROOT / "target" / "earlier" / commit / "target" / "release" / "litefs-py"
     step.environment["LITEFS_PY_EARLIER"] = str(earlier)
     return step
+
+
+def upgrade(name: str, commit: str) -> Step:
+    return beside_earlier(commit, pytest(name, "tests/cluster/test_rolling_upgrade.py"))
 
 
 def django(number: int) -> Step:
@@ -194,7 +200,12 @@ PARTS: dict[str, Callable[[], Step]] = {
     "nemesis-flat": lambda: script(
         "nemesis-flat", "tests/torture/run.py", "--flat", "--seed=1", "--seconds=300"
     ),
-    "nemesis-versions": lambda: beside_earlier(series("nemesis-versions", 3, "11-12")),
+    "nemesis-versions": lambda: beside_earlier(
+        FIRST_RELEASE, series("nemesis-versions", 3, "11-12")
+    ),
+    "nemesis-previous": lambda: beside_earlier(
+        PREVIOUS_RELEASE, series("nemesis-previous", 3, "13-14")
+    ),
     "nemesis-litefs": lambda: series("nemesis-litefs", 3, "1-4", "--litefs"),
     "operator": lambda: script("operator", "tests/torture/operator_run.py", "--rounds=4"),
     "operator-witness": lambda: script(
@@ -205,7 +216,8 @@ PARTS: dict[str, Callable[[], Step]] = {
     "power": lambda: power("power", "--ignored"),
     "power-cuts": lambda: power("power-cuts", "--skip", "nodes::", POWER_LOSS_THOROUGH="1"),
     "model": lambda: model_step("model", "--ignored"),
-    "upgrade": lambda: beside_earlier(pytest("upgrade", "tests/cluster/test_rolling_upgrade.py")),
+    "upgrade": lambda: upgrade("upgrade", FIRST_RELEASE),
+    "upgrade-previous": lambda: upgrade("upgrade-previous", PREVIOUS_RELEASE),
     "fuzz": lambda: script("fuzz", "tests/scripts/fuzz.py"),
     "soak": lambda: script("soak", "tests/torture/soak.py", "--seconds", "1800"),
     "wheels": wheels,

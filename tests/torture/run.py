@@ -33,7 +33,15 @@ from disk_faults import STILL, STILL_TABLES
 from events import Events
 from faults import FAULTS
 from report import Report, fault_windows, table
-from version_faults import EARLIER, can_leave_wal, knows_files, knows_members, left_out, limits
+from version_faults import (
+    EARLIER,
+    can_leave_wal,
+    is_known_exit,
+    knows_files,
+    knows_members,
+    left_out,
+    limits,
+)
 from workloads import WORKLOADS
 
 from harness import ROOT, isolation, run
@@ -254,8 +262,8 @@ class Run:
 
     def look_at_events(self, begin):
         for event in self.events.of("end", since=begin):
-            if event["wanted"] and not event["allowed"]:
-                log = "\n".join(event["log"])
+            if event["wanted"] and not event["allowed"] and not is_known_exit(event):
+                log = "\n".join([*event["errors"], "The end of its log:", *event["log"]])
                 self.problem("a node ended", f"{event['node']} with {event['code']}:\n{log}")
         for event in self.events.of("not-ready", since=begin):
             states = "\n".join(f"{node}: {state}" for node, state in event["states"].items())

@@ -14,6 +14,7 @@ from pathlib import Path
 from faults import FAULTS, fault, some_node
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
+ENTRY_MISSING = "its entry is missing"
 
 
 def left_out():
@@ -37,7 +38,24 @@ def limits():
         found['"back in time" for reads from a dead mount of the earlier version'] = (
             "it does not close its wal-indexes"
         )
+    if EARLIER and replays_deletions(EARLIER):
+        found[f'exits of the earlier version with "{ENTRY_MISSING}"'] = (
+            "it replays an old deletion on a newer database of that name"
+        )
     return found
+
+
+@functools.cache
+def replays_deletions(program: str) -> bool:
+    """Each round creates the databases anew, and a restart of 0.2.0 then deletes them beneath their writers."""
+    return subprocess.check_output([program, "--version"], timeout=30).split()[1] == b"0.2.0"
+
+
+def is_known_exit(end: dict) -> bool:
+    """Whether this event is an exit of 0.2.0 after it has replayed a deletion."""
+    return any(ENTRY_MISSING in line for line in end["errors"]) and replays_deletions(
+        end["program"]
+    )
 
 
 @functools.cache
