@@ -42,6 +42,8 @@ class SupervisedNode(Daemon):
         self.leaving = False
         # The node's disk is full, so it may exit by itself until this time.
         self.may_end = 0.0
+        # It may also exit after an error with this text.
+        self.expected_error: str | None = None
         self.killed_at = 0.0
         # The size of the log before the latest start.
         self.log_start_bytes = 0
@@ -62,6 +64,11 @@ class SupervisedNode(Daemon):
         """The distinct errors since the latest start. A repeated one can push the cause of an exit out of `log_end`."""
         log = (self.folder / "log").read_bytes()[self.log_start_bytes :].decode(errors="replace")
         return list(dict.fromkeys(re.findall(r" ERROR (.+)", log)))
+
+    def is_exit_allowed(self) -> bool:
+        if self.expected_error and any(self.expected_error in line for line in self.errors()):
+            return True
+        return time.monotonic() < self.may_end
 
     def log_end(self, lines=30):
         return self.log().splitlines()[-lines:] if self.process else []
@@ -196,7 +203,7 @@ class SupervisedCluster(Cluster):
         facts = {"node": node.name, "code": node.process.returncode, "wanted": not node.killed}
         if not node.killed:
             self.events.add("down", node=node.name)
-            facts["allowed"] = time.monotonic() < node.may_end
+            facts["allowed"] = node.is_exit_allowed()
             facts |= {"program": str(node.program), "errors": node.errors(), "log": node.log_end()}
         self.events.add("end", **facts)
 

@@ -127,8 +127,15 @@ def rot_while_stopped(world, rng):
     world.daemons.wait_dead(node)
     rot = Rot(rng, node, names)
     world.note(database=rot.name, pages=rot.pages(), how=how.name)
+    if how == signal.SIGKILL:
+        # A file that the daemon was just writing has no known checksum (src/store/restart.rs). The next daemon finds the
+        # damage only when it has written that transaction again, and then exits (Rule 7).
+        node.expected_error = f"error={rot.name}: diverged: the position after a transaction"
     world.daemons.release(node)
-    wait_mended(world, rot)
+    try:
+        wait_mended(world, rot)
+    finally:
+        node.expected_error = None
     if rot.name is None:
         # The node had only just started, and listed no database yet.
         return

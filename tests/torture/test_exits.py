@@ -1,4 +1,4 @@
-"""The nemesis excuses one exit of version 0.2.0, and no other."""
+"""The nemesis excuses only those exits of a node that it knows or has provoked."""
 
 import sys
 from pathlib import Path
@@ -32,3 +32,13 @@ def test_a_known_exit(tmp_path, version, before_start, since_start, is_known):
     node = SupervisedNode(tmp_path, program)
     node.log_start_bytes = len(before_start)
     assert is_known_exit({"program": str(program), "errors": node.errors()}) is is_known
+
+
+@pytest.mark.parametrize(
+    ("expected", "is_allowed"), [(None, False), ("a.db: diverged", True), ("b.db: diverged", False)]
+)
+def test_an_exit_after_an_expected_error(tmp_path, expected, is_allowed):
+    (tmp_path / "log").write_text("12:00:00 ERROR storage: applying failed error=a.db: diverged\n")
+    node = SupervisedNode(tmp_path, "litefs-py")
+    node.expected_error = expected
+    assert node.is_exit_allowed() is is_allowed
