@@ -20,7 +20,7 @@ use super::group::joining::Joining;
 use super::group::read_index::ReadIndex;
 use super::group::status::{Leadership, RaftStatus};
 use super::group::view::View;
-use super::group::{campaign, members, metrics, transfer};
+use super::group::{members, metrics, transfer};
 use super::log::Log;
 use super::log::disk::{Disk, Folder};
 use super::log::staged::StagedFiles;
@@ -397,9 +397,8 @@ impl RaftNode {
     /// a process is dead.
     pub fn peer_died(&self, node: NodeId) {
         self.inner.services.witness.note_death(node);
-        let may_lead = self.inner.services.joining.is_member();
-        if may_lead && self.leader() == Some(node) && node != self.inner.id {
-            tokio::spawn(campaign::campaign(self.inner.raft.clone(), self.inner.id.0, node.0));
+        if self.leader() == Some(node) {
+            self.inner.services.elections.note_dead_leader(node);
         }
     }
 

@@ -6,6 +6,9 @@
 //! `core/raft_core.rs`, 0.10.0-alpha.37). Times that suit a LAN therefore discard the answers of a distant node. So openraft
 //! gets long timers, and this module acts on the short ones ([`Timers`]).
 //!
+//! When the leader's process is known to be dead, nobody waits for its lease. The requests for votes are then marked as a
+//! transfer of leadership (Raft dissertation §4.2.3). If the leader was not dead after all, that costs an election.
+//!
 //! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins (caught-up),
 //! and reads rely on no lease (Rule 72).
 
@@ -19,6 +22,7 @@ use futures::stream::FuturesUnordered;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -41,6 +45,9 @@ use litefs_py_base::panics;
 /// How long a voter may take to answer a pre-vote, and this node's disk to store its own vote.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The survivors of a dead leader campaign this far apart, so that on a LAN only one of them has to.
+const STAGGER: Duration = Duration::from_millis(20);
+
 pub struct Elections {
     id: u64,
     pub timers: Timers,
@@ -52,6 +59,11 @@ pub struct Elections {
     is_held: AtomicBool,
     /// How many pre-votes this node has granted to candidates that rank before it.
     concessions: AtomicU64,
+    /// Locked for writing while this node's own election is under way. It grants no pre-vote then, because the other node
+    /// would vote for itself before it is asked for its vote.
+    candidacy: RwLock<()>,
+    /// The last leader whose process died, and when this node learned of that.
+    dead_leader: watch::Sender<Option<(NodeId, Instant)>>,
 }
 
 impl Elections {
@@ -74,6 +86,8 @@ impl Elections {
             proxy: Arc::clone(proxy),
             is_held: AtomicBool::new(is_held),
             concessions: AtomicU64::new(0),
+            candidacy: RwLock::default(),
+            dead_leader: watch::Sender::default(),
         })
     }
 
@@ -89,6 +103,17 @@ impl Elections {
         self.is_held.store(false, Ordering::Relaxed);
     }
 
+    pub fn note_dead_leader(&self, leader: NodeId) {
+        self.dead_leader.send_replace(Some((leader, Instant::now())));
+    }
+
+    /// How long this node has known that its leader is dead. The news expires with the lease, because a leader that is
+    /// restarted can go on in the same term.
+    fn since_leader_died(&self, view: &View) -> Option<Duration> {
+        let (leader, at) = (*self.dead_leader.borrow())?;
+        Some(at.elapsed()).filter(|since| view.follows(leader) && *since < self.lease(view))
+    }
+
     async fn send_heartbeats(self: Arc<Self>, raft: Raft) {
         let mut server = raft.server_metrics();
         while server.wait_until(|now| now.state == ServerState::Leader).await.is_ok()
@@ -99,11 +124,13 @@ impl Elections {
     }
 
     async fn watch_leader(self: Arc<Self>, raft: Raft) {
+        let mut dead_leader = self.dead_leader.subscribe();
         loop {
             tokio::select! {
                 biased;
                 // An attempt that waits for a dead partner can succeed now.
                 () = self.proxy.next_start() => {}
+                _ = dead_leader.changed() => {}
                 attempt = self.campaign_when_due(&raft) => if attempt.is_err() { return },
             }
         }
@@ -111,22 +138,39 @@ impl Elections {
 
     async fn campaign_when_due(&self, raft: &Raft) -> Result<(), RaftError> {
         let election_timeout = self.timers.draw_election_timeout();
-        let view = loop {
+        let view = self.wait_until_due(raft, election_timeout).await?;
+        self.campaign(raft, &view).await?;
+        sleep(election_timeout).await;
+        Ok(())
+    }
+
+    async fn wait_until_due(
+        &self,
+        raft: &Raft,
+        election_timeout: Duration,
+    ) -> Result<View, RaftError> {
+        loop {
             let view = View::of(raft).await?;
             let (lease, silence) = (self.lease(&view), view.silence());
+            let since_death = self.since_leader_died(&view);
             let left = if !self.may_campaign(&view) {
                 election_timeout
-            } else if silence < lease {
+            } else if silence < lease && since_death.is_none() {
                 lease.saturating_sub(silence)
             } else {
+                let mut rank = 0;
                 let voters = view.quorum(None).voters().into_iter().map(|voter| voter.0);
                 for voter in voters.filter(|voter| ![self.id, view.vote.node].contains(voter)) {
                     self.spare_streams.prepare(voter);
+                    rank += u32::from(voter < self.id);
                 }
-                (lease + election_timeout).saturating_sub(silence)
+                match since_death {
+                    Some(since) => (STAGGER * rank).saturating_sub(since),
+                    None => (lease + election_timeout).saturating_sub(silence),
+                }
             };
             if left.is_zero() {
-                break view;
+                return Ok(view);
             }
             let due = Instant::now() + left;
             sleep_until(due).await;
@@ -134,15 +178,26 @@ impl Elections {
             if !view.is_leader {
                 self.timers.note_delay(due.elapsed(), Instant::now());
             }
-        };
-        let began = Instant::now();
-        let mut pause = election_timeout;
-        if self.wins_pre_vote(&view).await && View::of(raft).await?.heard == view.heard {
+        }
+    }
+
+    /// Returns when the pre-vote is lost, or when the voters have had time to answer.
+    async fn campaign(&self, raft: &Raft, view: &View) -> Result<(), RaftError> {
+        let (began, concessions) = (Instant::now(), self.concessions.load(Ordering::Relaxed));
+        let is_leader_dead = self.since_leader_died(view).is_some();
+        if !self.wins_pre_vote(view, is_leader_dead).await {
+            return Ok(());
+        }
+        let now = View::of(raft).await?;
+        // The last entries of a dead leader may be read after the news of its death.
+        let is_still_due = now.heard == view.heard || (is_leader_dead && now.vote == view.vote);
+        let _candidacy = self.candidacy.write().await;
+        // Two nodes that ask within one round trip would split the vote, so the one that ranks lower gives up.
+        if is_still_due && self.concessions.load(Ordering::Relaxed) == concessions {
             self.start_election(raft, view.vote).await?;
             // The voters need a round trip and a sync each, like this node so far.
-            pause += began.elapsed() * 2;
+            sleep(began.elapsed() * 2).await;
         }
-        sleep(pause).await;
         Ok(())
     }
 
@@ -156,15 +211,17 @@ impl Elections {
             && !self.is_held.load(Ordering::Relaxed)
     }
 
-    /// Asks whether a quorum would vote for this node (Raft dissertation §9.6). Two nodes that ask within one round trip
-    /// would split the vote, so the one that ranks lower gives up.
-    async fn wins_pre_vote(&self, view: &View) -> bool {
-        let concessions = self.concessions.load(Ordering::Relaxed);
+    /// Asks whether a quorum would vote for this node (Raft dissertation §9.6).
+    async fn wins_pre_vote(&self, view: &View, is_leader_dead: bool) -> bool {
         let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
-        let request = WireVoteRequest { vote, last: self.log.last(), transfer: false };
+        let request = WireVoteRequest { vote, last: self.log.last(), transfer: is_leader_dead };
         let ask = async |voter: NodeId| {
             let call = PreVoteCall::call(&*self.links, voter, &request, ANSWER_TIMEOUT);
-            Some((voter, call.await.ok()?.granted))
+            let WireVoteResponse { vote, last, granted } = call.await.ok()?;
+            // Up to version 0.2.0, a node campaigns without a pre-vote when its leader dies. It then refuses all others in
+            // that term, even if its own log is too short to win.
+            let is_stale_candidate = vote.node == voter.0 && !vote.committed && last < request.last;
+            Some((voter, granted || is_stale_candidate))
         };
         let quorum = view.quorum(self.proxy.voter());
         let mut agreed = BTreeSet::from([NodeId(self.id)]);
@@ -182,7 +239,7 @@ impl Elections {
                 Ok(None) | Err(_) => return false,
             }
         }
-        self.concessions.load(Ordering::Relaxed) == concessions
+        true
     }
 
     /// Returns when this node has stored its vote.
@@ -208,7 +265,10 @@ impl Elections {
         request: &WireVoteRequest,
     ) -> Result<WireVoteResponse, RaftError> {
         let (view, last) = (View::of(raft).await?, self.log.last());
-        let granted = self.has_no_leader(raft, &view) && request.last >= last;
+        let is_leader_dead = request.transfer && request.vote.term > view.vote.term;
+        let is_free = is_leader_dead || self.has_no_leader(raft, &view);
+        let no_candidacy = self.candidacy.try_read();
+        let granted = is_free && no_candidacy.is_ok() && request.last >= last;
         if granted && (request.last > last || request.vote.node < self.id) {
             self.concessions.fetch_add(1, Ordering::Relaxed);
         }

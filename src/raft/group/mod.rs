@@ -2,11 +2,10 @@
 //!
 //! [`bootstrap`] founds a group, [`joiner`] brings in a node without a log, [`members`] changes who
 //! belongs to it. [`metrics`] follows what openraft reports about leader and members; [`status`]
-//! has the types for that. [`elections`] replaces a silent leader, [`campaign`] a dead one, and
+//! has the types for that. [`elections`] replaces a silent or dead leader, and
 //! [`transfer`] hands leadership over gracefully.
 
 pub mod bootstrap;
-pub mod campaign;
 pub mod elections;
 pub mod joiner;
 pub mod joining;

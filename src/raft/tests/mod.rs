@@ -1,5 +1,6 @@
 //! Tests that need private parts of the crate.
 
+mod elections;
 mod network;
 mod simulation;
 mod start;

@@ -25,6 +25,10 @@ pub struct Net {
     rng: Mutex<StdRng>,
     /// The percentage of calls that are lost, and of frames at which a stream breaks.
     pub loss: Mutex<f64>,
+    /// The shortest time that a message takes.
+    pub latency: Mutex<Duration>,
+    /// The answers that replace those of a node to a method.
+    pub answers: Mutex<BTreeMap<(u64, u8), Bytes>>,
     /// How often each node has called each method.
     pub calls: Mutex<BTreeMap<(u64, u8), usize>>,
 }
@@ -36,6 +40,8 @@ impl Net {
             cuts: Mutex::default(),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             loss: Mutex::new(0.0),
+            latency: Mutex::default(),
+            answers: Mutex::default(),
             calls: Mutex::default(),
         })
     }
@@ -72,7 +78,7 @@ impl Net {
         let mut rng = self.rng.lock().unwrap();
         // Mostly quick, sometimes late.
         let most = if rng.random_bool(0.05) { 30_000 } else { 2_000 };
-        Duration::from_micros(rng.random_range(0..most))
+        *self.latency.lock().unwrap() + Duration::from_micros(rng.random_range(0..most))
     }
 
     fn node(&self, id: u64) -> Option<Arc<Services>> {
@@ -109,6 +115,9 @@ impl Links for NetLinks {
                 }
                 sleep(self.net.delay()).await;
                 let services = self.net.node(to).ok_or_else(gone)?;
+                if let Some(answer) = self.net.answers.lock().unwrap().get(&(to, method)) {
+                    return Ok(answer.clone());
+                }
                 // It is carried out, whether the caller still waits or not.
                 let from = self.id;
                 let answer =
