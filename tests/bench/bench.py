@@ -26,6 +26,7 @@ from backup import backup
 from common import Bench, Skipped
 from counts import counts
 from distance import distance
+from elections import elections
 from five import five
 from folders import files, growth
 from guarded import guarded
@@ -53,8 +54,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, wear, applications, half_faults, peers, distance,
-        amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
+        switchover, failover, restarts, real, guarded, wear, applications, half_faults, elections, peers,
+        distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 
