@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """Builds an earlier version that upgrades are tested from.
 
-    tests/scripts/earlier.py COMMIT       the program of that commit: target/earlier/COMMIT/target/release/litefs-py
-    tests/scripts/earlier.py --package    the Debian package of the commit in tests/packaging/EARLIER, by its own
-                                          deb.py: target/earlier/package/litefs-py-earlier.deb
+    tests/scripts/earlier.py COMMIT              its program: target/earlier/COMMIT/target/release/litefs-py
+    tests/scripts/earlier.py COMMIT --package    its Debian package: target/earlier/package/litefs-py-earlier.deb
 
 It needs the git history, and for the package also the tools of `make deb`. It uses only the standard library.
 """
@@ -35,9 +34,8 @@ def build(source, *options):
     return source / "target"
 
 
-def package():
+def package(source: Path) -> None:
     """Its revision makes the package older than the current one, whatever its version is."""
-    source = source_of((ROOT / "tests/packaging/EARLIER").read_text().strip())
     built = build(source, "--target", STATIC) / STATIC / "release" / "litefs-py"
     # Older commits have packaging/ at the top.
     (script,) = source.glob("**/packaging/deb.py")
@@ -55,10 +53,11 @@ def package():
 
 
 def main():
-    if len(sys.argv) != 2:
-        sys.exit(f"usage: {sys.argv[0]} COMMIT | --package")
+    if len(sys.argv) < 2 or sys.argv[2:] not in ([], ["--package"]):
+        sys.exit(f"usage: {sys.argv[0]} COMMIT [--package]")
+    source = source_of(sys.argv[1])
     try:
-        package() if sys.argv[1] == "--package" else build(source_of(sys.argv[1]))
+        package(source) if sys.argv[2:] else build(source)
     except subprocess.CalledProcessError as failed:
         sys.exit(f"the earlier version cannot be built: {failed}")
 

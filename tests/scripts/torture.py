@@ -145,7 +145,9 @@ def upgrade_package() -> Step:
     step = machines("rolling_upgrade")
     earlier = ROOT / "target" / "earlier" / "package" / "litefs-py-earlier.deb"
     step.environment["LITEFS_PY_EARLIER_PACKAGE"] = str(earlier)
-    step.commands.insert(0, [sys.executable, "tests/scripts/earlier.py", "--package"])
+    step.commands.insert(
+        0, [sys.executable, "tests/scripts/earlier.py", FIRST_RELEASE, "--package"]
+    )
     return step
 
 
