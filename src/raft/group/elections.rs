@@ -48,6 +48,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The survivors of a dead leader campaign this far apart, so that on a LAN only one of them has to.
 const STAGGER: Duration = Duration::from_millis(20);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PreVote {
+    Won,
+    Refused,
+    /// Nobody has refused, but too few voters have answered.
+    NoQuorum,
+}
+
 pub struct Elections {
     id: u64,
     pub timers: Timers,
@@ -107,11 +115,12 @@ impl Elections {
         self.dead_leader.send_replace(Some((leader, Instant::now())));
     }
 
-    /// How long this node has known that its leader is dead. The news expires with the lease, because a leader that is
-    /// restarted can go on in the same term.
+    /// How long this node has known that its leader is dead. A leader that is restarted can go on in the same term, so a
+    /// message that comes more than a lease after the news ends it.
     fn since_leader_died(&self, view: &View) -> Option<Duration> {
         let (leader, at) = (*self.dead_leader.borrow())?;
-        Some(at.elapsed()).filter(|since| view.follows(leader) && *since < self.lease(view))
+        let is_back = at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
+        (view.follows(leader) && !is_back).then(|| at.elapsed())
     }
 
     async fn send_heartbeats(self: Arc<Self>, raft: Raft) {
@@ -181,22 +190,34 @@ impl Elections {
         }
     }
 
-    /// Returns when the pre-vote is lost, or when the voters have had time to answer.
+    /// Returns when the attempt is decided, or when the voters have had time to answer.
     async fn campaign(&self, raft: &Raft, view: &View) -> Result<(), RaftError> {
         let (began, concessions) = (Instant::now(), self.concessions.load(Ordering::Relaxed));
         let is_leader_dead = self.since_leader_died(view).is_some();
-        if !self.wins_pre_vote(view, is_leader_dead).await {
+        let pre_vote = self.pre_vote(view, is_leader_dead).await;
+        let now = View::of(raft).await?;
+        let is_still_dead = self.since_leader_died(&now).is_some();
+        let is_due = match pre_vote {
+            // The last entries of a dead leader may be read after the news of its death.
+            PreVote::Won => now.heard == view.heard || is_still_dead,
+            PreVote::Refused => false,
+            // This election fails, but only a new term keeps this node from reporting a dead node as its leader.
+            PreVote::NoQuorum => is_still_dead,
+        };
+        if !is_due {
             return Ok(());
         }
-        let now = View::of(raft).await?;
-        // The last entries of a dead leader may be read after the news of its death.
-        let is_still_due = now.heard == view.heard || (is_leader_dead && now.vote == view.vote);
         let _candidacy = self.candidacy.write().await;
         // Two nodes that ask within one round trip would split the vote, so the one that ranks lower gives up.
-        if is_still_due && self.concessions.load(Ordering::Relaxed) == concessions {
-            self.start_election(raft, view.vote).await?;
+        if self.concessions.load(Ordering::Relaxed) != concessions {
+            return Ok(());
+        }
+        self.start_election(raft, now.vote).await?;
+        if pre_vote == PreVote::Won {
+            let mut server = raft.server_metrics();
+            let decided = server.wait_until(|now| now.state != ServerState::Candidate);
             // The voters need a round trip and a sync each, like this node so far.
-            sleep(began.elapsed() * 2).await;
+            let _ = timeout(began.elapsed() * 2, decided).await;
         }
         Ok(())
     }
@@ -212,7 +233,7 @@ impl Elections {
     }
 
     /// Asks whether a quorum would vote for this node (Raft dissertation §9.6).
-    async fn wins_pre_vote(&self, view: &View, is_leader_dead: bool) -> bool {
+    async fn pre_vote(&self, view: &View, is_leader_dead: bool) -> PreVote {
         let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
         let request = WireVoteRequest { vote, last: self.log.last(), transfer: is_leader_dead };
         let ask = async |voter: NodeId| {
@@ -227,19 +248,20 @@ impl Elections {
         let mut agreed = BTreeSet::from([NodeId(self.id)]);
         let mut answers: FuturesUnordered<_> =
             quorum.voters().difference(&agreed).copied().map(ask).collect();
-        let mut deadline = Instant::now() + ANSWER_TIMEOUT;
+        let (mut deadline, mut failure) = (Instant::now() + ANSWER_TIMEOUT, PreVote::NoQuorum);
         while !quorum.is_met(|node| agreed.contains(&node)) {
             match timeout_at(deadline, answers.next()).await {
                 Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
                 // That voter may agree in a moment, so the attempt does not wait long for a leader that never answers.
                 Ok(Some(Some((_, false)))) => {
                     deadline = deadline.min(Instant::now() + self.timers.heartbeat);
+                    failure = PreVote::Refused;
                 }
                 Ok(Some(None)) => {}
-                Ok(None) | Err(_) => return false,
+                Ok(None) | Err(_) => return failure,
             }
         }
-        true
+        PreVote::Won
     }
 
     /// Returns when this node has stored its vote.

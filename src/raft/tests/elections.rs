@@ -103,3 +103,14 @@ async fn a_candidate_of_an_older_version_with_a_shorter_log_holds_nobody_up() {
     survivors.nodes[1].peer_died(LEADER);
     survivors.assert_leader_in_next_term().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_quorum_does_not_report_its_dead_leader() {
+    let survivors = Survivors::new().await;
+    let (alone, other) = (&survivors.nodes[0], &survivors.nodes[1]);
+    survivors.net.leave(other.inner.id.0);
+    other.stop().await;
+    alone.peer_died(LEADER);
+    until("no leader", || alone.status().leader.is_none()).await;
+    alone.stop().await;
+}
