@@ -31,7 +31,7 @@ impl Survivors {
             let config = RaftConfig {
                 bootstrap: (id == LEADER.0).then_some(members),
                 election: (Duration::from_mins(2), Duration::from_mins(3)),
-                ..RaftConfig::new(NodeId(id), &folder.path().join(id.to_string()))
+                ..RaftConfig::new(NodeId(id), folder.path().join(id.to_string()))
             };
             let links = Arc::new(NetLinks { net: Arc::clone(&net), id });
             let node = RaftNode::start_with(config, links, recorder(), Arc::new(NoStagedFiles));
