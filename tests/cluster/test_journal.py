@@ -1,11 +1,12 @@
 """Rollback journals, allowed by `journal: any`: DELETE, TRUNCATE and PERSIST."""
 
 import sqlite3
+import sys
 from contextlib import closing
 
 import pytest
 
-from harness import LOG_SCHEMA, SqlError, shell, wait_for
+from harness import LOG_SCHEMA, SqlError, run, shell, wait_for
 from harness.processes import TIMEOUT_FACTOR
 
 MODES = ["delete", "truncate", "persist"]
@@ -112,6 +113,32 @@ def test_hot_journal(cluster, db, mode):
                 assert client.one("SELECT count(*) FROM t WHERE x = 'torn'") == 0
                 assert client.one("SELECT count(*) FROM t") == rows + 1
         cluster.same(db)
+
+
+ABANDON_AND_REMOVE = """
+import os, pathlib, sqlite3, sys
+path, mode = sys.argv[1:]
+journal = pathlib.Path(path + "-journal")
+for _ in range(30):
+    if os.fork() == 0:
+        writer = sqlite3.connect(path, timeout=30)
+        writer.executescript(f"PRAGMA journal_mode = {mode}; PRAGMA cache_size = 5; BEGIN; UPDATE t SET x = zeroblob(3000)")
+        assert journal.read_bytes()[0] != 0, "the journal is not hot"
+        # This close ends the locks of the process, as its death would.
+        os.close(os.open(path, os.O_RDONLY))
+        journal.unlink(missing_ok=True)
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+
+
+def test_the_journal_of_a_writer_that_has_gone_can_be_removed_at_once(cluster, db, mode):
+    """Rule 8: the program races with the daemon, which removes that journal too."""
+    cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)", FILL)
+    node = cluster.leader()
+    run(sys.executable, "-c", ABANDON_AND_REMOVE, node.db(db), mode)
+    assert node.sql(db, "SELECT count(*) FROM t WHERE x != zeroblob(3000)") == [[60]]
+    cluster.same(db)
 
 
 def test_an_open_reader_sees_the_change(cluster, db, mode):

@@ -289,7 +289,9 @@ impl Database {
         let state = self.state.lock();
         let is_unused = state.gate.hold.is_none();
         // The journal modes TRUNCATE and PERSIST leave one behind, and `rm -r` removes it first.
-        let removed = (is_unused && !self.storage.journal_is_hot())
+        let is_left_over = is_unused && !self.storage.journal_is_hot();
+        // Rule 8: the daemon is about to remove the journal of a writer that has gone, and does not read it.
+        let removed = (is_left_over || state.gate.has_hidden_changes())
             .then(|| JournalEnd::Unlink.perform(&self.storage));
         drop(state);
         if let Some(removed) = removed {
