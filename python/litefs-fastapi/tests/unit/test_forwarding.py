@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import http.server
 import io
+import re
 import socket
 
 import flask
@@ -239,11 +240,18 @@ def test_an_unreachable_primary_gives_503(make):
 
 @both
 @pytest.mark.parametrize("path", ["/silent", "/broken"])
-def test_a_primary_that_does_not_answer_gives_504(make, primary, path):
+def test_a_primary_that_does_not_answer_gives_504(make, primary, path, caplog):
     """Neither 502 nor Retry-After, so that nothing retries it automatically."""
     ask = make(litefs_of(forward={"n1": primary.url}, forward_timeout=0.3))
-    answer = ask("POST", path, content=b"x")
+
+    def send():
+        # On a busy machine, even connecting can time out. That gives 503, and sends nothing.
+        answer = ask("POST", path, content=b"x")
+        return answer if answer.status_code != 503 else None
+
+    answer = wait_for(send, 10, "a connection to the primary")
     assert (answer.status_code, answer.headers.get("retry-after")) == (504, None)
+    assert re.search(rf"{primary.url}: \w", caplog.text), "the log gives no reason"
     wait_for(lambda: primary.got, 10, "the request at the primary")
     assert len(primary.got) == 1
 

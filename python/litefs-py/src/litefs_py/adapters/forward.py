@@ -129,9 +129,9 @@ def _translated_errors(request: Outgoing) -> Iterator[None]:
     try:
         yield
     except _NEVER_SENT as error:
-        raise NotSent(f"{request.url}: {error or type(error).__name__}") from error
+        raise NotSent(f"{request.url}: {str(error) or type(error).__name__}") from error
     except (httpx.TransportError, httpx.InvalidURL) as error:
-        raise NoAnswer(f"{request.url}: {error or type(error).__name__}") from error
+        raise NoAnswer(f"{request.url}: {str(error) or type(error).__name__}") from error
 
 
 class _Body(httpx.SyncByteStream):

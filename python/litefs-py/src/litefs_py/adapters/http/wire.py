@@ -101,7 +101,7 @@ def answer(response: httpx.Response, body: bytes) -> Answer:
 def unreached(error: Exception, endpoint: Endpoint) -> Unreached:
     """Converts an error for the plan. If no connection was made, nothing was sent."""
     never = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-    why = f"{endpoint}: {error or type(error).__name__}"
+    why = f"{endpoint}: {str(error) or type(error).__name__}"
     return Unreached(why, not isinstance(error, never), isinstance(error, httpx.TimeoutException))
 
 
