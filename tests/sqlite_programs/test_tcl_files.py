@@ -13,7 +13,6 @@ from conftest import or_skip, run_in
 from source import FOLDER, Missing, command, made_once
 
 from harness import Hung, run
-from harness.fixtures import SCALED_UNLINK_TIMEOUT
 
 EXCEPTIONS = Path(__file__).with_name("tcl_exceptions.yml")
 LOGS = FOLDER / "tcl-logs"
@@ -67,10 +66,10 @@ def cases_passed(suite, name, parent, seconds):
 
 
 @pytest.mark.slow
-def test_tcl_files(suite, make_cluster, tmp_path, measured):
+def test_tcl_files(suite, cluster_for, tmp_path, measured):
     LOGS.mkdir(exist_ok=True)
     # The files expect a new database to have a rollback journal.
-    cluster = make_cluster(settings=SCALED_UNLINK_TIMEOUT | {"journal: wal": "journal: any"})
+    cluster = cluster_for("delete")
     excepted = " ".join(yaml.safe_load(EXCEPTIONS.read_text()).values()).split()
 
     def run_all(names, parent, seconds):
