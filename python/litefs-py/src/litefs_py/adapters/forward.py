@@ -14,13 +14,12 @@ from functools import lru_cache
 
 import httpx
 
-from litefs_py.adapters.http.wire import bounded
+from litefs_py.adapters.http.wire import bounded, unreached
 from litefs_py.usecases.forwarding import Headers, inward
 
 _PIECE = 65536
 # Connections are not reused.
 _LIMITS = httpx.Limits(max_connections=1, max_keepalive_connections=0)
-_NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 
 
 class NotSent(Exception):
@@ -128,10 +127,9 @@ async def send_async(request: Outgoing, body: AsyncIterator[bytes]) -> AsyncInco
 def _translated_errors(request: Outgoing) -> Iterator[None]:
     try:
         yield
-    except _NEVER_SENT as error:
-        raise NotSent(f"{request.url}: {str(error) or type(error).__name__}") from error
     except (httpx.TransportError, httpx.InvalidURL) as error:
-        raise NoAnswer(f"{request.url}: {str(error) or type(error).__name__}") from error
+        attempt = unreached(error, request.url)
+        raise (NoAnswer if attempt.sent else NotSent)(attempt.why) from error
 
 
 class _Body(httpx.SyncByteStream):

@@ -98,8 +98,8 @@ def answer(response: httpx.Response, body: bytes) -> Answer:
     return Answer(response.status_code, body, response.headers.get("content-type", ""))
 
 
-def unreached(error: Exception, endpoint: Endpoint) -> Unreached:
-    """Converts an error for the plan. If no connection was made, nothing was sent."""
+def unreached(error: Exception, endpoint: Endpoint | str) -> Unreached:
+    """Describes a failed attempt. If no connection was made, nothing was sent."""
     never = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
     why = f"{endpoint}: {str(error) or type(error).__name__}"
     return Unreached(why, not isinstance(error, never), isinstance(error, httpx.TimeoutException))
