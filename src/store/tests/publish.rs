@@ -85,6 +85,21 @@ fn a_killed_writers_first_commit_after_a_wal_restart_is_published() {
     }
 }
 
+/// An application with exclusive use commits, checkpoints and restarts the WAL, and releases no lock in between. The
+/// daemon's last chance to see the commit in the wal-index is the truncation that ends the checkpoint.
+#[test]
+fn a_commit_stays_published_when_its_writer_restarts_the_wal() {
+    let (mut node, _) = node();
+    let (_, position) = commit(&mut node, "INSERT INTO t VALUES(2)");
+    let mut writer = node.client();
+    writer.run("PRAGMA wal_checkpoint(PASSIVE)");
+    node.database.truncate_checkpointed(fs::metadata(node.path()).unwrap().len()).unwrap();
+    assert_eq!(writer.run("PRAGMA wal_checkpoint(TRUNCATE)"), "0,0,0");
+    assert_eq!(node.database.position(), position);
+    node.database.publish_if_needed().unwrap();
+    assert_eq!(writer.run("SELECT max(v) FROM t"), "2");
+}
+
 /// The writer is killed between the two copies of the header.
 #[test]
 fn a_half_written_header_is_repaired() {
