@@ -22,6 +22,9 @@ from harness.programs import native_library
 REPEAT = "3" if SLOW else "1"
 TABLES = ["t1", "t2", "t3", "t4", "t5"]
 NO_JOURNAL = "without a journal (MEMORY, OFF) a transaction has no commit point"
+# `--finish` ends the task and removes its client in two transactions (`finishScript` in mptest.c). If the next task is
+# assigned between them, no client is started for it, and all later tasks of that client run one round late.
+ATOMIC_FINISH = "BEGIN IMMEDIATE;\n--finish\nCOMMIT;\n"
 
 # For each script, the text that is removed from it, and the reason.
 REFUSED = {
@@ -50,9 +53,9 @@ CASES = (
 
 
 def scripts(source, folder, name):
-    """Copies the scripts, and removes the refused statements from the named one."""
+    """Copies the scripts with an atomic `--finish`, and removes the refused statements from the named one."""
     for file in (source / "mptest").glob("*test"):
-        (folder / file.name).write_text(file.read_text())
+        (folder / file.name).write_text(file.read_text().replace("--finish\n", ATOMIC_FINISH))
     script = folder / f"{name}.test"
     text = script.read_text()
     for piece, _why in REFUSED.get(name, ()):
