@@ -2,7 +2,9 @@
 
 import ast
 import inspect
+import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from conftest import ROOT, SCENARIOS, named_nixpkgs
@@ -100,6 +102,17 @@ def test_our_machine_has_the_calls_and_parameters_of_the_driver():
 
     for name, wanted in MACHINE.items():
         assert parameters(getattr(Machine, name)) == wanted, name
+
+
+def test_connect_retries_a_login_that_times_out_during_the_boot(tmp_path):
+    from nspawn.machine import Machine
+
+    guest = Mock(init=None, BOOT=60)
+    timeout = subprocess.TimeoutExpired("ssh", 35)
+    guest.find_init.side_effect = [timeout, "ssh", "ssh"]
+    guest.run.side_effect = [timeout, (0, "Version=257")]
+    Machine(guest, tmp_path, print).connect()
+    assert guest.run.call_count == 2
 
 
 def driver_calls():

@@ -56,9 +56,13 @@ class Machine:
         def answers(_last):
             if not self.is_up():
                 raise RequestedAssertionFailed(f"{self.name} ended while it started")
-            if not self.container.find_init():
+            try:
+                if not self.container.find_init():
+                    return False
+                return self.container.run("systemctl show --property=Version", 60)[0] == 0
+            except subprocess.TimeoutExpired:
+                # A guest that is still booting can accept a login, and then be too slow to finish it.
                 return False
-            return self.container.run("systemctl show --property=Version", 60)[0] == 0
 
         if self.container.init is None:
             retry(answers, self.container.BOOT)
