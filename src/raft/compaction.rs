@@ -36,6 +36,12 @@ pub struct Compactor {
     pub pins: Arc<Pins>,
     pub staged: Arc<dyn StagedFiles>,
     pub bounds: Mutex<Compaction>,
+    /// The index up to which the log is still to be purged. The state is durable up to there.
+    pub purge_goal: Mutex<Option<u64>>,
+}
+
+fn failed(error: &dyn std::fmt::Display) -> RaftError {
+    RaftError::Compaction(error.to_string())
 }
 
 impl Compactor {
@@ -49,7 +55,6 @@ impl Compactor {
 
     pub async fn compact(&self) -> Result<(), RaftError> {
         let Some(applied) = self.machine.now().applied.map(|id| id.index) else { return Ok(()) };
-        let failed = |error: &dyn std::fmt::Display| RaftError::Compaction(error.to_string());
         let triggered = self.raft.trigger().snapshot().await;
         triggered.map_err(|error| failed(&error))?;
         // This takes as long as the databases need to become durable; if that fails, openraft
@@ -65,7 +70,17 @@ impl Compactor {
             metrics.snapshot.as_ref().is_some_and(|id| id.index >= applied)
         });
         timeout(NOTE_TIMEOUT, noted).await.map_err(|_| RaftError::Timeout(NOTE_TIMEOUT))??;
-        if let Some(upto) = self.purge_to(applied) {
+        let goal = self.log.purgeable(self.bounds().keep).map(|index| index.min(applied));
+        *self.purge_goal.lock() = goal;
+        self.purge().await
+    }
+
+    /// Purges the entries up to the goal that no node needs, and removes their staged files.
+    async fn purge(&self) -> Result<(), RaftError> {
+        if let Some(goal) = self.purge_goal() {
+            // The entry that exceeds the limit stays too, so that one large transaction costs a slow node no snapshot.
+            let excess = self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
+            let upto = goal.min(self.last_unneeded().max(excess));
             self.raft.trigger().purge_log(upto).await.map_err(|error| failed(&error))?;
             // Waits for the purge, so that the caller sees the size after it; openraft may postpone
             // it.
@@ -74,6 +89,9 @@ impl Compactor {
             });
             let _ = timeout(POLL_INTERVAL, purged).await;
         }
+        self.purge_goal
+            .lock()
+            .take_if(|goal| self.log.purged().is_some_and(|id| id.index >= *goal));
         let (staged, log) = (Arc::clone(&self.staged), self.log.clone());
         // Rule 19.
         blocking(move || staged.remove_unreferenced(&log.staged()))
@@ -81,25 +99,33 @@ impl Compactor {
             .map_err(|error| failed(&error))
     }
 
-    /// How many entries were applied since the state was made durable.
-    fn entries(&self) -> u64 {
-        let applied = self.machine.now().applied.map_or(0, |id| id.index);
-        applied.saturating_sub(*self.log.state_durable().borrow())
+    /// Whether something can go that the last compaction had to leave. In a quiet cluster, the next one may be months away.
+    fn is_purge_due(&self) -> bool {
+        self.purge_goal().is_some_and(|goal| goal <= self.last_unneeded())
+            || self.staged.is_removal_due()
     }
 
-    /// The index up to which the log can be purged.
-    fn purge_to(&self, durable: u64) -> Option<u64> {
-        let upto = self.log.purgeable(self.bounds().keep)?.min(durable);
-        // Nodes that still need entries hold them, up to the limit in bytes.
+    fn purge_goal(&self) -> Option<u64> {
+        *self.purge_goal.lock()
+    }
+
+    /// Whether the entries that were applied since the state was made durable are too many, or too large.
+    fn has_grown(&self) -> bool {
+        let end = self.machine.now().applied.map_or(0, |id| id.index + 1);
+        let start = *self.log.state_durable().borrow();
+        end.saturating_sub(start) > ENTRIES_MAX
+            || self.log.bytes_in(start..end) >= self.bounds().after
+    }
+
+    /// The last index that no other node needs from this one.
+    fn last_unneeded(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let witness = witness_of(metrics.membership_config.membership()).map(|id| id.0);
         let nodes = metrics.replication.iter().flatten().filter(|(id, _)| Some(**id) != witness);
         let matched = nodes.map(|(_, matched)| matched);
         let slowest = matched.map(|matched| matched.as_ref().map_or(0, |id| id.index)).min();
-        let needed = slowest.unwrap_or(u64::MAX).min(self.pins.purgeable());
-        let most = self.log.purgeable(self.bounds().most).unwrap_or(0);
-        Some(upto.min(needed.max(most)))
+        slowest.unwrap_or(u64::MAX).min(self.pins.purgeable())
     }
 }
 
@@ -109,17 +135,19 @@ pub async fn compact_by_size(
     stopping: Arc<AtomicBool>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 ) {
-    // The bytes that the last compaction left do not count.
-    let mut left = 0;
+    // An earlier process may have had to leave entries whose state is durable.
+    let mut is_oversized = compactor.log.bytes() >= compactor.bounds().after;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let bytes = compactor.log.bytes();
-        left = left.min(bytes);
-        if bytes - left < compactor.bounds().after && compactor.entries() < ENTRIES_MAX {
+        let done = if std::mem::take(&mut is_oversized) || compactor.has_grown() {
+            compactor.compact().await
+        } else if compactor.is_purge_due() {
+            compactor.purge().await
+        } else {
             continue;
-        }
-        match compactor.compact().await {
-            Ok(()) => left = compactor.log.bytes(),
+        };
+        match done {
+            Ok(()) => {}
             Err(_) if stopping.load(Ordering::SeqCst) => return,
             Err(error) => {
                 on_fatal(error.to_string());

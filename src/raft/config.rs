@@ -50,7 +50,7 @@ pub struct RaftConfig {
 pub struct Compaction {
     /// When the log has grown by this much, the state is made durable and the log is purged.
     pub after: u64,
-    /// Entries of this size always stay, for nodes that were away for a moment.
+    /// The newest entries stay, up to this size, for nodes that were away for a moment.
     pub keep: u64,
     /// More entries stay, up to this size, while a node lags further behind or receives a snapshot.
     pub most: u64,

@@ -188,6 +188,7 @@ impl RaftNode {
             pins,
             staged: Arc::clone(&staged),
             bounds: Mutex::new(config.compaction),
+            purge_goal: Mutex::default(),
         });
         let stopping = Arc::new(AtomicBool::new(false));
         let (stops, fatal) = (Arc::clone(&stopping), Arc::clone(&config.on_fatal));

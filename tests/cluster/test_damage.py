@@ -193,7 +193,8 @@ def try_write(node, name):
 
 def test_a_database_is_fetched_when_a_staged_transaction_is_lost(cluster, db):
     """Rule 13: the log refers to a file that is gone, so the database is fetched, from its first transaction on."""
-    big = "INSERT INTO t SELECT randomblob(40000) FROM pragma_function_list LIMIT 60"
+    # It is large enough to be staged, and smaller than raft.log_purge_bytes.
+    big = "INSERT INTO t SELECT randomblob(20000) FROM pragma_function_list LIMIT 60"
     cluster.create(db, "BEGIN", "CREATE TABLE t(x)", big, "COMMIT")
     node = cluster.followers()[0]
     cluster.kill(node)

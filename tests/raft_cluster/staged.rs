@@ -1,5 +1,7 @@
 //! Rule 19: payloads beside the log.
 
+use std::time::Duration;
+
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Payload;
 use litefs_py_raft::{Compaction, ProposeError, stage};
@@ -48,4 +50,56 @@ async fn followers_fetch_staged_files() {
     let command = world.commit(leader, "a.db", long);
     let refused = world.node(leader).submit(leader, term, command).await;
     assert!(matches!(refused, Err(ProposeError::TooLong { .. })), "{refused:?}");
+}
+
+/// Commits a transaction that exceeds every limit of the log, while one of three nodes is down. Returns the leader and
+/// that node.
+async fn large_commit_without_a_node() -> (World, NodeId, NodeId) {
+    let mut world = World::new(3, 3);
+    world.compaction = Compaction { after: 40_000, keep: 10_000, most: 80_000 };
+    // The purge comes earlier, so it has to leave the file.
+    world.retention = Duration::from_secs(3);
+    let (mut world, leader) = world.started().await;
+    world.converged(leader).await;
+    let absent = NodeId(leader.0 % 3 + 1);
+    world.kill(absent).await;
+    let name = stage(&world.running[&leader].staged, &vec![7; 500_000]).unwrap();
+    let payload = Payload::Staged { sha256: name.sha256, len: name.len };
+    let term = world.node(leader).leadership().borrow().term;
+    let command = world.commit(leader, "a.db", payload);
+    world.propose(leader, term, command).await.unwrap();
+    world.converged(leader).await;
+    world.node(leader).compact().await.unwrap();
+    (world, leader, absent)
+}
+
+fn staged_files(world: &World, id: NodeId) -> usize {
+    std::fs::read_dir(world.folder(id).join("staged")).unwrap().count()
+}
+
+async fn until_nothing_is_staged(world: &World) {
+    until("the removal of all staged files", || async {
+        world.running.keys().all(|id| staged_files(world, *id) == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_transaction_frees_its_space_without_further_writes() {
+    let (mut world, leader, absent) = large_commit_without_a_node().await;
+    assert!(world.node(leader).status().log_bytes > 500_000, "it stays for the absent node");
+    world.start(absent).await;
+    world.converged(leader).await;
+    assert_eq!(world.running[&absent].replica.inner.lock().unwrap().snapshots, 0);
+    until_nothing_is_staged(&world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_transaction_frees_its_space_after_a_restart() {
+    let (mut world, leader, absent) = large_commit_without_a_node().await;
+    world.kill(leader).await;
+    world.start(leader).await;
+    world.start(absent).await;
+    world.converged(world.leader().await).await;
+    until_nothing_is_staged(&world).await;
 }

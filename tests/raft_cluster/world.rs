@@ -43,6 +43,8 @@ pub struct World {
     pub running: BTreeMap<NodeId, Running>,
     durable: BTreeMap<NodeId, BTreeMap<DatabaseName, Database>>,
     pub compaction: Compaction,
+    /// How long a staged file stays that no entry refers to.
+    pub retention: Duration,
     /// The election timeout is a random time between these two.
     pub election: (Duration, Duration),
     /// The number of initial members.
@@ -91,6 +93,7 @@ impl World {
             running: BTreeMap::new(),
             durable: BTreeMap::new(),
             compaction: Compaction::default(),
+            retention: Duration::ZERO,
             election: RaftConfig::new(NodeId(1), Path::new("")).election,
             first,
             sequence: 0,
@@ -129,7 +132,7 @@ impl World {
         .unwrap();
         let folder = self.folders[&id].path();
         let staged: Arc<dyn StagedFiles> =
-            Arc::new(StagedFolder::open(&folder.join("staged")).unwrap().keeping(Duration::ZERO));
+            Arc::new(StagedFolder::open(&folder.join("staged")).unwrap().keeping(self.retention));
         let durable = self.durable.get(&id).cloned().unwrap_or_default();
         let replica = Arc::new(TestReplica::new(durable, Arc::clone(&staged)));
         let members = self.peers.iter().take(self.first);

@@ -56,8 +56,6 @@ impl StagedPayload {
     /// Waits for as long as the node reports that it is fetching. A fetch that makes no progress fails by itself.
     async fn transfer(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
         loop {
-            // A large file takes long to send, and must not be removed here meanwhile.
-            group.keep_staged(self.sha256, self.len);
             match self.ask(group, node).await? {
                 Answer::Ok => return Ok(()),
                 Answer::Waiting => {}
@@ -88,6 +86,8 @@ impl StagedPayload {
     }
 
     async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Answer, GroupError> {
+        // A large file takes long to send, and must not be removed here meanwhile.
+        group.keep_staged(self.sha256, self.len);
         let request = Request::Stage { sha256: self.sha256, len: self.len };
         ask(group, node, &request, CALL_TIMEOUT).await
     }

@@ -82,6 +82,10 @@ impl Memory {
         self.bytes
     }
 
+    pub fn bytes_in(&self, range: Range<u64>) -> u64 {
+        range.filter_map(|index| self.slot(index)).map(weight).sum()
+    }
+
     fn position(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first()?)?).ok()
     }
@@ -181,14 +185,14 @@ impl Memory {
         found
     }
 
-    /// The last index up to which entries can be removed with at least `keep` bytes left.
+    /// The newest entry that does not fit into `keep` bytes together with all later ones.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         let mut kept = 0;
         for slot in self.slots.iter().rev() {
-            if kept >= keep {
+            kept += weight(slot);
+            if kept > keep {
                 return Some(slot.id.index);
             }
-            kept += weight(slot);
         }
         None
     }

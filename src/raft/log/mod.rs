@@ -330,7 +330,12 @@ impl Log {
         self.shared.state().memory.bytes()
     }
 
-    /// The last index up to which the log can be purged with at least `keep` bytes left.
+    /// Bytes of the entries with these indexes.
+    pub fn bytes_in(&self, range: std::ops::Range<u64>) -> u64 {
+        self.shared.state().memory.bytes_in(range)
+    }
+
+    /// The index up to which the log has to be purged, so that at most `keep` bytes are left.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         self.shared.state().memory.purgeable(keep)
     }

@@ -36,6 +36,10 @@ pub trait StagedFiles: Send + Sync + 'static {
     /// # Errors
     /// A file cannot be removed.
     fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()>;
+    /// Whether a file that [`Self::remove_unreferenced`] had to leave has been kept for long enough.
+    fn is_removal_due(&self) -> bool {
+        false
+    }
 }
 
 /// A staged file that is being written. It is removed if this is dropped before [`Self::finish`].
@@ -56,6 +60,8 @@ pub struct StagedFolder {
     path: PathBuf,
     retention: Duration,
     last_asked: Mutex<HashMap<[u8; 32], Instant>>,
+    /// The earliest time in `last_asked` of the files that were kept for that reason alone.
+    oldest_retained: Mutex<Option<Instant>>,
     /// Files whose directory entry is known to be durable.
     durable: Mutex<HashSet<[u8; 32]>>,
     /// Numbers the temporary files.
@@ -82,6 +88,7 @@ impl StagedFolder {
         Ok(Self {
             path: path.to_owned(),
             retention: RETENTION,
+            oldest_retained: Mutex::new(last_asked.values().min().copied()),
             last_asked: Mutex::new(last_asked),
             durable: Mutex::default(),
             next_part: AtomicU64::new(0),
@@ -155,7 +162,13 @@ impl StagedFiles for StagedFolder {
                 std::fs::remove_file(entry.path())?;
             }
         }
+        let retained = last_asked.iter().filter(|(sha256, _)| !named.contains(*sha256));
+        *self.oldest_retained.lock() = retained.map(|(_, when)| *when).min();
         Ok(())
+    }
+
+    fn is_removal_due(&self) -> bool {
+        self.oldest_retained.lock().is_some_and(|when| when.elapsed() >= self.retention)
     }
 }
 
@@ -291,5 +304,18 @@ mod tests {
         files.remove_unreferenced(&log).unwrap();
         assert!(files.has(named.sha256, 5));
         assert!(!files.has(new.sha256, 3));
+    }
+
+    #[test]
+    fn a_removal_is_due_once_for_the_files_of_an_earlier_process() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = |stays| StagedFolder::open(folder.path()).unwrap().keeping(stays);
+        assert!(!open(Duration::ZERO).is_removal_due());
+        let name = stage(&(Arc::new(open(RETENTION)) as _), b"pages").unwrap();
+        assert!(!open(RETENTION).is_removal_due());
+        let files = open(Duration::ZERO);
+        assert!(files.is_removal_due());
+        files.remove_unreferenced(&HashSet::from([name.sha256])).unwrap();
+        assert!(!files.is_removal_due());
     }
 }
