@@ -104,7 +104,8 @@ def twenty(bench):
     """A database of 20 GB on one node: how it starts, and the memory it takes. What the kernel has of
     the files is dropped before each start, as after a start of the machine."""
     size, at_once = (500e6, 100e6) if bench.options.quick else (20e9, 250e6)
-    bench.needs(size + 8 * at_once)
+    # The staged files stay for ten minutes, in which a fast machine writes them all.
+    bench.needs(2 * size)
     bench.remove_cluster()
     folder = bench.folder / "twenty"
     folder.mkdir()
