@@ -58,7 +58,7 @@ FEW_SEEDS = "200..204"
 
 WHAT_VERIFY_ADDS = """
 `make verify` adds the tests that mount: real clusters, power losses, the demo, the Python packages on a cluster, and
-the packages in containers. It also adds 231 seeds of the simulation, the model checker and the other lints.
+the packages in containers. It also adds 233 seeds of the simulation, the model checker and the other lints.
 It needs root, /dev/fuse, namespaces, loop devices, apt and micromamba, and takes 40 to 70 minutes on two cores."""
 
 

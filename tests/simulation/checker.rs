@@ -143,11 +143,13 @@ impl Ledger {
         }
         // Rule 55: the write lock of an application's database ends with the grant.
         let is_revocable = name.starts_with(crate::instances::NAME);
-        let free = is_revocable || machine().now < self.gave_up + 2_000_000_000;
+        // A request can arrive after its node has died. The leader grants it, and frees that lock without a message.
+        if is_revocable || machine().now < self.gave_up + 2_000_000_000 {
+            return;
+        }
         let before = self.holders.insert((term, name.to_owned()), (node, ticket));
         if let Some((other, _)) = before
             && other != node
-            && !free
         {
             let why =
                 format!("the lock of {name} is n{other}'s in term {term}, and given to n{node}");

@@ -16,8 +16,9 @@ const SHORT: std::ops::Range<u64> = 0..200;
 const SHORT_WITH_WITNESS: u64 = 16;
 
 /// Further seeds, which once failed.
-const KEPT: [u64; 15] =
-    [213, 228, 230, 280, 349, 951, 1347, 2218, 2686, 3771, 5063, 5230, 6926, 7581, 8247];
+const KEPT: [u64; 17] = [
+    213, 228, 230, 280, 349, 951, 1066, 1347, 1391, 2218, 2686, 3771, 5063, 5230, 6926, 7581, 8247,
+];
 
 /// The real time that one seed may take. In `make verify` it gets only the processor time that other tests leave.
 const LONGEST: Duration = Duration::from_mins(15);

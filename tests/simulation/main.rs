@@ -1,7 +1,7 @@
 //! A whole cluster in one process, on a simulated clock, network and disk, from one seed.
 //!
 //! ```text
-//! cargo test --test simulation                      231 seeds, and some of them twice
+//! cargo test --test simulation                      233 seeds, and some of them twice
 //! cargo test --test simulation -- --seeds 1000..2000   these seeds, once
 //! cargo test --test simulation -- --seed 17 --verbose  one seed, with what happens
 //! cargo test --test simulation -- --seeds 0..5000 --results FILE --minutes 35
