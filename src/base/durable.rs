@@ -6,6 +6,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+use rustix::io::Errno;
+
+/// For `map_err` on a sync. EIO keeps its message but loses its number, which callers take as a sign of a damaged file.
+/// From a sync it only means that recent writes have failed (fsync(2), "ERRORS").
+pub fn sync_error(error: io::Error) -> io::Error {
+    if Errno::from_io_error(&error) == Some(Errno::IO) { io::Error::other(error) } else { error }
+}
 
 /// Replaces a file atomically. After a crash it has either all of the old or all of the new bytes.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -22,7 +29,7 @@ pub fn write_with(
     let beside = path.with_file_name(name);
     let mut file = File::create(&beside)?;
     produce(&mut file)?;
-    file.sync_all()?;
+    file.sync_all().map_err(sync_error)?;
     fs::rename(&beside, path)?;
     sync_parent(path)
 }
@@ -38,14 +45,14 @@ pub fn write_with_mode(folder: &Path, name: &str, mode: u32, bytes: &[u8]) -> io
     }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
+    file.sync_all().map_err(sync_error)?;
     fs::rename(&temporary, folder.join(name))?;
     sync_folder(folder)
 }
 
 /// Syncs a file and moves it, durably. Copies the file if `to` is on another file system.
 pub fn take(from: &Path, to: &Path) -> io::Result<()> {
-    File::open(from)?.sync_all()?;
+    File::open(from)?.sync_all().map_err(sync_error)?;
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             let mut file = File::open(from)?;
@@ -94,7 +101,7 @@ pub fn overwrite_in_place(folder: &Path) {
 
 /// Makes the directory's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+    File::open(folder)?.sync_all().map_err(sync_error)
 }
 
 /// Makes the entry of `path` in its directory durable.

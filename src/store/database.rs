@@ -26,6 +26,7 @@ use super::progress::AppliedState;
 use super::record::Record;
 use super::state::{HistoryPoint, State};
 use super::waiting::DiskMutex;
+use litefs_py_base::durable::sync_error;
 use litefs_py_base::ports::{
     ByteRange, CommittedMark, DaemonLocks, KernelCache, LockFile, LockKind, NoKernelCache, NoMark,
 };
@@ -193,7 +194,7 @@ impl Database {
     /// Syncs the committed mark of the log (Rule 10). Blocks.
     pub fn sync_mark(&self) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
-        mark.sync().map_err(|e| self.io("syncing the log's committed mark", "", e))
+        mark.sync().map_err(|e| self.io("syncing the log's committed mark", "", sync_error(e)))
     }
 
     /// Like [`Self::sync_mark`], but does nothing if the mark covers this entry already. That saves

@@ -61,8 +61,8 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the files are damaged. A full disk or a missing permission, for example, damages
-    /// nothing.
+    /// Whether the files are damaged. A full disk, a missing permission or a failed sync
+    /// ([`litefs_py_base::durable::sync_error`]) damages nothing.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Record { .. }

@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from harness import LOG_SCHEMA, run, shell, wait_for
+from harness.exit_codes import SOFTWARE
 from harness.fixtures import SCALED_UNLINK_TIMEOUT
 
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
@@ -229,3 +230,20 @@ def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):
     assert all("sound" in line for line in lines.values()), done.stdout
     assert db in done.stderr
     flip(slot(node, db) / "database")
+
+
+def test_a_failed_sync_at_the_start_is_not_damage(cluster, db, tmp_path):
+    """nothing-discarded: the node exits, and its next start serves the same files."""
+    cluster.create(db, "CREATE TABLE t(x)", FILL)
+    node = cluster.followers()[0]
+    node.barrier()
+    cluster.kill(node, signal.SIGTERM)
+    folder = slot(node, db)
+    failing = ["strace", "-D", "-f", "-o", tmp_path / "trace", "-P", folder]
+    failing += ["-e", "trace=fsync", "-e", "inject=fsync:error=EIO"]
+    done = run(*failing, cluster.program, "node", "--config", node.config, check=False)
+    assert done.returncode == SOFTWARE
+    assert f"syncing the directory failed on {folder}: Input/output error" in done.stderr
+    cluster.restart(node)
+    assert not asides(node, db)
+    assert node.sql(db, "SELECT count(*) FROM t") == [[60]]

@@ -143,10 +143,10 @@ impl Database {
             Ok(files) => files.main.sync_all(),
             Err(_) => File::open(&path).and_then(|main| main.sync_all()),
         };
-        synced.map_err(io_at("syncing", &path))?;
+        synced.map_err(durable::sync_error).map_err(io_at("syncing", &path))?;
         let sums = self.state().sums.to_sync();
         let synced = sums.and_then(|sums| sums.map_or(Ok(()), |sums| sums.sync_data()));
-        synced.map_err(io_at("syncing the checksums in", &folder))?;
+        synced.map_err(durable::sync_error).map_err(io_at("syncing the checksums in", &folder))?;
         durable::sync_folder(&folder).map_err(io_at("syncing the directory", &folder))?;
         self.replace_record(record)
     }

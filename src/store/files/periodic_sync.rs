@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::io;
 
+use litefs_py_base::durable::sync_error;
+
 /// Syncs a file each time [`Self::INTERVAL_BYTES`] more were written.
 ///
 /// Otherwise gigabytes would wait in memory for a single sync at the end. Every other sync on the
@@ -27,7 +29,7 @@ impl<'a> PeriodicSync<'a> {
     pub fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.unsynced += bytes;
         if self.unsynced >= Self::INTERVAL_BYTES {
-            self.file.sync_data()?;
+            self.file.sync_data().map_err(sync_error)?;
             self.unsynced = 0;
         }
         Ok(())

@@ -43,7 +43,7 @@ struct FailingMark;
 
 impl CommittedMark for FailingMark {
     fn sync(&self) -> std::io::Result<()> {
-        Err(std::io::Error::other("the disk failed"))
+        Err(rustix::io::Errno::IO.into())
     }
 }
 

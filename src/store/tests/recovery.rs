@@ -175,6 +175,7 @@ fn the_mark_is_durable_before_an_entry_is_replayed() {
     database.use_mark(Arc::new(FailingMark));
     let refused = database.apply_in_place(&next.ltx[..], entry(2));
     assert!(matches!(refused, Err(StoreError::Io { .. })));
+    assert!(!refused.unwrap_err().is_damage());
     assert_eq!(fs::read(database.folder().join("database")).unwrap(), before);
 }
 
