@@ -55,7 +55,8 @@ pub struct Ledger {
     holders: BTreeMap<(u64, String), (usize, u64)>,
     /// The last ticket with which a node has released the lock of a database.
     done_with: BTreeMap<(String, usize), u64>,
-    gave_up: u64,
+    /// When each node was last killed or found silent, in nanoseconds.
+    lost_at: BTreeMap<usize, u64>,
     nodes: Vec<Where>,
     /// The outcome of each transaction, by database.
     pub fates: BTreeMap<String, BTreeMap<u64, Fate>>,
@@ -128,9 +129,9 @@ impl Ledger {
     }
 
     /// A leader may free the locks of a node that it has not heard from.
-    pub fn gives_up(&mut self) {
+    pub fn gives_up(&mut self, node: usize) {
         self.holders.clear();
-        self.gave_up = machine().now;
+        self.lost_at.insert(node, machine().now);
     }
 
     /// The leader of a term gives a node the write lock of a database.
@@ -143,13 +144,15 @@ impl Ledger {
         }
         // Rule 55: the write lock of an application's database ends with the grant.
         let is_revocable = name.starts_with(crate::instances::NAME);
+        let is_recent = |at: &u64| machine().now < at + 2_000_000_000;
         // A request can arrive after its node has died. The leader grants it, and frees that lock without a message.
-        if is_revocable || machine().now < self.gave_up + 2_000_000_000 {
+        if is_revocable || self.lost_at.get(&node).is_some_and(is_recent) {
             return;
         }
         let before = self.holders.insert((term, name.to_owned()), (node, ticket));
         if let Some((other, _)) = before
             && other != node
+            && !self.lost_at.values().any(is_recent)
         {
             let why =
                 format!("the lock of {name} is n{other}'s in term {term}, and given to n{node}");

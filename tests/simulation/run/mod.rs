@@ -261,7 +261,7 @@ impl World {
             return;
         }
         self.status[node] = Status::Down;
-        self.sim.ledger.lock().unwrap().gives_up();
+        self.sim.ledger.lock().unwrap().gives_up(node);
         threads::kill(node);
         if power {
             self.sim.end_mount(node);
@@ -398,7 +398,7 @@ impl World {
                 if due.take_if(|due| now >= *due).is_some()
                     && let Some(up) = self.up(a)
                 {
-                    self.sim.ledger.lock().unwrap().gives_up();
+                    self.sim.ledger.lock().unwrap().gives_up(b);
                     let arbiter = Arc::clone(&up.arbiter);
                     up.runtime.spawn(async move { arbiter.node_lost(NodeId(b as u64)) });
                 }
