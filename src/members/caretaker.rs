@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::admission::check_clock;
 use super::endpoints::{HereCall, LeaveCall, RenewCall};
@@ -134,7 +134,6 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
     let mut rotation_delay = RotationDelay::default();
     let mut is_announced = false;
     loop {
-        membership.databases.set_read_only(is_learner(&membership));
         sleep(POLL_INTERVAL).await;
         notice_removal(&membership, &mut unknown_since);
         tell_mesh(&membership);
@@ -193,9 +192,22 @@ fn notice_removal(membership: &Membership, since: &mut Option<Instant>) {
     }
 }
 
-/// A learner's mount is read-only. A node that will vote, and only has to catch up first, may write already.
-fn is_learner(membership: &Membership) -> bool {
-    membership.raft.state().registry().part(membership.me) == Some(Part::Learner)
+/// Keeps the mount read-only while this node is a learner. A node that will vote, and only has to catch up first, may
+/// write already. Runs until the node stops.
+pub async fn maintain_read_only_mode(membership: Arc<Membership>) {
+    let Membership { me, raft, databases, .. } = &*membership;
+    let (mut changes, mut applied) = (raft.membership(), raft.applied());
+    loop {
+        databases.set_read_only(raft.state().registry().part(*me) == Some(Part::Learner));
+        // A promotion or demotion that has to wait changes only the registry, which has no event.
+        if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
+            return;
+        }
+        // Raft reports new voters when their entry is appended, so the registry may still be behind.
+        let index = changes.borrow().index;
+        let caught_up = applied.wait_for(|entry| entry.map(|entry| entry.index) >= index);
+        let _ = timeout(POLL_INTERVAL, caught_up).await;
+    }
 }
 
 /// Trusts the CAs that the log lists.

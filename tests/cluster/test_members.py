@@ -159,6 +159,21 @@ def test_a_learner_that_is_down_does_not_stop_an_import(machines, tmp_path):
     voter.stop()
 
 
+def test_the_mount_follows_a_demotion_and_a_promotion_at_once(three):
+    first = leader_of(three)
+    node = next(node for node in three if node is not first)
+    for _ in range(3):
+        first.ask_cli("member", "demote", node.name)
+        try:
+            node.barrier()
+            with pytest.raises(SqlError, match="SQLITE_READONLY"):
+                node.sql("app.db", "UPDATE t SET x = x")
+        finally:
+            first.ask_cli("member", "promote", node.name)
+        node.barrier()
+        node.sql("app.db", "UPDATE t SET x = x")
+
+
 def test_a_learner_only_reads_until_it_is_promoted(three, machines):
     first = leader_of(three)
     first.sql("app.db", "INSERT INTO t VALUES (2)")
