@@ -106,7 +106,9 @@ class Node:
         return is_alive(self.pid)
 
     def log(self):
-        return (self.folder / "log").read_text(errors="replace")
+        """Returns only complete lines. A reader can see half of a write that crosses a page boundary."""
+        text = (self.folder / "log").read_text(errors="replace")
+        return text[: text.rfind("\n") + 1]
 
     def wait_for_log(self, text):
         """A node may log an event after its effect has become visible."""
