@@ -1,6 +1,7 @@
 //! The writers' side of a clean stop or restart, and the read-only mode of a learner. Running transactions may finish,
 //! and no new ones begin. A COMMIT that the end of the mount interrupts is indeterminate, which a planned stop avoids.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use super::databases::AllDatabases;
 use crate::consensus::arbiter::Holder;
 use crate::database::Database;
 use crate::transfer::snapshots::all_durable;
+use litefs_py_base::NodeId;
 use litefs_py_logic::gate::{ClusterLock, Hold};
 use litefs_py_store::StoreError;
 
@@ -64,9 +66,10 @@ impl AllDatabases {
         until(limit, || self.shared().proposer.in_flight() == 0).await
     }
 
-    /// Sets whether applications here may only read. A connection that is opened afterwards gets `SQLITE_READONLY` at
-    /// once. One that was open before finds the database locked.
-    pub fn set_read_only(&self, read_only: bool) {
+    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is opened
+    /// on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
+    pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
+        let read_only = learners.contains(&self.shared().group.me());
         let before = self.shared().read_only.swap(read_only, Ordering::AcqRel);
         if before != read_only {
             tracing::info!(read_only, "the mount's read-only mode has changed");

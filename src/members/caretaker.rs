@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::admission::check_clock;
 use super::endpoints::{HereCall, LeaveCall, RenewCall};
@@ -189,24 +189,6 @@ fn notice_removal(membership: &Membership, since: &mut Option<Instant>) {
              cluster"
         );
         membership.removed.send_replace(Some(why));
-    }
-}
-
-/// Keeps the mount read-only while this node is a learner. A node that will vote, and only has to catch up first, may
-/// write already. Runs until the node stops.
-pub async fn maintain_read_only_mode(membership: Arc<Membership>) {
-    let Membership { me, raft, databases, .. } = &*membership;
-    let (mut changes, mut applied) = (raft.membership(), raft.applied());
-    loop {
-        databases.set_read_only(raft.state().registry().part(*me) == Some(Part::Learner));
-        // A promotion or demotion that has to wait changes only the registry, which has no event.
-        if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
-            return;
-        }
-        // Raft reports new voters when their entry is appended, so the registry may still be behind.
-        let index = changes.borrow().index;
-        let caught_up = applied.wait_for(|entry| entry.map(|entry| entry.index) >= index);
-        let _ = timeout(POLL_INTERVAL, caught_up).await;
     }
 }
 

@@ -36,9 +36,7 @@ mod tasks;
 mod tls_files;
 mod witness;
 
-pub use caretaker::{
-    follow_members, listen_for_removal, maintain_membership, maintain_read_only_mode, tell_mesh,
-};
+pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tell_mesh};
 pub use certificates::Certificates;
 pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
 pub use group::NodeGroup;

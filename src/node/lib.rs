@@ -301,7 +301,6 @@ fn spawn_tasks(
     tasks.spawn(Arc::clone(leaders).follow());
     tasks.spawn(members::watch_peers(mesh, Arc::clone(raft), Arc::clone(arbiter)));
     tasks.spawn(members::maintain_membership(shared()));
-    tasks.spawn(members::maintain_read_only_mode(shared()));
     tasks.spawn(scrubber.clone().repair_on_reads());
     tasks.spawn(scrubber.clone().scrub_unread());
     tasks.spawn(scrubber.clone().scrub_on_schedule(config.scrub_interval));

@@ -1,5 +1,6 @@
 //! What Raft needs from the databases of the node. The crate `commit` implements it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use crate::membership::Membership;
 use crate::page_source::Offered;
 use crate::page_source::Pages;
 use crate::received_pages::ReceivedPages;
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position};
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_logic::cluster::{Command, Effect, State};
 
@@ -23,6 +24,8 @@ pub struct Applied {
     pub membership: Option<Membership>,
     /// The applications from this entry on, if it changes them.
     pub applications: Option<Arc<Applications>>,
+    /// The registry's learners from this entry on, if it may change them.
+    pub learners: Option<BTreeSet<NodeId>>,
 }
 
 /// A database on its way to another node.

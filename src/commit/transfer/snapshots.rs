@@ -31,12 +31,16 @@ const THREADS_MAX: usize = 15;
 impl Replica for AllDatabases {
     fn begins(&self, state: &State) -> io::Result<()> {
         self.shared().set_applications(state.applications());
+        self.set_learners(&state.registry().learners());
         self.replay_begins(state).map_err(io::Error::other)
     }
 
     fn applied(&self, applied: Applied) {
         if let Some(applications) = applied.applications {
             self.shared().set_applications(&applications);
+        }
+        if let Some(learners) = applied.learners {
+            self.set_learners(&learners);
         }
         self.entry(applied.entry, applied.command.as_ref(), applied.effect);
     }
@@ -110,6 +114,7 @@ impl Replica for AllDatabases {
     ) -> io::Result<()> {
         count(&self.shared().counters.snapshots_received);
         self.shared().set_applications(state.applications());
+        self.set_learners(&state.registry().learners());
         // Rule 87.
         self.shared().cache_time_left().into_iter().for_each(std::thread::sleep);
         self.decide_by(state);

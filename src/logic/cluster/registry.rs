@@ -169,6 +169,16 @@ impl Registry {
         self.nodes.get(&node).map(|node| node.part)
     }
 
+    /// The nodes that should be learners. That excludes a node that will vote, and only has to catch up first.
+    #[must_use]
+    pub fn learners(&self) -> BTreeSet<NodeId> {
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.part == Part::Learner)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
     /// A node number that was never assigned. `present` has the nodes that Raft knows.
     #[must_use]
     pub fn next_number(&self, present: &BTreeSet<NodeId>) -> NodeId {

@@ -118,7 +118,7 @@ impl Machine {
             self.0.log.wait_flushed(id.index).await?;
         }
         let mut response = ProposalResponse::default();
-        let (mut membership, mut applications) = (None, None);
+        let (mut membership, mut applications, mut learners) = (None, None, None);
         let (command, effect) = {
             let mut now = self.0.now.lock();
             let state = Arc::make_mut(&mut now.state);
@@ -141,6 +141,8 @@ impl Machine {
                     response = ProposalResponse(state.change(id, &change).err());
                     if matches!(change, Change::Application(_)) {
                         applications = Some(Arc::clone(state.applications()));
+                    } else {
+                        learners = Some(state.registry().learners());
                     }
                     (None, None)
                 }
@@ -148,7 +150,8 @@ impl Machine {
             now.applied = Some(entry.log_id);
             applied
         };
-        self.0.replica.applied(Applied { entry: id, command, effect, membership, applications });
+        let applied = Applied { entry: id, command, effect, membership, applications, learners };
+        self.0.replica.applied(applied);
         self.0.applied.send_replace(Some(id));
         Ok(response)
     }
