@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::announcements::Announcements;
+use super::deletions::Deletions;
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
 use crate::consensus::arbiter::{Arbiter, Holder};
 use crate::consensus::propose::Event;
@@ -49,8 +50,7 @@ pub struct AllDatabases {
     unshown: Arc<Unshown>,
     /// The last entry that changed each database, as the log was applied.
     last_index: Mutex<HashMap<DatabaseName, u64>>,
-    /// The last entry that deleted one.
-    last_deletion: AtomicU64,
+    pub(super) deletions: Mutex<Deletions>,
     serving: AtomicBool,
     catching_up: AtomicBool,
     pub(super) is_written_as_file: OnceLock<IsWritten>,
@@ -72,7 +72,7 @@ impl AllDatabases {
             by_name: DiskRwLock::default(),
             unshown: Arc::default(),
             last_index: Mutex::default(),
-            last_deletion: AtomicU64::new(0),
+            deletions: Mutex::default(),
             serving: AtomicBool::new(false),
             catching_up: AtomicBool::new(false),
             is_written_as_file: OnceLock::new(),
@@ -159,7 +159,7 @@ impl AllDatabases {
         let known = self.last_index.lock().get(name).copied();
         known.unwrap_or_else(|| {
             let applied = self.shared.applied.borrow().index;
-            applied.max(self.last_deletion.load(Ordering::Acquire))
+            applied.max(self.last_deletion())
         })
     }
 
@@ -266,7 +266,7 @@ impl AllDatabases {
     }
 
     fn apply_deletion(&self, database: &DatabaseName, entry: EntryId) {
-        self.last_deletion.store(entry.index, Ordering::Release);
+        self.note_deletion(database, entry.index);
         // Recovery: files that hold a later entry belong to a newer database of this name, which programs may have open.
         if self.find(database).is_some_and(|found| found.store().applied().index > entry.index) {
             return;

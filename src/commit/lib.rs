@@ -17,6 +17,7 @@ mod consensus;
 mod counters;
 mod database;
 mod databases;
+mod deletions;
 mod fencing;
 pub mod file_api;
 #[cfg(feature = "fuzzing")]

@@ -8,7 +8,7 @@ use super::publish::Cause;
 use super::queue::Kind;
 use super::state::{COMPANIONS, Files};
 use super::tables::{Entry, FileId, Permissions, Tables, join};
-use litefs_py_base::DatabaseName;
+use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::Except;
 
 /// The mount shows a database's position under this name, unless an ordinary file has it.
@@ -47,6 +47,22 @@ pub enum Renaming {
 impl Files {
     pub fn find(&self, parent: FileId, name: &[u8]) -> Result<Found> {
         self.find_at(&join(&self.tree.path(parent)?, name), || self.tree.child(parent, name))
+    }
+
+    /// Like [`Self::find`], for an answer that a program will see. Rule 50: it is never the entry that a deleted database
+    /// has uncovered in an older tree. The position is that of the tree before the name was looked up.
+    pub async fn look_up(&self, parent: FileId, name: &[u8]) -> Result<(Found, Position)> {
+        let databases = &self.tree.databases;
+        loop {
+            let last_deletion = databases.last_deletion();
+            let path = join(&self.tree.path(parent)?, name);
+            databases.until_tree_shows_deletion(&path).await?;
+            let position = self.position();
+            let found = self.find_at(&path, || self.tree.child(parent, name))?;
+            if databases.last_deletion() == last_deletion {
+                return Ok((found, position));
+            }
+        }
     }
 
     pub(super) fn find_in(

@@ -1,4 +1,4 @@
-"""Rule 15: a slow node and a busy one take turns to change files."""
+"""A node that is slow with the tree: it takes turns with a busy one (Rule 15), and shows no empty database."""
 
 from contextlib import contextmanager
 
@@ -42,3 +42,25 @@ def test_a_node_that_applies_slowly_commits(programs, slow, tmp_path):
         programs[-1]("os.mkdir('a'); os.mkdir('b')")
         slow("os.mkdir('c')")
     assert "DELAYED" in log.read_text()
+
+
+@pytest.mark.parametrize("call", ["os.unlink('app.db')", "os.rename('app.db', 'moved.db')"])
+def test_a_node_that_applies_slowly_shows_a_database_whole_or_gone(
+    programs, slow, settle, tmp_path, call
+):
+    """database-is-a-file, Rule 50: the tree gets the entry's change after the deletion, and after its announcement has
+    expired."""
+    (wal,), log, writer = slow.node.data.glob("dbs/*/wal"), tmp_path / "trace", programs[-1]
+    writer("_ = calls.sql('app.db', 'rwc', 'CREATE TABLE t(x)')")
+    settle()
+    with slow_calls(slow.node.pid, "pwrite64", 1, log, "-f", "-P", wal):
+        slow.begin("""
+            smallest = 4096
+            try:
+                while True: smallest = min(smallest, os.stat('app.db').st_size)
+            except FileNotFoundError: pass
+            smallest""")
+        writer(call)
+        assert slow.finish() == {"value": 4096}
+    assert "DELAYED" in log.read_text()
+    settle()

@@ -44,15 +44,13 @@ impl Call<'_> {
             return Ok(Answer::Database);
         }
         self.files.await_announced(Subject::Name(folder, name.as_bytes())).await;
-        let mut position = self.files.position();
-        let mut found = self.files.find(folder, name.as_bytes())?;
+        let (mut found, mut position) = self.files.look_up(folder, name.as_bytes()).await?;
         // The change of a file is announced under only one of its names.
         if let Found::Entry(entry) = &found
             && entry.hard_links > 0
         {
             self.files.await_announced(Subject::Entry(entry.id)).await;
-            position = self.files.position();
-            found = self.files.find(folder, name.as_bytes())?;
+            (found, position) = self.files.look_up(folder, name.as_bytes()).await?;
         }
         match found {
             Found::Database(name) => {

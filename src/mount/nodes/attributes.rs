@@ -7,6 +7,7 @@ use crate::nodes::inodes::{Inode, instance_of, node_of, number_of};
 use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::nodes::table::{InodeTable, KnownDatabase};
+use litefs_py_commit::file_api::FileKind;
 use litefs_py_files::{Instance, Permissions, Stat, database_mtime_ns};
 use litefs_py_fuse::{Errno, FileAttr, FileType, INodeNo};
 
@@ -80,20 +81,8 @@ impl Ownership {
         // Without passthrough the shm is shown before it exists. The `-pos` file is generated.
         let promised = matches!(part, Part::Shm | Part::Position);
         let there = part.file().is_some_and(|kind| known.files.exists(kind));
-        // The database has ended since the kernel looked its name up. After ESTALE the kernel retries (`vfs_statx`).
-        if part == Part::Database && !there && inodes.files.is_some() && !known.files.is_open() {
-            return Err(Errno::ESTALE);
-        }
-        let entry = inodes.entry(known)?;
-        let mut own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
-        // In a sticky directory only its owner may remove a journal, and that is how SQLite commits.
-        let creator = known.journal_creator.load(Ordering::Relaxed);
-        if part == Part::Journal && creator != 0 {
-            own.owner = creator;
-        }
         // A closed database is one file, which is made complete when a program opens it.
         let is_closed = || part == Part::Database && !known.files.is_used();
-        let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
         let size = match part.file() {
             Some(_)
                 if there
@@ -106,6 +95,22 @@ impl Ownership {
             Some(_) => 0,
             None => len(&special::position(known)),
         };
+        // The database has ended since the kernel looked its name up. After ESTALE the kernel retries (`vfs_statx`). This
+        // is checked after the size was read, because a deleted database has no size.
+        if part == Part::Database
+            && !known.files.exists(FileKind::Database)
+            && !known.files.is_open()
+        {
+            return Err(Errno::ESTALE);
+        }
+        let entry = inodes.entry(known)?;
+        let mut own = entry.as_ref().map_or(*self, |entry| Self::of(entry.permissions));
+        // In a sticky directory only its owner may remove a journal, and that is how SQLite commits.
+        let creator = known.journal_creator.load(Ordering::Relaxed);
+        if part == Part::Journal && creator != 0 {
+            own.owner = creator;
+        }
+        let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
         let nlink = u32::from((there || promised) && inodes.is_current(known));
         let node = known.main.get().copied().filter(|_| part == Part::Database).unwrap_or(number);
         let number = instance_of(node).map_or(number, |instance| number_of(instance.file));

@@ -218,3 +218,19 @@ fn a_recreated_database_is_a_different_file() {
     fs::remove_file(&app).unwrap();
     assert!(!names(&fixture).contains(&"app.db".to_owned()));
 }
+
+/// Rule 50. `stat` reads the size twice: for the lookup, and for the attributes.
+#[test]
+fn a_database_that_is_deleted_during_a_stat_is_gone() {
+    let fixture = Fixture::start(true);
+    fixture.databases.create(&DatabaseName::new("app.db").unwrap()).unwrap();
+    let (databases, files) = (Arc::clone(&fixture.databases), fixture.databases.database("app.db"));
+    let looked_up = Arc::clone(&files);
+    let delete = move || {
+        databases.database("app.db").close_files();
+        databases.remove("app.db");
+    };
+    *files.while_sizing.lock().unwrap() =
+        Some(Box::new(move || *looked_up.while_sizing.lock().unwrap() = Some(Box::new(delete))));
+    assert_eq!(errno(fs::metadata(fixture.file("app.db"))), libc::ENOENT);
+}

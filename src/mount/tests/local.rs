@@ -165,6 +165,11 @@ impl LocalFiles {
         self.open.lock().unwrap().get(&kind).cloned().ok_or(Errno(libc::ESTALE))
     }
 
+    /// Closes all files, as the write path does after a deletion.
+    pub fn close_files(&self) {
+        self.open.lock().unwrap().clear();
+    }
+
     pub fn held_locks(&self) -> usize {
         self.locks.lock().unwrap().len()
     }
