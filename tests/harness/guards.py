@@ -76,7 +76,8 @@ class Guard:
         return self.log_path.read_text(errors="replace")
 
     def started_epochs(self):
-        lines = [line for line in self.log().splitlines() if line.startswith("started ")]
+        *complete, _being_written = self.log().split("\n")
+        lines = [line for line in complete if line.startswith("started ")]
         return [json.loads(line.partition(" ")[2])["epoch"] for line in lines]
 
     def get(self, path="/"):
