@@ -158,9 +158,9 @@ impl AllDatabases {
             let now = name.as_ref().and_then(|name| state.database(name));
             let hopeless = || {
                 let database = self.find(name.as_ref()?)?;
-                // A transaction on another base than the current one can only be refused, because TXIDs never go back.
                 let base = database.committing_on()?;
-                (now.map_or(Position::EMPTY, |now| now.position) != base)
+                let now = now.map(|now| (now.incarnation, now.position));
+                is_outdated(database.incarnation(), base, now)
                     .then_some(Verdict::Refused(Refusal::Base))
             };
             if let Some(verdict) = judged.or_else(hopeless) {
@@ -380,4 +380,38 @@ pub(crate) fn wait_until(
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Whether the log can only refuse a transaction on this base, because TXIDs never go back. `now` is the database in a
+/// snapshot's state. Each database is sent as it is at its turn, so a valid base may be newer than that.
+fn is_outdated(
+    incarnation: Option<Incarnation>,
+    base: Position,
+    now: Option<(Incarnation, Position)>,
+) -> bool {
+    match now {
+        Some((current, position)) if Some(current) == incarnation && base.txid > position.txid => {
+            false
+        }
+        Some((_, position)) => position != base,
+        None => base != Position::EMPTY,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use litefs_py_base::{Checksum, Txid};
+
+    #[test]
+    fn a_base_that_is_newer_than_the_snapshot_is_not_outdated() {
+        let at = |txid| Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG | txid) };
+        let (old, current) = (Incarnation(1), Incarnation(2));
+        let now = Some((current, at(5)));
+        let outdated = [4, 5, 6].map(|txid| is_outdated(Some(current), at(txid), now));
+        assert_eq!(outdated, [true, false, false]);
+        assert!(is_outdated(Some(old), at(6), now));
+        assert!(is_outdated(Some(old), at(6), None));
+        assert!(!is_outdated(None, Position::EMPTY, None));
+    }
 }
