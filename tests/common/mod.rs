@@ -35,8 +35,10 @@ struct Inner {
     entries: Vec<Command>,
     state: State,
     nodes: BTreeMap<NodeId, Arc<Node>>,
-    /// Nodes that get no entries for now.
+    /// Nodes that neither make nor answer calls for now.
     cut: BTreeSet<NodeId>,
+    /// Nodes that get no entries for now.
+    withheld: BTreeSet<NodeId>,
     given: BTreeMap<NodeId, usize>,
     /// The log accepts no proposal.
     stopped: bool,
@@ -81,7 +83,7 @@ impl Log {
     fn give(&self, inner: &mut Inner) {
         let term = self.leadership.borrow().term;
         for (id, node) in &inner.nodes {
-            if inner.cut.contains(id) {
+            if inner.withheld.contains(id) {
                 continue;
             }
             let given = inner.given.entry(*id).or_default();
@@ -255,6 +257,7 @@ impl Cluster {
                 state: State::default(),
                 nodes: BTreeMap::new(),
                 cut: BTreeSet::new(),
+                withheld: BTreeSet::new(),
                 given: BTreeMap::new(),
                 stopped: false,
                 refused: 0,
@@ -405,14 +408,30 @@ impl Cluster {
         self.nodes[node - 1].state.lock().unwrap().clone()
     }
 
-    /// Entries do not reach the node until [`Self::heal`].
+    /// Neither entries nor calls reach the node until [`Self::heal`].
     pub fn cut(&self, node: u64) {
+        self.withhold_log(node);
         self.log.inner.lock().unwrap().cut.insert(NodeId(node));
+    }
+
+    /// The node gets no entries, like one that needs a snapshot. It can still ask for locks and propose.
+    pub fn withhold_log(&self, node: u64) {
+        self.log.inner.lock().unwrap().withheld.insert(NodeId(node));
+    }
+
+    /// The node has installed a snapshot with this state, and gets the entries after it.
+    pub fn resume_log_after(&self, node: u64, state: State) {
+        let mut inner = self.log.inner.lock().unwrap();
+        inner.given.insert(NodeId(node), usize::try_from(state.applied().index).unwrap());
+        *inner.nodes[&NodeId(node)].state.lock().unwrap() = state;
+        drop(inner);
+        self.heal();
     }
 
     pub fn heal(&self) {
         let mut inner = self.log.inner.lock().unwrap();
         inner.cut.clear();
+        inner.withheld.clear();
         self.log.give(&mut inner);
     }
 

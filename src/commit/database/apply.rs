@@ -12,6 +12,7 @@ use super::lock_caches::READ_LOCKS;
 use super::state::State;
 use crate::counters::count;
 use litefs_py_base::{EntryId, Incarnation, Position};
+use litefs_py_logic::cluster;
 use litefs_py_logic::gate::{Event, Hold, Life, Queued, SnapshotLock};
 use litefs_py_raft::{Content, IncomingDatabase};
 use litefs_py_store::{JournalMode, StoreError};
@@ -205,17 +206,16 @@ impl Database {
     /// Takes the daemon's write lock for a snapshot, as soon as applications release theirs. There is no timeout:
     /// readers go on meanwhile, and the node is not ready.
     ///
-    /// `page_size` is the snapshot's, if known. `meanwhile` delivers the verdicts that applications wait for. Returns
-    /// `None` if the database was deleted, or the queue has begun another incarnation than the snapshot's.
+    /// `page_size` is the snapshot's, if known. `is_needed` is asked before each attempt. Returns `None` if it says no,
+    /// if the database was deleted, or if the queue has begun another incarnation than the snapshot's.
     pub(crate) fn hold_to_apply(
         self: &Arc<Self>,
         incarnation: Incarnation,
         page_size: Option<u32>,
-        meanwhile: &dyn Fn(),
+        is_needed: &dyn Fn() -> bool,
     ) -> Option<Installing> {
         let mut told = Instant::now();
-        loop {
-            meanwhile();
+        while is_needed() {
             let taken = self.with_state(|state, deferred| {
                 let resizes = page_size.is_some_and(|size| size != self.store.page_size());
                 self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
@@ -235,6 +235,7 @@ impl Database {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+        None
     }
 
     /// Replaces the content with a snapshot, beneath open applications if there are any.
@@ -245,13 +246,7 @@ impl Database {
         entry: EntryId,
     ) -> Result<(), StoreError> {
         let IncomingDatabase { incarnation, index, content, .. } = incoming;
-        let already = {
-            let state = self.state.lock();
-            !matches!(state.gate.life, Life::Lost { .. })
-                && state.gate.incarnation == Some(incarnation)
-                && self.store().applied().index >= index
-        };
-        if !already {
+        if !self.holds_entry(incarnation, index) {
             let store = self.store();
             let has_wal = held.serving && self.is_wal();
             let resizes = content.page_size().is_some_and(|size| size != store.page_size());
@@ -291,19 +286,25 @@ impl Database {
         self.step(Event::Installed { incarnation, index: entry.index });
     }
 
-    /// The base of the transaction that waits for its verdict, or is indeterminate.
-    pub(crate) fn committing_on(&self) -> Option<Position> {
-        let state = self.state.lock();
-        let is_undecided = state.gate.hold.as_ref().is_some_and(Hold::is_undecided);
-        state.transaction.as_ref().filter(|_| is_undecided).map(|transaction| transaction.base)
+    /// Whether a transaction waits for its verdict, or is indeterminate.
+    pub(crate) fn awaits_verdict(&self) -> bool {
+        self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Rule 1: a writer's transaction fails if other nodes have committed while it held the lock.
-    pub(crate) fn doom_unless_on(self: &Arc<Self>, position: Option<Position>) {
-        let base = self.state.lock().transaction.as_ref().map(|transaction| transaction.base);
-        if position.is_some() && base.is_some() && position != base {
-            self.step(Event::Doom);
-        }
+    /// Whether the files hold everything that a snapshot's state says of this database. They may hold more, because
+    /// each database is sent as it is at its turn.
+    pub(crate) fn has_reached(&self, snapshot: &cluster::State) -> bool {
+        let Some(at) = snapshot.database(&self.name) else { return self.incarnation().is_none() };
+        self.is_at(at.position, at.incarnation)
+            || self.holds_entry(at.incarnation, snapshot.applied().index)
+    }
+
+    /// Whether the files hold this incarnation as of the entry `index`, or of a later one.
+    fn holds_entry(&self, incarnation: Incarnation, index: u64) -> bool {
+        let state = self.state.lock();
+        !matches!(state.gate.life, Life::Lost { .. })
+            && state.gate.incarnation == Some(incarnation)
+            && self.store().applied().index >= index
     }
 
     /// Drops the queue up to a snapshot that has no database of this name. Returns whether the files hold a committed

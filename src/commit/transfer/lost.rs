@@ -223,7 +223,7 @@ impl AllDatabases {
         let term = self.applied().borrow().term;
         let entry = EntryId { term, index: incoming.index };
         let gone = || io::Error::other("deleted meanwhile");
-        let held = database.hold_to_apply(incoming.incarnation, None, &|| ()).ok_or_else(gone)?;
+        let held = database.hold_to_apply(incoming.incarnation, None, &|| true).ok_or_else(gone)?;
         self.install_one(database, held, incoming, term).map_err(io::Error::other)?;
         database.make_durable(entry).map_err(io::Error::other)
     }

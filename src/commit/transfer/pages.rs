@@ -21,7 +21,7 @@ struct Live {
     incarnation: Option<Incarnation>,
     page_size: u32,
     held: Option<Snapshot>,
-    /// A program has the database to itself, and it is read without a lock.
+    /// With a rollback journal, it is read without a lock. The receiver compares each page with its checksum.
     is_beside_writer: bool,
 }
 
@@ -106,14 +106,16 @@ impl AllDatabases {
         let served = self.find(name).filter(|database| !database.is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());
-            let held = retry_while_busy(BUSY_TIMEOUT, || store.snapshot(0, 0)).ok()?;
+            // Rule 102: a writer with a rollback journal may keep readers out until this snapshot brings its verdict.
+            let begin = || store.snapshot_beside_writers();
+            let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
             let (incarnation, page_size) = (held.incarnation, held.page_size());
             return Some(Box::new(Live {
                 database: store,
                 incarnation,
                 page_size,
                 held: Some(held),
-                is_beside_writer: false,
+                is_beside_writer: true,
             }));
         }
         let aside = self.store().pages_aside(name).ok().flatten()?;

@@ -14,6 +14,7 @@ use crate::databases::{AllDatabases, serve_when_ready};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 use litefs_py_logic::cluster::{Refusal, State, Verdict};
+use litefs_py_logic::gate::Event;
 use litefs_py_raft::{
     Applied, Content, IncomingDatabase, Offered, Pages, Replica, SnapshotDatabase,
 };
@@ -155,12 +156,10 @@ impl AllDatabases {
     fn decide_by(&self, state: &State) {
         for (id, name) in self.shared().proposer.open() {
             let judged = state.verdict(id);
-            let now = name.as_ref().and_then(|name| state.database(name));
+            // Any other transaction may still be accepted after the snapshot (Rule 102).
             let hopeless = || {
                 let database = self.find(name.as_ref()?)?;
-                let base = database.committing_on()?;
-                let now = now.map(|now| (now.incarnation, now.position));
-                is_outdated(database.incarnation(), base, now)
+                (database.awaits_verdict() && !database.has_reached(state))
                     .then_some(Verdict::Refused(Refusal::Base))
             };
             if let Some(verdict) = judged.or_else(hopeless) {
@@ -173,8 +172,11 @@ impl AllDatabases {
             }
         }
         for database in self.all() {
-            let position = state.database(&database.name).map(|now| now.position);
-            database.doom_unless_on(position);
+            if let Some(at) = state.database(&database.name)
+                && !database.has_reached(state)
+            {
+                database.step(Event::FellBehind { index: at.index });
+            }
         }
     }
 
@@ -194,18 +196,15 @@ impl AllDatabases {
                 Some(Incarnation::UNNAMED) => tell_of_more(&database, position),
                 _ => {}
             }
-            if position.is_some_and(|position| database.is_at(position, incoming.incarnation)) {
-                // The files already match the snapshot. A transaction on this position may be in progress.
+            if !needs_install(&database, state, &incoming) {
                 return Ok(());
             }
-            if let Content::Here(at) = incoming.content
-                && database.is_at(at, incoming.incarnation)
-            {
-                return Ok(());
-            }
-            let meanwhile = || self.decide_by(state);
+            let is_needed = || {
+                self.decide_by(state);
+                needs_install(&database, state, &incoming)
+            };
             let (life, page_size) = (incoming.incarnation, incoming.content.page_size());
-            if let Some(held) = database.hold_to_apply(life, page_size, &meanwhile) {
+            if let Some(held) = database.hold_to_apply(life, page_size, &is_needed) {
                 break (database, held);
             }
             // one-history: an application has removed the file that it had created under this name, and the snapshot
@@ -303,6 +302,18 @@ impl AllDatabases {
     }
 }
 
+/// Rule 102: a database that has reached the snapshot's state gets the rest from the log. A COMMIT on it may hold the
+/// lock until the log goes on, so the snapshot must not wait for that lock.
+fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase) -> bool {
+    if let Content::Here(at) = incoming.content
+        && database.is_at(at, incoming.incarnation)
+    {
+        return false;
+    }
+    // Rule 73: the other databases may be newer than the state, and the tree must have the files of their rows.
+    !database.has_reached(state) || (database.name.is_tree() && !database.awaits_verdict())
+}
+
 /// Warns if the data that was converted on this node is ahead of the founder's, or has diverged from it. It is not set
 /// aside, because the directory that it was converted from still has it.
 fn tell_of_more(database: &Database, founders: Option<Position>) {
@@ -380,38 +391,4 @@ pub(crate) fn wait_until(
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
-}
-
-/// Whether the log can only refuse a transaction on this base, because TXIDs never go back. `now` is the database in a
-/// snapshot's state. Each database is sent as it is at its turn, so a valid base may be newer than that.
-fn is_outdated(
-    incarnation: Option<Incarnation>,
-    base: Position,
-    now: Option<(Incarnation, Position)>,
-) -> bool {
-    match now {
-        Some((current, position)) if Some(current) == incarnation && base.txid > position.txid => {
-            false
-        }
-        Some((_, position)) => position != base,
-        None => base != Position::EMPTY,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use litefs_py_base::{Checksum, Txid};
-
-    #[test]
-    fn a_base_that_is_newer_than_the_snapshot_is_not_outdated() {
-        let at = |txid| Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG | txid) };
-        let (old, current) = (Incarnation(1), Incarnation(2));
-        let now = Some((current, at(5)));
-        let outdated = [4, 5, 6].map(|txid| is_outdated(Some(current), at(txid), now));
-        assert_eq!(outdated, [true, false, false]);
-        assert!(is_outdated(Some(old), at(6), now));
-        assert!(is_outdated(Some(old), at(6), None));
-        assert!(!is_outdated(None, Position::EMPTY, None));
-    }
 }

@@ -20,19 +20,24 @@ use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 
 impl Gate {
     pub(super) fn enqueue(&mut self, queued: Queued, step: &mut Step<'_>) {
+        self.fell_behind(queued.entry.index, step);
+        self.queue.push_back(queued);
+        if self.applying.is_none() {
+            step.effects.push(Effect::Apply);
+        }
+    }
+
+    /// The entry `index` has changed the database, and the files lack it.
+    pub(super) fn fell_behind(&mut self, index: u64, step: &mut Step<'_>) {
         // If another node committed after this node was granted the lock, this node no longer holds it. Earlier entries
         // are only what it has to catch up with, and a future grant brings its own index.
         if let ClusterLock::Held(held) = self.cluster
-            && queued.entry.index > held.index
+            && index > held.index
         {
             self.give_back(step);
         }
         self.wrote_here = false;
         self.doom(step);
-        self.queue.push_back(queued);
-        if self.applying.is_none() {
-            step.effects.push(Effect::Apply);
-        }
     }
 
     /// Sets the end of the replay to the last entry that is queued now. Returns whether the replay has reached it.

@@ -125,8 +125,10 @@ pub enum Event {
         incarnation: Incarnation,
         index: u64,
     },
-    /// What the application writes was made on a state that is no longer the last one (Rule 1).
-    Doom,
+    /// A snapshot shows that the entry `index` has changed the database, and the files lack it (Rules 1 and 102).
+    FellBehind {
+        index: u64,
+    },
     /// The work for which [`super::Gate::lock_for_work`] was called has ended.
     WorkDone,
 

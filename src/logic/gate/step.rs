@@ -52,7 +52,7 @@ impl Gate {
             Event::Applied { incarnation, index } => self.applied(incarnation, index, step),
             Event::Installed { incarnation, index } => self.installed(incarnation, index, step),
             Event::WorkDone => self.work_done(step),
-            Event::Doom => self.doom(step),
+            Event::FellBehind { index } => self.fell_behind(index, step),
             Event::ConversionBegins { pid } => self.conversion_begins(pid, step),
             Event::ConversionEnds => self.conversion_ends(step),
             Event::Idle => self.give_back(step),

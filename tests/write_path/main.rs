@@ -1,7 +1,9 @@
 //! The write path from a stock SQLite client to the files of other nodes, over a log in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+#[path = "../common/mod.rs"]
 mod common;
+mod snapshots;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,9 +13,7 @@ use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
 use litefs_py_commit::{Database, Settings};
-use litefs_py_logic::cluster::State;
 use litefs_py_logic::sqlite::locks;
-use litefs_py_raft::{Content, IncomingDatabase, Replica};
 
 /// Runs a test that needs mounts within a runtime of its own.
 fn with_cluster(nodes: u64, settings: Settings, test: impl FnOnce(&Cluster)) {
@@ -555,88 +555,5 @@ fn a_stop_keeps_what_is_applied() {
         let more = async { tokio::time::timeout(Duration::from_millis(300), more).await };
         assert!(tokio::runtime::Handle::current().block_on(more).is_err(), "more is applied");
         assert_eq!(database.store().record().applied.index, kept);
-    });
-}
-
-/// Begins to install a snapshot of the first node's databases on the second, where something is in the way.
-fn install(cluster: &Cluster, state: State) -> std::thread::JoinHandle<()> {
-    let snapshot = cluster.nodes[0].databases.databases_for_snapshot(&state).unwrap();
-    let node = cluster.nodes[1].databases.clone();
-    let installs = std::thread::spawn(move || {
-        let mut incoming = snapshot.into_iter().map(|database| {
-            let (name, incarnation) = (database.name, database.incarnation);
-            let (index, content) = (database.index, Content::Ltx(database.reader));
-            Ok(IncomingDatabase { name, incarnation, index, content })
-        });
-        node.install_snapshot(&state, &mut incoming).unwrap();
-    });
-    std::thread::sleep(Duration::from_millis(50));
-    assert!(!installs.is_finished());
-    installs
-}
-
-/// nothing-discarded: queued entries create an earlier incarnation while a snapshot waits. That incarnation is set
-/// aside, and the snapshot is not installed on top of it.
-#[test]
-fn a_snapshot_is_not_installed_on_another_incarnation() {
-    let settings = Settings { turn_to_wal: false, ..Settings::default() };
-    let tried = |cluster: &Cluster| {
-        let theirs = cluster.path(1, "app.db");
-        Databases::create(&*cluster.nodes[1].databases, &DatabaseName::new("app.db").unwrap())
-            .unwrap();
-        let begun = cluster.database(2, "app.db");
-        let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
-        assert!(hold(LockKind::Exclusive));
-        assert_eq!(sqlite(&theirs, "create table old(a)"), Ok(String::new()));
-        cluster.cut(2);
-        std::fs::remove_file(&theirs).unwrap();
-        assert_eq!(sqlite(&theirs, "create table t(a)"), Ok(String::new()));
-        let installs = install(cluster, cluster.state(1));
-        hold(LockKind::Unlock);
-        installs.join().unwrap();
-        let (here, there) = (cluster.database(2, "app.db"), cluster.database(1, "app.db"));
-        assert_eq!(here.store().position(), there.store().position());
-        assert_eq!(here.incarnation(), there.incarnation());
-        let counters = &cluster.nodes[1].databases.shared().counters;
-        counters.set_aside.load(std::sync::atomic::Ordering::Relaxed)
-    };
-    let mut aside = 0;
-    // Sometimes the snapshot comes first. Then nothing of the earlier incarnation reaches the files.
-    for _ in 0..3 {
-        with_cluster(2, settings, |cluster| aside += tried(cluster));
-        if aside > 0 {
-            return;
-        }
-    }
-    panic!("the earlier life was not set aside");
-}
-
-/// one-history: a snapshot waits for an application that has created a database of that name, and then removes it. The
-/// snapshot must end up in the new database, not in the removed one's files.
-#[test]
-fn a_snapshot_is_not_installed_into_files_that_are_gone() {
-    with_cluster(2, Settings::default(), |cluster| {
-        let name = DatabaseName::new("app.db").unwrap();
-        let theirs = cluster.path(1, "app.db");
-        cluster.cut(2);
-        assert_eq!(sqlite(&theirs, "create table t(a)"), Ok(String::new()));
-        eventually("it is in WAL mode", || {
-            sqlite(&theirs, "pragma journal_mode") == Ok("wal".into())
-        });
-        let state: State = cluster.state(1);
-
-        let node = &cluster.nodes[1].databases;
-        Databases::create(&**node, &name).unwrap();
-        let begun = cluster.database(2, "app.db");
-        let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
-        assert!(hold(LockKind::Exclusive));
-        let installs = install(cluster, state);
-        let (told, removed) = std::sync::mpsc::channel();
-        Databases::unlink(&**node, &name, Box::new(move |done| told.send(done).unwrap()));
-        assert!(removed.recv().unwrap().is_ok());
-        hold(LockKind::Unlock);
-        installs.join().unwrap();
-        let position = cluster.database(1, "app.db").store().position();
-        assert_eq!(cluster.database(2, "app.db").store().position(), position);
     });
 }
