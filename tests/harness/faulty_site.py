@@ -9,8 +9,10 @@ from harness.site import Site, SiteMachine
 
 
 class FaultySite(Site):
-    def __init__(self, folder: Path, program: Path, disk_mib: int = 512) -> None:
-        super().__init__(folder, program)
+    def __init__(
+        self, folder: Path, program: Path, disk_mib: int = 512, witness: bool = False
+    ) -> None:
+        super().__init__(folder, program, witness)
         self.disks = {
             machine: FaultyDisk(machine.folder / "disk", disk_mib) for machine in self.nodes
         }
@@ -20,7 +22,7 @@ class FaultySite(Site):
     def run_application(
         self, name: str, holder: SiteMachine, *options: str, address: str | None = None
     ) -> dict:
-        """Runs the application on `holder`, with two standbys. Returns its first answer."""
+        """Runs the application on `holder`, with the other nodes as standbys. Returns its first answer."""
         for machine in sorted(self.nodes, key=lambda machine: machine is not holder):
             self.guard(machine, name, *options, address=address).start()
             wait_for_state(machine, name, "running")
@@ -29,9 +31,10 @@ class FaultySite(Site):
 
     def wait_for_standbys(self, name: str) -> None:
         def are_known() -> bool:
-            return all(len(status_of(one, name).get("standbys", ())) == 2 for one in self.nodes)
+            counts = {len(status_of(one, name).get("standbys", ())) for one in self.nodes}
+            return counts == {len(self.nodes) - 1}
 
-        wait_for(are_known, LONG, "two standbys")
+        wait_for(are_known, LONG, "all standbys")
 
     def repair_disks(self) -> None:
         for disk in self.disks.values():

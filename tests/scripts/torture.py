@@ -214,6 +214,9 @@ PARTS: dict[str, Callable[[], Step]] = {
         "operator-witness", "tests/torture/operator_run.py", "--witness", "--rounds=4"
     ),
     "half-faults": lambda: script("half-faults", "tests/torture/half_faults.py", "--minutes=30"),
+    "half-faults-witness": lambda: script(
+        "half-faults-witness", "tests/torture/half_faults.py", "--witness", "--minutes=30"
+    ),
     "litefs": lambda: litefs("litefs", 100),
     "power": lambda: power("power", "--ignored"),
     "power-cuts": lambda: power("power-cuts", "--skip", "nodes::", POWER_LOSS_THOROUGH="1"),

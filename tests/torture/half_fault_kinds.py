@@ -26,11 +26,14 @@ class Roles:
     # The application's machine.
     holder: SiteMachine
     other: SiteMachine
+    # The name of the last machine, which runs a node or the witness.
+    third: str
     # The client uses this machine's guard.
     entry: SiteMachine
 
     def repair(self) -> None:
         self.site.repair_disks()
+        ip("hub", f"link set {self.third} master br0")
         for machine in self.site.nodes:
             machine.repair()
             ip("hub", f"link set front-{machine.name} up")
@@ -73,7 +76,8 @@ def lost_client_link(roles: Roles) -> Iterator[None]:
 
 @contextmanager
 def loss_beside_distant_node(round_trip_ms: int, roles: Roles) -> Iterator[None]:
-    with distance(roles.site.network, roles.other.name, round_trip_ms):
+    far = roles.third if roles.site.witness else roles.other.name
+    with distance(roles.site.network, far, round_trip_ms):
         time.sleep(MEASURING_SECONDS)
         roles.holder.unplug()
         yield
@@ -95,6 +99,13 @@ def other_disk_hangs(roles: Roles) -> Iterator[None]:
 
 
 @contextmanager
+def other_disk_full(roles: Roles) -> Iterator[None]:
+    roles.site.disks[roles.other].fill(free_mib=20)
+    time.sleep(HARMLESS_SECONDS)
+    yield
+
+
+@contextmanager
 def all_disks_slow(roles: Roles) -> Iterator[None]:
     for disk in roles.site.disks.values():
         disk.set_sync_seconds(1.5)
@@ -103,12 +114,20 @@ def all_disks_slow(roles: Roles) -> Iterator[None]:
 
 
 @contextmanager
-def other_node_lost(far: str, round_trip_ms: int, roles: Roles) -> Iterator[None]:
-    with distance(roles.site.network, getattr(roles, far).name, round_trip_ms):
+def other_node_lost(is_holder_far: bool, round_trip_ms: int, roles: Roles) -> Iterator[None]:
+    far = roles.holder.name if is_holder_far else roles.third
+    with distance(roles.site.network, far, round_trip_ms):
         time.sleep(MEASURING_SECONDS)
         roles.other.unplug()
         time.sleep(HARMLESS_SECONDS)
         yield
+
+
+@contextmanager
+def witness_lost(roles: Roles) -> Iterator[None]:
+    ip("hub", f"link set {roles.third} nomaster")
+    time.sleep(HARMLESS_SECONDS)
+    yield
 
 
 @contextmanager
@@ -147,9 +166,11 @@ KINDS = {
     "loss, third node 200 ms away": Kind(partial(loss_beside_distant_node, 200), GONE),
     "stall of 3 s": Kind(short_stall),
     "another disk hangs": Kind(other_disk_hangs),
+    "another disk is full": Kind(other_disk_full),
     "all disks are slow": Kind(all_disks_slow),
-    "another node is lost, third node 200 ms away": Kind(partial(other_node_lost, "entry", 200)),
-    "another node is lost, application 300 ms away": Kind(partial(other_node_lost, "holder", 300)),
+    "another node is lost, third node 200 ms away": Kind(partial(other_node_lost, False, 200)),
+    "another node is lost, application 300 ms away": Kind(partial(other_node_lost, True, 300)),
     "copy through a slow router": Kind(copy_through_router),
     "VACUUM through a slow router": Kind(vacuum_through_router, prepare=make_large_database),
 }
+KINDS_WITH_WITNESS = KINDS | {"witness is lost": Kind(witness_lost)}

@@ -24,7 +24,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from half_fault_kinds import KINDS, Kind, Roles
+from half_fault_kinds import KINDS, KINDS_WITH_WITNESS, Kind, Roles
 
 from harness import LONG, isolation, wait_for
 from harness.client_network import FRONT, client_network
@@ -32,6 +32,8 @@ from harness.faulty_site import FaultySite
 from harness.guards import check_counts, status_of
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
+from harness.site import NAMES
+from harness.witness import wait_until_vote_is_free
 
 APPLICATION = "web"
 OUTAGE_SECONDS_MAX = 15 * TIMEOUT_FACTOR
@@ -91,6 +93,8 @@ def inject(roles: Roles, kind: Kind) -> Outcome:
         repaired = time.monotonic()
         wait_for(lambda: counts[-1][0] > repaired, LONG, "a count after the repair")
     site.wait_ready()
+    if site.witness:
+        wait_until_vote_is_free(site.nodes)
     site.wait_for_standbys(APPLICATION)
     check_counts(roles.holder, APPLICATION, [answer for _, answer in counts])
     outage = max(later - earlier for (earlier, _), (later, _) in pairwise(counts))
@@ -114,22 +118,30 @@ def schedule(options: argparse.Namespace, rng: random.Random) -> Iterator[str]:
             yield name
 
 
+def draw_roles(site: FaultySite, kind: Kind, rng: random.Random) -> Roles:
+    holder = site.node(status_of(site.leader(), APPLICATION)["node"])
+    others = [one for one in site.nodes if one is not holder]
+    if site.witness:
+        # The client uses the machine that the fault leaves alone.
+        return Roles(site, holder, others[0], NAMES[-1], others[0] if kind.cause else holder)
+    other, third = rng.sample(others, 2)
+    return Roles(site, holder, other, third.name, third)
+
+
 def torture(site: FaultySite, options: argparse.Namespace) -> dict[str, list[Outcome]]:
     rng, outcomes = random.Random(options.seed), defaultdict(list)
     lease = ["--lease", options.lease] if options.lease else []
     site.run_application(APPLICATION, site.nodes[0], *lease, address=FRONT)
     for name in schedule(options, rng):
-        holder = site.node(status_of(site.leader(), APPLICATION)["node"])
-        roles = Roles(
-            site, holder, *rng.sample([one for one in site.nodes if one is not holder], 2)
-        )
-        KINDS[name].prepare(roles)
-        leader = rng.choice([holder, roles.other])
+        kind = KINDS_WITH_WITNESS[name]
+        roles = draw_roles(site, kind, rng)
+        kind.prepare(roles)
+        leader = rng.choice([roles.holder, roles.other])
         site.lead(leader)
-        outcome = inject(roles, KINDS[name])
+        outcome = inject(roles, kind)
         outcomes[name].append(outcome)
         result = f"{outcome.outage_seconds:.1f} s {outcome.problem}"
-        print(f"{name}, on {holder} under {leader}: {result}", flush=True)
+        print(f"{name}, on {roles.holder} under {leader}: {result}", flush=True)
     return outcomes
 
 
@@ -138,16 +150,21 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=1, help="how often each fault is injected")
     parser.add_argument("--minutes", type=float, default=0, help="go on for at least this long")
-    parser.add_argument("--faults", nargs="+", choices=KINDS, default=list(KINDS))
+    parser.add_argument("--witness", action="store_true", help="two nodes and a witness")
+    parser.add_argument("--faults", nargs="+", choices=KINDS_WITH_WITNESS, help="default: all")
     parser.add_argument("--lease", help="the application's; default: that of litefs-py run")
     parser.add_argument("--outcomes", type=Path, help="write all outcomes to this file, in JSON")
     options, program = parser.parse_args(), newest_build()
+    kinds = KINDS_WITH_WITNESS if options.witness else KINDS
+    options.faults = options.faults or list(kinds)
+    if unfit := set(options.faults) - set(kinds):
+        parser.error(f"{unfit.pop()!r} needs --witness")
     if reason := isolation.why_not(program):
         sys.exit(reason)
     folder = Path(tempfile.mkdtemp(prefix="half-faults-"))
     print(f"the logs are in {folder} until the run has passed", flush=True)
     isolation.enter()
-    site = FaultySite(folder, program, disk_mib=3072)
+    site = FaultySite(folder, program, disk_mib=3072, witness=options.witness)
     try:
         with client_network(site.start()):
             outcomes = torture(site, options)
