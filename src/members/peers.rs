@@ -45,6 +45,11 @@ impl Peers {
         self.roster.other_voters(node)
     }
 
+    /// Whether the cluster has a witness with a vote, which [`Known::voters`] does not list.
+    pub fn witness_votes(&self) -> bool {
+        self.raft.membership().borrow().witness.is_some()
+    }
+
     /// For what a quorum keeps outside the log: whose answers this node needs, and the other voters that it can ask now.
     pub fn quorum_to_ask(&self) -> (QuorumSet, Vec<NodeId>) {
         let (me, known) = (self.me(), self.known());

@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 from contextlib import contextmanager
+from functools import partial
 
 from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, run, taken_down, token, wait_for
 from harness.backups import Target, back_up, backing_up, refusal
@@ -120,15 +121,32 @@ def test_a_stale_node_waits_for_the_holder_or_for_a_recovery(tmp_path):
         witness.add_to(stale)
 
 
+def give_small_disk(disks, machine):
+    disks.append(SmallDisk(machine.folder / "disk", 256))
+    machine.data = disks[-1].data
+
+
+def test_a_full_disk_of_one_node_does_not_stop_small_files_on_the_other(tmp_path):
+    """Rule 52, route-around. The files take more than the room that is left, so the writer ends up working alone."""
+    disks = []
+    with two_nodes(tmp_path, partial(give_small_disk, disks)) as (writer, full, _, _):
+        disks[0].fill(free_share=0.02)
+        wait_for(lambda: "has less than" in problems(writer), LONG, "the report of the full disk")
+        script = 'mkdir "$0" && for n in $(seq 200); do head -c 50000 /dev/urandom > "$0/$n"; done'
+        run("sh", "-ec", script, writer.mount / "small", deadline=2 * LONG)
+        writer.wait_for_log("works alone")
+        full.stop(signal.SIGKILL)
+        disks[0].free()
+        full.start()
+        wait_until_it_may_go(full, writer)
+        full.barrier()
+        run("diff", "-r", writer.mount / "small", full.mount / "small")
+
+
 def test_blocks_that_only_the_absent_node_has_are_not_lost(tmp_path):
     """Rule 98."""
     disks = []
-
-    def give_small_disk(machine):
-        disks.append(SmallDisk(machine.folder / "disk", 256))
-        machine.data = disks[0].data
-
-    with two_nodes(tmp_path, give_small_disk) as (first, second, _, _):
+    with two_nodes(tmp_path, partial(give_small_disk, disks)) as (first, second, _, _):
         second.stop()
         content = write_large_file(first, "large")
         disks[0].fill()

@@ -16,12 +16,12 @@ class SmallDisk:
         isolation.mount("tmpfs", folder, "tmpfs", data=f"size={mib}m")
         self.data, self.ballast = folder / "data", folder / "ballast"
 
-    def fill(self) -> None:
-        """Leaves room for the log and the databases, but none for more blocks."""
+    def fill(self, free_share: float = FREE_WHEN_FULL) -> None:
+        """By default, leaves room for the log and the databases, but none for more blocks."""
         self.free()
         disk = shutil.disk_usage(self.ballast.parent)
         with self.ballast.open("wb") as file:
-            os.posix_fallocate(file.fileno(), 0, disk.free - int(disk.total * FREE_WHEN_FULL))
+            os.posix_fallocate(file.fileno(), 0, disk.free - int(disk.total * free_share))
 
     def free(self) -> None:
         self.ballast.unlink(missing_ok=True)

@@ -226,6 +226,7 @@ impl Standings {
                 heard.get(id).and_then(|heard| heard.room)
             },
         };
-        files.set_size_limit(size_limit(&known.members.keys().map(member).collect::<Vec<_>>()));
+        let members: Vec<_> = known.members.keys().map(member).collect();
+        files.set_size_limit(size_limit(&members, self.peers.witness_votes()));
     }
 }

@@ -38,15 +38,16 @@ pub struct MemberRoom {
 }
 
 /// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not
-/// stop the files of all others, as long as a majority has room.
-pub fn size_limit(members: &[MemberRoom]) -> Option<SizeLimit> {
+/// stop the files of all others, as long as a majority has room. A witness that votes is part of that majority, and needs
+/// no room.
+pub fn size_limit(members: &[MemberRoom], witness_votes: bool) -> Option<SizeLimit> {
     let limit = |member: &MemberRoom| {
         member.room.map(|room| SizeLimit { bytes: room.tree_bytes_max, node: member.name.clone() })
     };
     let voters = members.iter().filter(|member| member.is_voter);
     let mut limits: Vec<_> = voters.clone().filter_map(limit).collect();
     limits.sort();
-    let voter_count = voters.count();
+    let voter_count = voters.count() + usize::from(witness_votes);
     let may_lack_room = voter_count.saturating_sub(QuorumSet::size(voter_count));
     let works =
         |member: &&MemberRoom| member.is_up && member.room.is_some_and(|room| !room.is_exhausted);
@@ -63,14 +64,15 @@ mod tests {
     use super::*;
 
     /// Each voter with its limit, whether it is up, and whether its disk is exhausted.
-    fn limit(members: [(u64, bool, bool); 3]) -> u64 {
+    /// Two voters have a witness.
+    fn limit<const VOTERS: usize>(members: [(u64, bool, bool); VOTERS]) -> u64 {
         let member = |(tree_bytes_max, is_up, is_exhausted)| MemberRoom {
             name: String::new(),
             is_voter: true,
             is_up,
             room: Some(Room { tree_bytes_max, is_exhausted }),
         };
-        size_limit(&members.map(member)).unwrap().bytes
+        size_limit(&members.map(member), VOTERS == 2).unwrap().bytes
     }
 
     /// Rule 52, do-no-harm.
@@ -97,5 +99,14 @@ mod tests {
         assert_eq!(limit([(500, true, false), (400, true, false), (300, false, false)]), 400);
         assert_eq!(limit([(500, true, false), (400, true, false), (0, true, true)]), 400);
         assert_eq!(limit([(500, true, false), (7, true, true), (0, true, true)]), 7);
+    }
+
+    /// Rule 52, route-around.
+    #[test]
+    fn one_node_with_room_is_enough_beside_a_witness() {
+        assert_eq!(limit([(500, true, false), (300, true, false)]), 300);
+        assert_eq!(limit([(500, true, false), (300, false, false)]), 500);
+        assert_eq!(limit([(500, true, false), (0, true, true)]), 500);
+        assert_eq!(limit([(7, true, true), (0, true, true)]), 7);
     }
 }
