@@ -145,7 +145,10 @@ fn read_missing(
         let sum = offered.sums.get(pgno as usize - 1).copied();
         if last && Some(page_checksum(pgno, &page).0) != sum {
             let name = &offer.header.name;
-            return Err(io::Error::other(format!("page {pgno} of {name} is damaged on this node")));
+            return Err(io::Error::other(format!(
+                "page {pgno} of {name} does not match its checksum on the sending node; a program was writing it, or it \
+                 is damaged"
+            )));
         }
         numbers.push(pgno);
         bytes.extend_from_slice(&page);
