@@ -100,6 +100,10 @@ impl RaftConfig {
             // the entries apart (no-lost-ack, one-history). It has to be elected like any other
             // node.
             enable_leader_restore: Some(false),
+            // A follower that was wiped, or restored from a copy, lacks entries that it has acknowledged. The leader then
+            // has to search its log again. One permission for each wipe is not enough, because outdated conflicts can arrive
+            // after the repair (`remote_matched` in `replication/mod.rs`, 0.10.0-alpha.37).
+            allow_log_reversion: Some(true),
             // `state::compaction` decides when the log is purged.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,

@@ -1,6 +1,7 @@
 """Sequences of events that broke a promise on paper or in a prototype, as far as real processes can reproduce them.
 Each test names the rule that prevents the failure."""
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -165,6 +166,24 @@ def test_a_node_that_was_down_for_long_gets_a_snapshot(cluster, db):
     assert away.sql(db, "SELECT count(*) FROM t") == [[12 * 90]]
     away.sql(db, "DELETE FROM t")
     cluster.same(db)
+
+
+def test_a_follower_that_starts_from_an_old_copy_catches_up(cluster, db, tmp_path):
+    """converges: the leader sends entries again that the follower has acknowledged before."""
+    cluster.create(db, *COUNT)
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    cluster.kill(follower, signal.SIGTERM)
+    run("cp", "-a", follower.data, tmp_path / "copy")
+    cluster.restart(follower)
+    follower.sql(db, TICK)
+    cluster.kill(follower, signal.SIGTERM)
+    shutil.rmtree(follower.data)
+    run("cp", "-a", tmp_path / "copy", follower.data)
+    leader.sql(db, TICK)
+    cluster.restart(follower)
+    follower.sql(db, TICK)
+    cluster.same(db)
+    assert leader.sql(db, "SELECT n FROM c") == [[3]]
 
 
 def test_nodes_restart_after_a_purge_and_a_deletion(cluster, db):

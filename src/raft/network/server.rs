@@ -157,10 +157,6 @@ impl Services {
                 ReadIndexCall::write_answer(&index.map_err(HandlerError::failed)?)
             }
             StandingCall::NUMBER => {
-                // Only a node without a log asks this. If it had one before, this leader still
-                // counts the entries that it acknowledged then. They are lost, and everything has
-                // to be sent again.
-                let _ = raft.trigger().allow_next_revert(&from, true).await;
                 self.check_joiner(raft, from).await?;
                 StandingCall::write_answer(&self.joining.standing(&self.log))
             }

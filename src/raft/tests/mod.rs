@@ -2,6 +2,7 @@
 
 mod elections;
 mod network;
+mod reversion;
 mod simulation;
 mod start;
 mod suite;
