@@ -229,6 +229,7 @@ impl Guards {
             && !self.databases.is_catching_up()
             && !self.tasks.is_stopping()
             && self.group.lag().is_some_and(|lag| lag < LAG_MAX);
+        let (disk_fault, steady_for) = self.leader.fitness.steady_fault();
         Ok(Report {
             name: name.to_owned(),
             node: self.me,
@@ -238,7 +239,8 @@ impl Guards {
             is_leaving,
             is_fit,
             is_cut_off,
-            has_disk_fault: self.leader.fitness.own_disk().fault.is_some(),
+            has_disk_fault: disk_fault.is_some(),
+            disk_steady_ms: u64::try_from(steady_for.as_millis()).unwrap_or(u64::MAX),
             fenced: None,
         })
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::reports::Fitness;
 use crate::parts::Parts;
@@ -15,9 +15,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A fault has to last this long. By then the other nodes have reported whether they have it too.
 const FAULT_TIME: Duration = Duration::from_secs(3);
-
-/// With only a stuck mount, the leader moves its applications first, because a successor would count their delay anew.
-const MOUNT_FAULT_TIME: Duration = Duration::from_secs(5);
 
 /// The pause after a handover that failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
@@ -47,20 +44,17 @@ impl Handover {
 
     /// Logs the faults of this node's disk, and acts on them, until the node stops.
     pub async fn leave_faulty_disk(self) {
-        let fitness = &self.fitness;
-        let (mut since, mut is_logged) = (None, false);
+        let mut is_logged = false;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let Some(fault) = fitness.own_disk().fault else {
+            let (fault, steady_for) = self.fitness.steady_fault();
+            let Some(fault) = fault else {
                 if std::mem::take(&mut is_logged) {
                     tracing::info!("this node is fit again");
                 }
-                since = None;
                 continue;
             };
-            let is_mount = fitness.blocking_fault().is_some() && !fitness.own_disk().is_slow();
-            let time = if is_mount { MOUNT_FAULT_TIME } else { FAULT_TIME };
-            if since.get_or_insert_with(Instant::now).elapsed() < time {
+            if steady_for < FAULT_TIME {
                 continue;
             }
             if !std::mem::replace(&mut is_logged, true) {

@@ -26,6 +26,8 @@ pub struct Fitness {
     arbiter: Arc<Arbiter>,
     disk: Arc<DiskWatch>,
     is_mount_stuck: AtomicBool,
+    /// Whether this node was unfit when that was last checked, and since when.
+    last_check: Mutex<(bool, Instant)>,
     disks: Mutex<BTreeMap<NodeId, (DiskCondition, Instant)>>,
     round_trips: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
 }
@@ -46,6 +48,7 @@ impl Fitness {
             arbiter: Arc::clone(&parts.arbiter),
             disk,
             is_mount_stuck: AtomicBool::new(false),
+            last_check: Mutex::new((false, Instant::now())),
             disks: Mutex::default(),
             round_trips: Mutex::default(),
         })
@@ -69,6 +72,16 @@ impl Fitness {
             disk.fault.get_or_insert_with(|| "its mount does not answer".to_owned());
         }
         disk
+    }
+
+    /// This node's fault, and for how long it has had one, or has had none. [`super::Handover`] asks twice a second.
+    pub fn steady_fault(&self) -> (Option<String>, Duration) {
+        let mut last = self.last_check.lock();
+        let fault = self.own_disk().fault;
+        if last.0 != fault.is_some() {
+            *last = (fault.is_some(), Instant::now());
+        }
+        (fault, last.1.elapsed())
     }
 
     /// The fault, if it is one that makes programs and threads wait.

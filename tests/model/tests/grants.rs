@@ -110,6 +110,7 @@ impl World {
             is_fit: true,
             is_cut_off: false,
             has_disk_fault: false,
+            disk_steady_ms: 0,
             fenced: None,
         };
         self.machines[node].answer = loop {

@@ -64,6 +64,9 @@ pub struct Report {
     /// The node's disk is slow, fails, or lacks room.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_disk_fault: bool,
+    /// How long `has_disk_fault` has had its present value. A new leader cannot know that, and 0.2.0 does not report it.
+    #[serde(default)]
+    pub disk_steady_ms: u64,
     pub fenced: Option<Fenced>,
 }
 
@@ -92,6 +95,8 @@ struct Heard {
     /// beginning or ending.
     available_since: Option<Duration>,
     has_fault: bool,
+    /// Whether the node's disk has a fault, if that has not changed for [`FAULT_DELAY`].
+    lasting_disk_fault: Option<bool>,
 }
 
 /// The grant as the scheduler last saw it, and since when it has been like that.
@@ -293,16 +298,17 @@ impl Scheduler {
             return Some(Step::ClearFailures);
         }
         let to = self.choose(now, all, name, None).filter(|to| !self.has_fault(name, *to))?;
-        let steady_for = |node| {
-            Some(now.saturating_sub(self.heard.get(&(name.to_owned(), node))?.available_since?))
-        };
+        let heard = |node| self.heard.get(&(name.to_owned(), node));
+        let steady_for = |node| Some(now.saturating_sub(heard(node)?.available_since?));
         let available_for = steady_for(to)?;
         let returns = application.guards.get(&to)?.is_preferred
             && !grant.is_pinned
             && available_for >= RETURN_DELAY;
         let has_better_machine = self.has_fault(name, grant.node)
             && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= FAULT_DELAY);
-        (returns || has_better_machine || all.drained().contains(&grant.node))
+        let disks = [grant.node, to].map(|node| heard(node)?.lasting_disk_fault);
+        let has_better_disk = disks == [Some(true), Some(false)];
+        (returns || has_better_machine || has_better_disk || all.drained().contains(&grant.node))
             .then_some(Step::Move(Move { to, is_requested: false }))
     }
 
@@ -362,10 +368,10 @@ impl Scheduler {
         let has_fault = report.has_fault();
         let last = last.filter(|last| last.has_fault == has_fault);
         let since = last.and_then(|last| last.available_since).unwrap_or(now);
-        self.heard.insert(
-            key,
-            Heard { at: now, available_since: is_available.then_some(since), has_fault },
-        );
+        let available_since = is_available.then_some(since);
+        let is_lasting = Duration::from_millis(report.disk_steady_ms) >= FAULT_DELAY;
+        let lasting_disk_fault = is_lasting.then_some(report.has_disk_fault);
+        self.heard.insert(key, Heard { at: now, available_since, has_fault, lasting_disk_fault });
     }
 
     fn has_fault(&self, name: &str, node: NodeId) -> bool {

@@ -37,6 +37,7 @@ fn idle(node: u64) -> Report {
         is_fit: true,
         is_cut_off: false,
         has_disk_fault: false,
+        disk_steady_ms: 0,
         fenced: None,
     }
 }
@@ -305,6 +306,31 @@ fn an_application_leaves_a_machine_without_a_link_only_for_a_better_one() {
 #[test]
 fn an_application_leaves_a_faulty_disk_only_for_a_better_one() {
     leaves_only_for_a_better_machine(|has_disk_fault, report| Report { has_disk_fault, ..report });
+}
+
+/// Rule 78: a leader with a faulty disk hands over just before it would move its own application.
+#[test]
+fn a_new_leader_does_not_count_the_delay_of_a_disk_fault_again() {
+    let moves = |holder: (bool, u64), standby: (bool, u64)| {
+        let with = |(has_disk_fault, disk_steady_ms), report| Report {
+            has_disk_fault,
+            disk_steady_ms,
+            ..report
+        };
+        let mut leader = Leader::new();
+        let epoch = leader.hear(idle(1)).unwrap();
+        leader.hear(idle(2));
+        leader.scheduler = Scheduler::new(leader.now);
+        leader.hear(with(holder, running(1, epoch)));
+        leader.hear(with(standby, idle(2)));
+        leader.pass(100);
+        leader.web().is_ending()
+    };
+    assert!(moves((true, 4000), (false, 4000)));
+    assert!(!moves((true, 3999), (false, 60_000)), "the fault is short");
+    assert!(!moves((true, 60_000), (false, 3999)), "the disks recover one by one");
+    assert!(!moves((true, 60_000), (true, 60_000)), "both disks have a fault");
+    assert!(!moves((false, 60_000), (false, 60_000)));
 }
 
 fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
