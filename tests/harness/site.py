@@ -19,6 +19,11 @@ NAMES = ["n1", "n2", "n3"]
 ADDRESS, PORT, TO = "10.77.0.50", 3000, 3001
 
 
+def set_link(name, state):
+    """Changes a link at the switch, so that the machine behind it keeps its addresses."""
+    run("ip", "-n", "hub", "link", "set", name, *state.split())
+
+
 class SiteMachine(Machine):
     """Its node runs as `litefs-py node --restart`, so programs keep their files when the daemon restarts."""
 
@@ -51,8 +56,7 @@ class SiteMachine(Machine):
                 os.kill(pid, how)
 
     def set_link(self, state):
-        """Changes the link at the switch, so that the machine keeps its addresses."""
-        run("ip", "-n", "hub", "link", "set", self.name, *state.split())
+        set_link(self.name, state)
 
     def unplug(self):
         self.set_link("nomaster")

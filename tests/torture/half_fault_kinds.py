@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from harness import LONG, run
-from harness.client_network import ip
 from harness.faulty_site import FaultySite
-from harness.site import NAMES, SiteMachine
+from harness.site import NAMES, SiteMachine, set_link
 from harness.slow_links import distance, slow_router
 from harness.stuck_mount import stuck_mount
 
@@ -33,10 +32,9 @@ class Roles:
 
     def repair(self) -> None:
         self.site.repair_disks()
-        ip("hub", f"link set {self.third} master br0")
         for machine in self.site.nodes:
             machine.repair()
-            ip("hub", f"link set front-{machine.name} up")
+            set_link(f"front-{machine.name}", "up")
 
 
 @dataclass
@@ -70,7 +68,7 @@ def full_disk(roles: Roles) -> Iterator[None]:
 
 @contextmanager
 def lost_client_link(roles: Roles) -> Iterator[None]:
-    ip("hub", f"link set front-{roles.holder.name} down")
+    set_link(f"front-{roles.holder.name}", "down")
     yield
 
 
@@ -125,9 +123,10 @@ def other_node_lost(is_holder_far: bool, round_trip_ms: int, roles: Roles) -> It
 
 @contextmanager
 def witness_lost(roles: Roles) -> Iterator[None]:
-    ip("hub", f"link set {roles.third} nomaster")
+    set_link(roles.third, "nomaster")
     time.sleep(HARMLESS_SECONDS)
     yield
+    set_link(roles.third, "master br0")
 
 
 @contextmanager
