@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import final
@@ -100,20 +101,22 @@ class Rot:
     def is_there(self):
         """Whether a reader could still see some of the corruption."""
         file = database_file(self.node, self.name) if self.spots else None
-        content = file.read_bytes() if file else b""
+        try:
+            content = file.read_bytes() if file else b""
+        except FileNotFoundError:
+            # The node has just set it aside.
+            return False
         return any(content[at : at + CHANGED] == rotten for at, rotten in self.spots.items())
 
 
 def database_file(node, name):
     """Finds a database's file on a node. The record beside the file has the name, with its length."""
     for record in sorted((node.data / "dbs").glob("*/record")):
-        try:
-            known = bytes([len(name)]) + name.encode() in record.read_bytes()
-        except FileNotFoundError:
-            continue
         file = record.with_name("database")
-        if known and file.exists() and file.stat().st_size:
-            return file
+        # A running node may set the database aside at any moment.
+        with suppress(FileNotFoundError):
+            if bytes([len(name)]) + name.encode() in record.read_bytes() and file.stat().st_size:
+                return file
     return None
 
 
