@@ -1,4 +1,4 @@
-# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/nix.md).
+# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/install/nixos.md).
 #
 # The names of a service's companions come from `systemd.services`, so they cannot define anything there. They get
 # drop-ins from `systemd.packages` instead.
@@ -266,7 +266,7 @@ in
 {
   options.services.litefs-py = {
     apps = option (types.attrsOf (types.submodule app)) { } ''
-      Services that run on one machine at a time, and fail over by themselves (docs/nix.md).
+      Services that run on one machine at a time, and fail over by themselves (docs/install/nixos.md).
     '';
     addedApps.enable = option types.bool false ''
       Whether this machine runs the applications of `litefs-py app add`. They run as root, and root on any machine of the

@@ -219,7 +219,7 @@ in
       ];
       default = "embedded";
       description = ''
-        What replicates the databases: the daemon, or an unmodified LiteFS under it (docs/litefs.md). All machines of a
+        What replicates the databases: the daemon, or an unmodified LiteFS under it (docs/reference/litefs.md). All machines of a
         cluster need the same.
       '';
     };
@@ -248,7 +248,7 @@ in
     settings = mkOption {
       default = { };
       description = ''
-        The configuration (docs/configuration.md). With `declarative` it is the whole file. Otherwise each start of the node
+        The configuration (docs/reference/configuration.md). With `declarative` it is the whole file. Otherwise each start of the node
         writes these settings into the machine's own file, which keeps the rest; `cluster`, `node`, `members` and `bootstrap`
         cannot be set then.
       '';
@@ -291,8 +291,8 @@ in
             );
           };
           data_dir = string "/var/lib/litefs-py" "The directory in which the node stores its data.";
-          backup = optional backup "Continuous backup (docs/backup.md).";
-          webhooks = optional (types.listOf webhook) "Where events go (docs/events.md).";
+          backup = optional backup "Continuous backup (docs/operate/backup.md).";
+          webhooks = optional (types.listOf webhook) "Where events go (docs/reference/events.md).";
           mount = mkOption {
             default = { };
             description = "Where applications find the databases.";
@@ -344,7 +344,7 @@ in
       default = null;
       example = "/run/secrets/litefs-py.seed";
       description = ''
-        The file `litefs-py.seed` that `litefs-py seed` has made (docs/appliance.md). Machines with the same seed form their
+        The file `litefs-py.seed` that `litefs-py seed` has made (docs/install/appliance.md). Machines with the same seed form their
         cluster by themselves. Only root may read it, so it cannot be in the store. It may arrive after the switch.
       '';
     };
@@ -407,7 +407,7 @@ in
       default = [ ];
       example = [ "myapp" ];
       description = ''
-        Services that get the native library by `LD_PRELOAD` (docs/performance.md), without `.service`.
+        Services that get the native library by `LD_PRELOAD` (docs/reference/performance.md), without `.service`.
       '';
     };
 

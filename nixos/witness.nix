@@ -6,7 +6,7 @@ let
 in
 {
   options.services.litefs-py.witness = {
-    enable = lib.mkEnableOption "a witness for a cluster of two other machines (docs/witness.md)";
+    enable = lib.mkEnableOption "a witness for a cluster of two other machines (docs/install/witness.md)";
 
     port = lib.mkOption {
       type = lib.types.port;

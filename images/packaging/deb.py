@@ -97,8 +97,8 @@ def write_documents(root, full_version):
     install(ROOT / "LICENSE", root, f"{folder}/copyright")
     compressed((ROOT / "CHANGELOG.md").read_bytes(), root, f"{folder}/changelog.gz")
     install(ROOT / "README.md", root, f"{folder}/README.md")
-    for page in sorted((ROOT / "docs").glob("*.md")):
-        install(page, root, f"{folder}/docs/{page.name}")
+    for page in sorted((ROOT / "docs").rglob("*.md")):
+        install(page, root, f"{folder}/{page.relative_to(ROOT)}")
 
 
 def write_control(root, full_version):

@@ -1,4 +1,4 @@
-# One machine of three whose configuration and certificates are the operator's (docs/deployment.md,
+# One machine of three whose configuration and certificates are the operator's (docs/install/cluster.md,
 # "Your own certificates").
 { ... }:
 {

@@ -40,7 +40,7 @@ http {{
   }}
 }}
 """
-# docs/django.md explains these lines.
+# docs/applications/django.md explains these lines.
 RETRIES = """\
 proxy_set_header Host $http_host;
 proxy_next_upstream error timeout http_503;

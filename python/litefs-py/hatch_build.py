@@ -8,7 +8,7 @@
 
 Without the first cargo builds it, of the sources around (in the repository) or within (in the sdist). Editable
 installs have none: there LITEFS_PY, or PATH, says where it is. Go builds LiteFS (build_litefs.py), and without Go
-the wheel lacks it. See docs/decisions/wheel-by-hatch-hook.md.
+the wheel lacks it. See docs/internals/decisions/wheel-by-hatch-hook.md.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates docs/python-settings.md from `AppSettings`. A test checks that it is up to date.
+"""Generates docs/reference/python-settings.md from `AppSettings`. A test checks that it is up to date.
 
 uv run tools/settings_docs.py
 """
@@ -14,7 +14,7 @@ from typing import Any
 from litefs_py.adapters.config.app import AppSettings
 from pydantic.fields import FieldInfo
 
-TARGET = Path(__file__).resolve().parents[2] / "docs/python-settings.md"
+TARGET = Path(__file__).resolve().parents[2] / "docs/reference/python-settings.md"
 HEAD = """# Settings of applications
 
 <!-- Made by python/tools/settings_docs.py of litefs_py/adapters/config/app.py. Do not edit. -->

@@ -1,4 +1,4 @@
-//! `/metrics`: the engine's metrics for Prometheus. docs/monitoring.md explains each of them.
+//! `/metrics`: the engine's metrics for Prometheus. docs/operate/monitoring.md explains each of them.
 //!
 //! Names end in a base unit, and counters in `_total`. No label has an unbounded number of values.
 

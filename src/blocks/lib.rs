@@ -1,4 +1,4 @@
-//! The content of large files, as immutable files beside the tree (docs/decisions/blocks-beside-the-tree.md).
+//! The content of large files, as immutable files beside the tree (docs/internals/decisions/blocks-beside-the-tree.md).
 //!
 //! A [`Block`] has up to 4 MiB of one file. Each node keeps its blocks in a [`BlockStore`]. [`Blocks`] sends a block to
 //! a quorum, and fetches one that this node lacks. Blocks travel over connections of their own, and never through the

@@ -63,7 +63,7 @@ enum What {
     ImportLitefs(ImportLitefs),
     /// Print the JSON schema of configuration files.
     Schema,
-    /// Print docs/configuration.md.
+    /// Print docs/reference/configuration.md.
     #[command(hide = true)]
     Docs,
 }

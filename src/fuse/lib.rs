@@ -7,7 +7,7 @@
 //! ([`Connection::inherit`]). The kernel does not negotiate again, and is asked to resend the requests that the
 //! previous daemon had read but not answered.
 //!
-//! All numbers and structures are from `include/uapi/linux/fuse.h` of Linux 6.18. `docs/decisions/own-fuse-session.md`
+//! All numbers and structures are from `include/uapi/linux/fuse.h` of Linux 6.18. `docs/internals/decisions/own-fuse-session.md`
 //! explains why no library is used.
 //!
 //! This crate knows nothing of databases.

@@ -23,7 +23,7 @@ use litefs_py_logic::cluster::Part;
 use litefs_py_mesh::{Identity, LogMembers, Rejection, request_certificate};
 use litefs_py_store::off_worker;
 
-/// The interval of the maintenance. Anything more urgent has an event of its own (docs/decisions/few-wake-ups.md).
+/// The interval of the maintenance. Anything more urgent has an event of its own (docs/internals/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a removed node may take to acknowledge that it was removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);

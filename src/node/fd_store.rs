@@ -1,5 +1,5 @@
 //! The fd store, which keeps the mount open while no daemon serves it. systemd provides it, and `litefs-py dev`
-//! imitates it. With it, applications continue after a restart or a crash of the daemon (`docs/operations.md`).
+//! imitates it. With it, applications continue after a restart or a crash of the daemon (`docs/operate/members.md`).
 //!
 //! The daemon sends the mount's descriptors to the fd store as soon as it has mounted (`sd_pid_notify_with_fds(3)`).
 //! The next daemon inherits them (`sd_listen_fds(3)`).

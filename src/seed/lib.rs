@@ -1,4 +1,4 @@
-//! The seed: one secret file from which blank machines form a cluster (docs/decisions/one-seed-for-all-machines.md).
+//! The seed: one secret file from which blank machines form a cluster (docs/internals/decisions/one-seed-for-all-machines.md).
 //!
 //! The user's [`description`] of the cluster becomes a [`Seed`], which has the files of each Compose [`project`]. The
 //! [`media`] carry it to the machines. There, each one finds and sets up its own [`machine`], and learns through the

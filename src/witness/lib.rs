@@ -1,7 +1,7 @@
 //! The witness: a small machine that keeps one [`Record`], which says which of two nodes may work alone.
 //!
 //! It offers a read and a synced compare-and-swap ([`Witness::ask`]), and knows nothing of Raft. The nodes decide what the
-//! record means (docs/decisions/a-witness-lends-its-vote.md). They dial the witness, recognise it by the hash in its
+//! record means (docs/internals/decisions/a-witness-lends-its-vote.md). They dial the witness, recognise it by the hash in its
 //! [`Token`], and prove themselves with the token's secret.
 #![forbid(unsafe_code)]
 

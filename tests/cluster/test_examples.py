@@ -29,13 +29,13 @@ from offer import commands  # noqa: E402
 
 # The pages about python/, Nix and the seed have their own tests, and tests/drivers runs the real applications.
 OTHERS = {
-    "docs/appliance.md",
-    "docs/python.md",
-    "docs/django.md",
-    "docs/fastapi.md",
-    "docs/sqlalchemy.md",
-    "docs/nix.md",
-    "docs/put-an-application-on-it.md",
+    "docs/install/appliance.md",
+    "docs/applications/python.md",
+    "docs/applications/django.md",
+    "docs/applications/fastapi.md",
+    "docs/applications/sqlalchemy.md",
+    "docs/install/nixos.md",
+    "docs/applications/every-machine.md",
 }
 BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page)]
 
@@ -106,9 +106,9 @@ def places(tmp_path_factory):
 
 @pytest.fixture
 def cluster(places):
-    """The three running nodes of docs/deployment.md."""
+    """The three running nodes of docs/install/cluster.md."""
     if any(place.node is None for place in places.values()):
-        follow(places, "docs/deployment.md")
+        follow(places, "docs/install/cluster.md")
     return places
 
 
@@ -174,7 +174,7 @@ def is_typed(block):
     return block.language in ("", "sh") and not any(text.startswith(key) for key in known)
 
 
-BACKUP, FAILOVER = "docs/backup.md", "docs/applications.md"
+BACKUP, FAILOVER = "docs/operate/backup.md", "docs/applications/one-machine-at-a-time.md"
 FOUNDING = sorted(
     {block.page for block in BLOCKS if "litefs-py init" in block.text and is_typed(block)}
     - {BACKUP}
@@ -186,7 +186,7 @@ def test_a_page_sets_up_three_nodes_from_scratch(places, page):
     said = follow(places, page)
     for place in places.values():
         assert place.is_ready()
-    assert page != "docs/deployment.md" or said.endswith("\nhello\n")
+    assert page != "docs/install/cluster.md" or said.endswith("\nhello\n")
 
 
 def test_the_backup_page_runs_from_top_to_bottom(cluster):
@@ -223,7 +223,7 @@ def test_the_failover_page_runs(cluster):
 
 
 def test_a_rolling_restart_fails_no_statement(cluster):
-    """docs/upgrades.md: one node after the other."""
+    """docs/operate/upgrades.md: one node after the other."""
     cluster["n1"].sh(f"{SQLITE} /litefs/rolling.db 'create table t(node)'")
     for place in cluster.values():
         other = next(one for one in cluster.values() if one is not place)
@@ -327,7 +327,7 @@ def lines_of_ours(page):
 
 
 # The command reference is made from the program, and test_manual.py compares it.
-@pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/commands.md"])
+@pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/reference/commands.md"])
 def test_the_program_knows_each_command_line(known, page):
     wrong = [(line, unknown(known, words)) for line, words in lines_of_ours(page)]
     assert not [f"{page}:{line}: {why}" for line, why in wrong if why]

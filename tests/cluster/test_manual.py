@@ -42,7 +42,7 @@ def test_every_link_has_a_target():
 
 def test_the_readme_lists_every_page():
     listed = {target for _, target, _ in links(ROOT / "README.md")}
-    assert not set((ROOT / "docs").glob("*.md")) - listed
+    assert not set(ROOT.glob("docs/*/*.md")) - listed
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def source():
 
 
 def test_troubleshooting_quotes_messages_of_the_program(source):
-    quoted = re.findall(r"(?m)^> (.*)$", (ROOT / "docs/troubleshooting.md").read_text())
+    quoted = re.findall(r"(?m)^> (.*)$", (ROOT / "docs/operate/troubleshooting.md").read_text())
     assert quoted
 
     def is_in_source(message):
@@ -66,11 +66,11 @@ def test_troubleshooting_quotes_messages_of_the_program(source):
 def test_the_command_reference_is_up_to_date():
     environment = {**os.environ, "LITEFS_PY": str(PROGRAM)}
     made = run(sys.executable, ROOT / "tests/scripts/commands.py", env=environment).stdout
-    page = (ROOT / "docs/commands.md").read_text()
-    assert made == page, "python3 tests/scripts/commands.py > docs/commands.md"
+    page = (ROOT / "docs/reference/commands.md").read_text()
+    assert made == page, "python3 tests/scripts/commands.py > docs/reference/commands.md"
 
 
 def test_the_command_reference_has_every_exit_code():
     failure = (ROOT / "src/cli/failure.rs").read_text()
-    page = (ROOT / "docs/commands.md").read_text()
+    page = (ROOT / "docs/reference/commands.md").read_text()
     assert re.findall(r"(?m)^\| (\d+) \|", page) == re.findall(r"(?m)^    \w+ = (\d+),$", failure)

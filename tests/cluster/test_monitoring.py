@@ -168,15 +168,15 @@ def test_manual_dashboard_and_alerts_use_existing_metrics(metrics):
     # test_witness.py has a cluster with a witness.
     there = {*metrics.kinds, "litefs_py_witness_usable", "litefs_py_witness_one_copy"}
     tables = "".join(
-        x for x in (DOCS / "monitoring.md").read_text().splitlines(True) if x[0] == "|"
+        x for x in (DOCS / "operate/monitoring.md").read_text().splitlines(True) if x[0] == "|"
     )
     assert set(NAME.findall(tables)) == there
-    dashboard = json.loads((DOCS / "grafana-dashboard.json").read_text())
+    dashboard = json.loads((DOCS / "reference/grafana-dashboard.json").read_text())
     targets = [t for panel in dashboard["panels"] for t in panel["targets"]]
     assert {metrics.family(n) for t in targets for n in NAME.findall(t["expr"])} == there
     assert len({panel["id"] for panel in dashboard["panels"]}) == len(dashboard["panels"])
     assert all(panel["title"] and panel["gridPos"] for panel in dashboard["panels"])
-    groups = yaml.safe_load((DOCS / "alerts.yml").read_text())["groups"]
+    groups = yaml.safe_load((DOCS / "reference/alerts.yml").read_text())["groups"]
     rules = [rule for group in groups for rule in group["rules"]]
     for rule in rules:
         used = {metrics.family(name) for name in NAME.findall(rule["expr"])}

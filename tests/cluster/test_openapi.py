@@ -26,7 +26,7 @@ def test_the_document_is_valid_and_in_the_manual(document):
     Draft202012Validator(SPECIFICATION).validate(document)
     for schema in document["components"]["schemas"].values():
         Draft202012Validator.check_schema(schema)
-    assert document == json.loads((ROOT / "docs/openapi.json").read_text())
+    assert document == json.loads((ROOT / "docs/reference/openapi.json").read_text())
     operations = [o for methods in document["paths"].values() for o in methods.values()]
     assert len({o["operationId"] for o in operations}) == len(operations)
     assert all(o["summary"] and o["responses"] for o in operations)

@@ -290,7 +290,7 @@ def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
         for writer in writers:
             writer.stop()
     for writer in writers:
-        # A crash can fail open transactions (docs/databases.md). With a rollback journal, their changes go with the
+        # A crash can fail open transactions (docs/reference/databases.md). With a rollback journal, their changes go with the
         # daemon. If the next daemon needs more than 0.4 s, it competes with the next holder of the lock.
         assert len(writer.failures()) <= crashes, writer.failures()
     cluster.check_log(db, writers)

@@ -1,4 +1,4 @@
-"""`litefs-py seed`, with the files of docs/appliance.md. vm-tests/applications/seed.py gives a seed to machines."""
+"""`litefs-py seed`, with the files of docs/install/appliance.md. vm-tests/applications/seed.py gives a seed to machines."""
 
 import base64
 import json
@@ -9,7 +9,7 @@ import yaml
 from harness import PROGRAM, run
 from harness.manual import blocks
 
-CLUSTER, COMPOSE, COMMAND, *FRAGMENTS = (block.text for block in blocks("docs/appliance.md"))
+CLUSTER, COMPOSE, COMMAND, *FRAGMENTS = (block.text for block in blocks("docs/install/appliance.md"))
 
 
 @pytest.fixture

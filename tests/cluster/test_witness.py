@@ -1,4 +1,4 @@
-"""Two nodes and a witness (docs/witness.md). src/raft/tests/witness.rs has the schedules of the single rules."""
+"""Two nodes and a witness (docs/install/witness.md). src/raft/tests/witness.rs has the schedules of the single rules."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Follows docs/put-an-application-on-it.md literally, on three machines. The first node is killed and restarted
+"""Follows docs/applications/every-machine.md literally, on three machines. The first node is killed and restarted
 while each application runs, and a second node reads what it wrote."""
 
 import json
@@ -17,7 +17,7 @@ from harness.programs import POCKETBASE
 WAGTAIL = "wagtail==8.1.1"
 
 FIRST_POCKETBASE, NEXT_POCKETBASE, SITE, REPLICATE, RESTORE = (
-    block.text for block in blocks("docs/put-an-application-on-it.md")
+    block.text for block in blocks("docs/applications/every-machine.md")
 )
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from harness import ROOT
 
-PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md"))]
+PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/*/*.md"))]
 # `<!-- on n2 -->` before a block names the machine that runs it.
 MARK = re.compile(r"<!-- \w+ (n\d) -->")
 FENCED = re.compile(r"(?ms)^ *```.*?^ *```$")

@@ -1,6 +1,6 @@
-# Tests of docs/alerts.yml: `promtool test rules tests/packaging/alerts.yml`.
+# Tests of docs/reference/alerts.yml: `promtool test rules tests/packaging/alerts.yml`.
 rule_files:
-  - ../../docs/alerts.yml
+  - ../../docs/reference/alerts.yml
 evaluation_interval: 30s
 tests:
   - name: one node reports a problem with the files

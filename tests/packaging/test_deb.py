@@ -67,7 +67,7 @@ def test_the_package_has_the_expected_files(package, measured):
         "changelog.gz",
         "LiteFS-licenses.txt",
         "README.md",
-        "docs/operations.md",
+        "docs/operate/members.md",
     ):
         assert f"/usr/share/doc/litefs-py/{page}" in found
     measured(f"Debian package: {package.stat().st_size / 1e6:.1f} MB")

@@ -418,7 +418,7 @@ def test_the_litefs_engine_is_configured(evaluate):
 
 def test_the_options_page_matches_the_module(evaluate):
     page = nix_options.page(evaluate(nix_options.MODULE)["options"])
-    assert (ROOT / "docs/nix-options.md").read_text() == page, (
+    assert (ROOT / "docs/reference/nix-options.md").read_text() == page, (
         "tests/scripts/nix_options.py makes it"
     )
 

@@ -126,7 +126,7 @@ def test_every_output_evaluates(told):
 
 
 def test_the_manual_names_every_output():
-    page = (ROOT / "docs" / "nix.md").read_text()
+    page = (ROOT / "docs/install/nixos.md").read_text()
     assert [name for name in PACKAGES | BUILT_CHECKS if f"`{name}`" not in page] == []
 
 

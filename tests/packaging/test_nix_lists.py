@@ -212,13 +212,13 @@ def test_the_drop_ins_of_the_module_replace_those_of_the_guard():
     assert f'.d/{names["DROP_IN"]}"' in text_of("nixos/apps.nix")
 
 
-# The module. docs/nix-options.md is made from it, and docs/configuration.md from the program's types.
+# The module. docs/reference/nix-options.md is made from it, and docs/reference/configuration.md from the program's types.
 
 
 def settings():
     """The default and the meaning of each setting of the program, by its whole name."""
     found = {}
-    for section in (ROOT / "docs/configuration.md").read_text().split("\n## ")[1:]:
+    for section in (ROOT / "docs/reference/configuration.md").read_text().split("\n## ")[1:]:
         title = section.split("\n")[0]
         prefix = "" if title == "The file" else f"{title}."
         for key, default, meaning in re.findall(
@@ -230,7 +230,7 @@ def settings():
 
 def options():
     """The type and the default of each option below `settings`, by the name of its setting."""
-    page = (ROOT / "docs/nix-options.md").read_text()
+    page = (ROOT / "docs/reference/nix-options.md").read_text()
     option = (
         r"^## `services\.litefs-py\.settings\.(\S+)`$.*?^- Type: (.+?)$(?:\n- Default: `(.+?)`$)?"
     )

@@ -264,7 +264,7 @@ def pair(tmp_path):
 
 
 def test_a_container_is_a_witness_and_keeps_its_record(ran, pair):
-    """It runs the command of docs/witness.md, with a port of its own."""
+    """It runs the command of docs/install/witness.md, with a port of its own."""
     address = f"127.0.0.1:{free_port()}"
     command = ["witness", "--data-dir", "/var/lib/litefs-py", "--listen", address]
     ran.start(*command)

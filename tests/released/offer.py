@@ -323,7 +323,7 @@ def debian(program):
 
 def nixos():
     """Lists the options of the module from its generated page. tests/packaging checks that page against the module."""
-    page = (ROOT / "docs" / "nix-options.md").read_text()
+    page = (ROOT / "docs/reference/nix-options.md").read_text()
     found = {}
     for section in page.split("\n## ")[1:]:
         name = section.split("`")[1]

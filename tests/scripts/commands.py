@@ -1,6 +1,6 @@
-"""Prints docs/commands.md, which is made from the help of the program.
+"""Prints docs/reference/commands.md, which is made from the help of the program.
 
-    python3 tests/scripts/commands.py > docs/commands.md
+    python3 tests/scripts/commands.py > docs/reference/commands.md
 
 It asks target/debug/litefs-py, or the program that LITEFS_PY names. A test compares the page with its output.
 """

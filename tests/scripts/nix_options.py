@@ -1,6 +1,6 @@
-"""Prints docs/nix-options.md, the options of the NixOS module.
+"""Prints docs/reference/nix-options.md, the options of the NixOS module.
 
-    LITEFS_PY_TEST_NIXPKGS=/path/to/nixpkgs tests/scripts/nix_options.py > docs/nix-options.md
+    LITEFS_PY_TEST_NIXPKGS=/path/to/nixpkgs tests/scripts/nix_options.py > docs/reference/nix-options.md
 
 The `lib` of nixpkgs is enough. A test compares the page with the module.
 """
@@ -19,7 +19,7 @@ MODULE = '{ networking.hostName = "n1"; }'
 OURS = "services.litefs-py."
 HEAD = """# Options of the NixOS module
 
-This page lists the options below `services.litefs-py`. [NixOS](nix.md) explains how to use them together.
+This page lists the options below `services.litefs-py`. [NixOS](../install/nixos.md) explains how to use them together.
 
 <!-- Made by tests/scripts/nix_options.py from the module. Do not edit. -->
 """

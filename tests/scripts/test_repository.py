@@ -54,7 +54,7 @@ def code_and_tests():
 
 
 def test_each_rule_and_promise_is_named_by_a_comment_and_by_a_test():
-    page = (ROOT / "docs/rules.md").read_text()
+    page = (ROOT / "docs/internals/rules.md").read_text()
     rules = rules_in(page)
     section = page.partition("\n## Promises\n")[2].partition("\n## ")[0]
     promises = re.findall(r"^(?:\| |- \*\*)([a-z-]+)(?: \||:\*\*)", section, re.MULTILINE)

@@ -36,7 +36,7 @@ BUILD = ["cargo", "build", "--locked", "--release"]
 # The number of simulation seeds, and of those in one part. The seeds with a witness begin later, and take longer.
 ALL_SEEDS, SEEDS = 10_000, 1250
 WITNESS_SEED, WITNESS_SEEDS = 1_000_000, 625
-# The releases that run in one cluster with this version (docs/upgrades.md).
+# The releases that run in one cluster with this version (docs/operate/upgrades.md).
 FIRST_RELEASE, PREVIOUS_RELEASE = "af7d2a4", "105d7ca"
 
 

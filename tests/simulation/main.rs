@@ -15,7 +15,7 @@
 //!
 //! Promises: no-lost-ack, one-history, invisible-until-committed, one-primary, caught-up,
 //! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 22 ([`checker`] says what
-//! is looked at; docs/testing.md which broken builds it sees).
+//! is looked at; docs/internals/testing.md which broken builds it sees).
 #![allow(clippy::unwrap_used, clippy::cast_precision_loss)]
 // The simulation replaces functions of the C library, whose numbers have C's types.
 #![allow(clippy::cast_sign_loss, clippy::cast_possible_wrap)]

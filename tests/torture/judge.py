@@ -92,7 +92,7 @@ def is_write(op):
 
 def refused(op, lives, is_exclusive):
     """Whether a failed COMMIT certainly did not happen. That is so if its daemon stayed alive and answered before
-    `commit_timeout`, because it then knew the verdict (docs/databases.md, "A COMMIT that fails")."""
+    `commit_timeout`, because it then knew the verdict (docs/reference/databases.md, "A COMMIT that fails")."""
     if op.status != "unknown" or op.end is None:
         return False
     # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.

@@ -300,7 +300,7 @@ class Run:
                 self.set_journal_mode(node, name, mode)
 
     def set_journal_mode(self, node, name, mode):
-        """SQLite does not use the busy timeout here, so the statement is repeated (docs/databases.md)."""
+        """SQLite does not use the busy timeout here, so the statement is repeated (docs/reference/databases.md)."""
         end = time.monotonic() + LEAVING_WAL
         while True:
             try:

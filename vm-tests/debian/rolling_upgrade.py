@@ -1,5 +1,5 @@
 # machines: n1 n2 n3
-# Upgrades of the package under load, one machine after the other, and the way back: docs/upgrades.md.
+# Upgrades of the package under load, one machine after the other, and the way back: docs/operate/upgrades.md.
 # Both packages lie in /root. vm-tests/nixos has that of NixOS.
 PACKAGES = {"earlier": "/root/litefs-py-earlier.deb", "newer": "/root/litefs-py.deb"}
 
@@ -15,7 +15,7 @@ def ends_the_mount(package):
 
 
 def install(node, package):
-    """Installs the package with the options that docs/install.md gives for a script."""
+    """Installs the package with the options that docs/install/packages.md gives for a script."""
     node.succeed(
         "DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --allow-downgrades "
         f"-o Dpkg::Options::=--force-confold -o Dpkg::Use-Pty=0 {package} >&2",

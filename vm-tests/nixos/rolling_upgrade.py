@@ -1,7 +1,7 @@
 # machines: n1 n2 n3
 # engines: embedded
 # wants: newer
-# Upgrades under load, one machine after the other, and the way back: docs/nix.md, "Upgrades". The newer system is
+# Upgrades under load, one machine after the other, and the way back: docs/install/nixos.md, "Upgrades". The newer system is
 # a specialisation of each machine; the one before it is kept under a name.
 BEFORE = "/root/system-before"
 NEWER = "/run/current-system/specialisation/newer"

@@ -1,5 +1,5 @@
 # machines: n1 n2 n3
-# docs/upgrades.md: one service after the other, under load. Where the mount is kept, the applications of
+# docs/operate/upgrades.md: one service after the other, under load. Where the mount is kept, the applications of
 # that machine go on as well.
 start_all()
 form(n1, n2, n3)

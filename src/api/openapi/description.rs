@@ -341,11 +341,11 @@ mod tests {
         assert_eq!(described, routes);
     }
 
-    /// docs/openapi.json is made by `litefs-py openapi`.
+    /// docs/reference/openapi.json is made by `litefs-py openapi`.
     #[test]
     fn the_file_is_up_to_date() {
-        let kept: Value = serde_json::from_str(include_str!("../../../docs/openapi.json")).unwrap();
-        assert_eq!(kept, document(), "litefs-py openapi > docs/openapi.json");
+        let kept: Value = serde_json::from_str(include_str!("../../../docs/reference/openapi.json")).unwrap();
+        assert_eq!(kept, document(), "litefs-py openapi > docs/reference/openapi.json");
     }
 
     #[test]

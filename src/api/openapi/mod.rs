@@ -1,4 +1,4 @@
-//! The API described as `OpenAPI` 3.1: `GET /openapi.json`, and docs/openapi.json.
+//! The API described as `OpenAPI` 3.1: `GET /openapi.json`, and docs/reference/openapi.json.
 //!
 //! The schemas come from the types of the answers. Paths, parameters and status codes are written down here. One
 //! test compares this list with the routes, and another what a real node answers with the schemas.

@@ -1,4 +1,4 @@
-//! Generates docs/configuration.md from the doc comments of the types.
+//! Generates docs/reference/configuration.md from the doc comments of the types.
 
 use std::fmt::Write as _;
 

@@ -195,11 +195,11 @@ fn settings_must_fit_together() {
 
 #[test]
 fn the_manual_is_fresh() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
     let kept = std::fs::read_to_string(path).unwrap_or_default();
     assert!(
         kept == manual(),
-        "docs/configuration.md is stale: litefs-py config docs > docs/configuration.md"
+        "docs/reference/configuration.md is stale: litefs-py config docs > docs/reference/configuration.md"
     );
 }
 

@@ -1,4 +1,4 @@
-//! The settings of the configuration file. docs/configuration.md is generated from the doc comments.
+//! The settings of the configuration file. docs/reference/configuration.md is generated from the doc comments.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

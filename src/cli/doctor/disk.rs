@@ -12,7 +12,7 @@ use litefs_py_base::report::doctor::Check;
 
 /// A sync that takes longer is slow: each COMMIT waits for the disks of two nodes.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(10);
-/// What a small COMMIT takes besides its sync (docs/performance.md).
+/// What a small COMMIT takes besides its sync (docs/reference/performance.md).
 const COMMIT_WORK_TIME: Duration = Duration::from_millis(1);
 const SYNC_COUNT: usize = 20;
 /// The smallest write of the Raft log.

@@ -1,4 +1,4 @@
-//! Runs an unchanged Docker Compose project as the instance (docs/decisions/compose-in-a-cgroup.md).
+//! Runs an unchanged Docker Compose project as the instance (docs/internals/decisions/compose-in-a-cgroup.md).
 //!
 //! [`model`] is the project as Compose has resolved it, and [`layout`] decides which of its volumes move to the mount.
 //! The result is one more Compose file, with which [`project`] runs it. [`containers`] and [`images`] ask the

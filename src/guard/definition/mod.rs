@@ -1,4 +1,4 @@
-//! Applications that are defined once for all machines (docs/decisions/definitions-and-approvals.md).
+//! Applications that are defined once for all machines (docs/internals/decisions/definitions-and-approvals.md).
 //!
 //! A [`Definition`] has the options of the application's guards. For a Compose project, it also has a [`capture`] of
 //! the project. The [`store`] keeps definitions on the mount, and each machine makes an [`installation`] of the one that

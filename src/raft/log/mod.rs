@@ -4,7 +4,7 @@
 //! a single write and a single sync (group commit). The files are append-only segments of a fixed
 //! size, filled with zeros beforehand ([`segments`]); every record has a CRC-32C ([`record`]). The
 //! newest entries stay in memory ([`memory`]). After a start, [`recover`] cuts off a torn tail; any
-//! other damage is an error. docs/decisions/own-raft-log.md gives the reasons for a log of our own.
+//! other damage is an error. docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
 //!
 //! Keeps no-lost-ack: an entry or a vote is acknowledged once it is durable, and after the first
 //! failed write or sync nothing is acknowledged any more. Rule 10: [`Log::wait_flushed`] and

@@ -1,4 +1,4 @@
-//! Two nodes and a witness (docs/decisions/a-witness-lends-its-vote.md, Rules 88 to 101).
+//! Two nodes and a witness (docs/internals/decisions/a-witness-lends-its-vote.md, Rules 88 to 101).
 //!
 //! openraft has three voters, but no message goes to the witness: a local [`Proxy`] answers for it. Normally the proxy is
 //! stopped, so each commit needs both nodes. A node that loses [`contact`] with its partner borrows the vote, and returns it

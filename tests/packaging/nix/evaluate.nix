@@ -110,7 +110,7 @@ let
   own = config.systemd.services.litefs-py or { };
 in
 {
-  # For docs/nix-options.md.
+  # For docs/reference/nix-options.md.
   options =
     map
       (option: {

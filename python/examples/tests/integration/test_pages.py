@@ -13,8 +13,8 @@ from litefs_py.testing import why_not
 
 from harness.processes import TIMEOUT_FACTOR
 
-DOCS = Path(__file__).parents[4] / "docs"
-REPOSITORY = DOCS.parent
+REPOSITORY = Path(__file__).parents[4]
+DOCS = REPOSITORY / "docs" / "applications"
 MODULES = {"litefs_py", "litefs_django", "litefs_fastapi"}
 
 

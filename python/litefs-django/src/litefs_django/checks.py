@@ -35,7 +35,7 @@ def check_settings(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     try:
         conf.litefs()
     except ImproperlyConfigured as error:
-        hint = "docs/python-settings.md lists them all."
+        hint = "docs/reference/python-settings.md lists them all."
         lines = str(error).removeprefix("LITEFS: ").split("\n")
         return [Error(f"LITEFS: {line}", hint=hint, id="litefs.E001") for line in lines]
     return []

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypedDict
 
 
 class Settings(TypedDict, total=False):
-    """The settings in docs/python-settings.md."""
+    """The settings in docs/reference/python-settings.md."""
 
     enabled: bool
     dev: bool

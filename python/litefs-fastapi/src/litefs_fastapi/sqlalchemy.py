@@ -312,5 +312,5 @@ def _require_no_rebuild(cursor: Any, table: str) -> None:
         raise UnsafeMigration(
             f"DROP TABLE {table} was refused, because {found[0]} refers to it, and SQLite would delete those rows too. "
             f"Nothing is lost. Alembic's batch mode needs `PRAGMA foreign_keys = OFF` on the connection before its "
-            f"transaction begins: docs/sqlalchemy.md has an env.py"
+            f"transaction begins: docs/applications/sqlalchemy.md has an env.py"
         )

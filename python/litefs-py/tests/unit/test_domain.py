@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from litefs_py.domain import errors, spelling, sqlite_codes, status
 from litefs_py.domain.position import Position, Token
 
-OPENAPI = Path(__file__).parents[4] / "docs/openapi.json"
+OPENAPI = Path(__file__).parents[4] / "docs/reference/openapi.json"
 numbers = st.integers(0, 2**64 - 1)
 
 

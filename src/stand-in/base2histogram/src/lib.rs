@@ -1,4 +1,4 @@
-//! Stands in for `base2histogram`: docs/decisions/no-histograms-in-openraft.md.
+//! Stands in for `base2histogram`: docs/internals/decisions/no-histograms-in-openraft.md.
 //!
 //! openraft counts the sizes of its batches in histograms that are read by its feature
 //! `runtime-stats` alone, which is off. The crate that it takes for them fills tables of 25 MB at

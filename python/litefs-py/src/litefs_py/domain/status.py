@@ -1,4 +1,4 @@
-"""The status that nodes report. A test compares the fields with docs/openapi.json."""
+"""The status that nodes report. A test compares the fields with docs/reference/openapi.json."""
 
 from __future__ import annotations
 

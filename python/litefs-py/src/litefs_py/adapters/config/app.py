@@ -1,7 +1,7 @@
 """The settings of an application, which are the same for every framework.
 
 Django takes them in upper case, as in `LITEFS = {"MOUNT": "/litefs"}`. Other programs pass them as arguments, or as
-environment variables such as `LITEFS_MOUNT`. docs/python-settings.md is generated from the descriptions here.
+environment variables such as `LITEFS_MOUNT`. docs/reference/python-settings.md is generated from the descriptions here.
 """
 
 from __future__ import annotations
