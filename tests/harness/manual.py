@@ -21,9 +21,23 @@ class Block:
     text: str
     # One of the three machines, or None if the page names none.
     machine: str | None = None
+    # What a `console` block shows besides its commands, which are in `text`.
+    output: str = ""
 
     def __str__(self):
         return f"{self.page}:{self.line}"
+
+
+def split_console(text):
+    """Separates the commands of a `console` block, which follow "$ ", from their output."""
+    commands, output, is_continued = "", "", False
+    for line in text.splitlines(keepends=True):
+        if is_continued or line.startswith("$ "):
+            commands += line.removeprefix("$ ")
+            is_continued = line.endswith("\\\n")
+        else:
+            output += line
+    return commands, output
 
 
 def blocks(page):
@@ -46,7 +60,8 @@ def blocks(page):
             mark = MARK.match(line)[1] if MARK.match(line) else mark if not line.strip() else None
             continue
         text = textwrap.dedent("\n".join(body)).strip("\n") + "\n"
-        found.append(Block(page, begin + 1, language, text, mark))
+        text, output = split_console(text) if language == "console" else (text, "")
+        found.append(Block(page, begin + 1, language, text, mark, output))
         mark = None
     return found
 
