@@ -137,7 +137,7 @@ groups:
         expr: max by (cluster, target) (litefs_py_backup_drill_failed) > 0
         labels: { severity: critical }
         annotations:
-          summary: "A drill could not restore the backup in {{ $labels.target }}."
+          summary: "A test restore of the backup in {{ $labels.target }} has failed."
           description: litefs-py backup status says why. The leader sends damaged databases anew; their earlier states may be lost.
       - alert: LitefsPyConfigDiffers
         expr: max by (cluster) (litefs_py_config_differences) > 0
@@ -151,7 +151,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "No drill has restored the backup in {{ $labels.target }} for two days."
+          summary: "No test restore of the backup in {{ $labels.target }} has passed for two days."
           description: Look at backup.drill_interval, and at the leader's log.
       - alert: LitefsPyWebhookBehind
         expr: max by (cluster, target) (litefs_py_webhook_behind_seconds) > 600

@@ -1,4 +1,4 @@
-//! `/metrics`: the engine's metrics for Prometheus. docs/operate/monitoring.md explains each of them.
+//! `/metrics`: the engine's metrics for Prometheus. docs/reference/metrics.md explains each of them.
 //!
 //! Names end in a base unit, and counters in `_total`. No label has an unbounded number of values.
 
@@ -253,10 +253,10 @@ fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result 
     })?;
     each(
         "backup_proven_timestamp_seconds",
-        "When a drill last restored all databases, as a Unix time",
+        "When a test restore of all databases last passed, as a Unix time",
         |target| target.proven_ms.unwrap_or_default().unsigned_abs() / 1000,
     )?;
-    each("backup_drill_failed", "1 if the last drill found something wrong", |target| {
+    each("backup_drill_failed", "1 if the last test restore found something wrong", |target| {
         target.drill_failure.is_some().into()
     })
 }
@@ -291,7 +291,7 @@ fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus
         gauge,
         &is(ApplicationState::Failed),
     )?;
-    each("application_here", "1 if this node has the application's grant", gauge, &|one| {
+    each("application_here", "1 if this is the application's active machine", gauge, &|one| {
         u64::from(one.node.as_deref() == Some(node))
     })?;
     each("application_standbys", "Machines that could take the application over", gauge, &|one| {
@@ -299,7 +299,7 @@ fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus
     })?;
     each(
         "application_grants",
-        "How often the application was granted to a machine",
+        "How often a machine has become the application's active one",
         MetricType::Counter,
         &|one| one.grants,
     )

@@ -81,7 +81,7 @@ pub fn shown(checked: &[CheckedDatabase]) -> String {
                     (position.to_string(), "DIFFERS".to_owned())
                 }
                 Copy::Sound { position, pages, .. } => {
-                    (position.to_string(), format!("sound, {pages} pages"))
+                    (position.to_string(), format!("intact, {pages} pages"))
                 }
                 Copy::Missing => ("-".to_owned(), "missing".to_owned()),
                 Copy::Damaged { why } => ("-".to_owned(), format!("DAMAGED: {why}")),
@@ -98,7 +98,7 @@ pub fn outcome(checked: &[CheckedDatabase]) -> Result<(), Failure> {
     let bad: Vec<_> = checked.iter().filter(|database| !database.is_sound()).collect();
     if let Some(first) = bad.first() {
         let why =
-            format!("{} of {} databases are not sound: {}", bad.len(), checked.len(), first.name);
+            format!("{} of {} databases are not intact: {}", bad.len(), checked.len(), first.name);
         return Err(Failure::new(Exit::Software, why));
     }
     let unread = |database: &&CheckedDatabase| {

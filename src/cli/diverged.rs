@@ -137,8 +137,8 @@ async fn export(args: &ExportArgs) -> Result<String, Failure> {
     }
     let file = exported.file.display();
     Ok(match exported.why {
-        None => format!("{} in {file}: a sound database\n", args.id),
-        Some(why) => format!("{} in {file}: its bytes as they were, NOT SOUND: {why}\n", args.id),
+        None => format!("{} in {file}: an intact database\n", args.id),
+        Some(why) => format!("{} in {file}: its bytes as they were, DAMAGED: {why}\n", args.id),
     })
 }
 

@@ -76,11 +76,11 @@ async fn status_by_the_socket_of_the_configuration() {
     let text = says(&["status", "--config", &node.config()]).await.unwrap();
     assert_eq!(
         text,
-        "cluster app, node n1: primary, term 7, quorum ok (12 ms ago), applied 120 of 120, \
+        "cluster app, node n1: leader, term 7, quorum ok (12 ms ago), applied 120 of 120, \
          lag 0 ms, up 1h 2m\n\n\
-         NAME  ROLE    STATE      ADDRESS        MATCHED  LAG   RTT  SYNC\n\
-         n1    leader  reachable  10.0.0.1:4321      120    0     -   5ms\n\
-         n2    voter   reachable  10.0.0.2:4321      120    0  70ms   5ms\n\n\
+         NAME  ROLE      STATE      ADDRESS        MATCHED  LAG   RTT  SYNC\n\
+         n1    leader    reachable  10.0.0.1:4321      120    0     -   5ms\n\
+         n2    follower  reachable  10.0.0.2:4321      120    0  70ms   5ms\n\n\
          safety: unknown\n\n\
          app.db is locked by n2: python3 1234, for 5 s\n"
     );

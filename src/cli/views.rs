@@ -7,17 +7,18 @@ use unicode_width::UnicodeWidthStr;
 use super::output::{or_dash, size, table, time, utc};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
-    BackupStatus, BlockStatus, DatabaseStatus, JournalMode, Role, SnapshotProgress, SnapshotStage,
-    Status, WitnessStatus,
+    BackupStatus, BlockStatus, DatabaseStatus, JournalMode, MemberRole, RaftRole, Role,
+    SnapshotProgress, SnapshotStage, Status, WitnessStatus,
 };
 
 /// A write lock that is held for longer is shown with the program that holds it.
 const LONG_HOLD_MS: u64 = 1000;
 
-pub fn role(role: Role) -> &'static str {
-    match role {
-        Role::Primary => "primary",
-        Role::Replica => "replica",
+pub fn role(status: &Status) -> &'static str {
+    match (status.role, status.raft_role) {
+        (Role::Primary, _) => "leader",
+        (Role::Replica, RaftRole::Learner) => "learner",
+        (Role::Replica, _) => "follower",
     }
 }
 
@@ -87,7 +88,7 @@ fn blocks(blocks: &BlockStatus) -> String {
 
 /// A line about the node, and one for each reason why it is not ready.
 pub fn summary(status: &Status) -> String {
-    let role = role(status.role);
+    let role = role(status);
     let quorum = match (status.quorum.ok, status.quorum.age_ms) {
         (true, Some(age)) => format!("quorum ok ({age} ms ago)"),
         (true, None) => "quorum ok".to_owned(),
@@ -120,7 +121,8 @@ pub fn members(status: &Status) -> String {
         .map(|member| {
             [
                 member.name.clone(),
-                member.role.word().to_owned(),
+                if member.role == MemberRole::Voter { "follower" } else { member.role.word() }
+                    .to_owned(),
                 if member.reachable { "reachable" } else { "unreachable" }.to_owned(),
                 member.address.clone(),
                 or_dash(member.matched),
@@ -136,7 +138,7 @@ pub fn members(status: &Status) -> String {
 
 fn witness(witness: &WitnessStatus) -> String {
     let vote = match &witness.holder {
-        Some(holder) => format!("its vote is lent to {holder}"),
+        Some(holder) => format!("{holder} holds its vote"),
         None if witness.votes => "it votes".to_owned(),
         None => "it has no vote, because it votes only beside two nodes that reach it".to_owned(),
     };
@@ -187,7 +189,7 @@ pub fn trouble(application: &ApplicationStatus) -> Option<String> {
         (ApplicationState::Failed, Some(why)) => {
             format!("it failed on every machine, last {why}; the cluster keeps trying, and litefs-py app start {name} tries at once")
         }
-        (ApplicationState::Waiting, _) if guards.is_empty() => "no guard is running; start litefs-py run on a machine".to_owned(),
+        (ApplicationState::Waiting, _) if guards.is_empty() => "no guard is running; start litefs-py-apps.service or litefs-py run on a machine".to_owned(),
         (ApplicationState::Waiting, _) if standbys.is_empty() => {
             "each machine with a guard is drained, or has an older version than the last one that ran".to_owned()
         }
@@ -202,13 +204,13 @@ pub fn backup(target: &BackupStatus) -> String {
         (0, None) => "up to date".to_owned(),
         (seconds, _) => format!("{} behind", time(seconds)),
     };
-    let proven = target.proven_ms.map_or("not proven by a drill yet".to_owned(), |ms| {
-        format!("proven by a drill at {}", utc(ms))
-    });
+    let proven = target
+        .proven_ms
+        .map_or("no test restore yet".to_owned(), |ms| format!("last test restore at {}", utc(ms)));
     let mut lines = vec![format!("backup to {}: {state}, {proven}\n", target.url)];
     lines.extend(target.failure.as_ref().map(|why| format!("  it fails: {why}\n")));
     lines.extend(
-        target.drill_failure.as_ref().map(|why| format!("  the last drill failed: {why}\n")),
+        target.drill_failure.as_ref().map(|why| format!("  the last test restore failed: {why}\n")),
     );
     lines.concat()
 }

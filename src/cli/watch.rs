@@ -55,7 +55,7 @@ fn page(view: &ClusterView, size: Size) -> Vec<String> {
     screen::page(view, &databases_within(&view.databases, size.columns), size)
 }
 
-/// `2026-11-28 22:43:37.123Z n1 primary, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f; safety: safe`
+/// `2026-11-28 22:43:37.123Z n1 leader, term 7, leader n1, quorum ok, 3 of 3 up, lag 0 ms; app.db 1f; safety: safe`
 fn line(view: &ClusterView) -> String {
     let status = &view.status;
     let up = status.members.iter().filter(|member| member.reachable).count();
@@ -63,7 +63,7 @@ fn line(view: &ClusterView) -> String {
         "{} {} {}, term {}, leader {}, {}, {up} of {} up, lag {}",
         now(),
         status.name,
-        role(status.role),
+        role(status),
         status.term,
         status.leader.as_deref().unwrap_or("unknown"),
         if status.quorum.ok { "quorum ok" } else { "no quorum" },
@@ -142,7 +142,7 @@ mod tests {
         let page = page(&view_of(5000, 3), Size { columns: 80, lines: 24 });
         let text = page.join("\n");
         for part in [
-            "cluster app, node n1: primary",
+            "cluster app, node n1: leader",
             "safety: unknown",
             "n1    leader  reachable",
             "NAME                 POSITION",

@@ -233,7 +233,7 @@ impl Files {
             tracing::warn!(
                 path = %String::from_utf8_lossy(&state.users.path),
                 bytes = lost.len() as u64 * PIECE_BYTES,
-                "unchanged parts of a draft have expired; its copy in lost+found has zeros in their place"
+                "unchanged parts of a file with unreplicated writes have expired; its copy in lost+found has zeros in their place"
             );
         }
         self.replace(&attempt).await

@@ -285,7 +285,7 @@ impl Guard {
         };
         if timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err() {
             tracing::warn!(
-                "cannot tell the leader that this guard exits; a grant that it holds will expire"
+                "cannot tell the leader that this guard exits; a lease that it holds will expire"
             );
         }
         Ok(())

@@ -71,7 +71,7 @@ impl Supervisor<'_> {
             }
             End::Lost => tracing::warn!(
                 epoch = self.epoch,
-                "the grant was not renewed; the application was killed"
+                "the lease was not renewed; the application was killed"
             ),
             End::Failed(why) => {
                 tracing::error!(epoch = self.epoch, "the application has failed here: {why}");

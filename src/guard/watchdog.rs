@@ -70,7 +70,7 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
     };
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
-        () = obey(&mut guard, deadline, units, &pass_on) => "its grant expired".to_owned(),
+        () = obey(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
     };
     // The guard may be gone.
     let _ = guard.write_all(how.as_bytes()).await;

@@ -1,32 +1,7 @@
 //! The data directory: which node it belongs to, a lock that keeps other processes out, and a number for each start
 //! of the node.
 //!
-//! ```text
-//! data_dir/
-//!   lock         held by the running process
-//!   identity     format, cluster, node: JSON
-//!   boot         the number of the last start
-//!   config-changes.json   changes made to the configuration while the node ran
-//!   cluster-settings.json   the last changes that were made for all nodes, with their versions
-//!   mount-files  whether the mount takes files, for a configuration that does not say
-//!   history      who led when, and why: a line of JSON each
-//!   raft/        the log and the state machine
-//!   staged/      large transactions that entries of the log name
-//!   dbs/         the databases
-//!   files/       drafts and locks of the ordinary files that are open
-//!   last-slot    the highest number that a directory in dbs/ was given
-//!   mount        what the next daemon needs to go on with the mount: JSON
-//!   members      the last list of members in the log: JSON
-//!   address      the address that this node last announced
-//!   newcomer     the number that a new node was given, until its first start: JSON
-//!   removed      why this node is no member any more: JSON
-//!   converting/  while `litefs-py convert` fills the directory
-//!   restoring/   while `litefs-py init --restore` fetches the databases
-//!   backup/      files on their way to or from the backup
-//!   backup-claims   by which the cluster knows its own backup: JSON
-//!   imports/     databases that are being uploaded
-//!   aside/       data that would have been overwritten (nothing-discarded)
-//! ```
+//! docs/internals/architecture.md lists its content.
 
 use std::fs::{self, File};
 use std::io;

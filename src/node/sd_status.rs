@@ -84,11 +84,11 @@ impl Majority {
     }
 }
 
-/// `primary, term 7, 3 of 3 members up, in step; app.db 1f, b.db 3 and 2 more`
+/// `leader, term 7, 3 of 3 members up, in step; app.db 1f, b.db 3 and 2 more`
 fn status_line(status: &Status, databases: &[DatabaseStatus]) -> String {
     let role = match status.role {
-        Role::Primary => "primary",
-        Role::Replica => "replica",
+        Role::Primary => "leader",
+        Role::Replica => "follower",
     };
     let up = status.members.iter().filter(|member| member.reachable).count();
     let mut line =

@@ -61,7 +61,7 @@ def test_the_page_shows_the_cluster_and_its_changes(cluster, db, visit):
     expect(page.locator("#verdict")).to_contain_text(f"{leader.name} leads, 3 of 3 members up")
     version = node.ask("/cluster")[1]["version"]
     for member in cluster.nodes:
-        role = "leader" if member is leader else "voter"
+        role = "leader" if member is leader else "follower"
         facts = rf"{role}ready.*\d+ m?s{version}.*iB of .*iB\d+ d left\d+ d left"
         expect(row(page, "members", member.name)).to_have_text(re.compile(facts))
     passed = row(page, "doctor", "fuse")
@@ -358,10 +358,10 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
         undo = re.search(r"\w{16}/\w{16}", outcome.inner_text())[0]
         expect(ask(page, "Restore", database=name, state=undo)).to_contain_text("was restored")
         assert count(name) == 0
-        proven = page.locator("#backups [data-column='Last proven restore']")
+        proven = page.locator("#backups [data-column='Last test restore']")
         expect(proven).to_contain_text("UTC")
     cluster.settle("-copy.db")
-    expect(ask(page, "Check")).to_contain_text("sound, and the same on all nodes")
+    expect(ask(page, "Check")).to_contain_text("intact, and the same on all nodes")
     expect(ask(page, "Check", database="none.db")).to_contain_text("missing on n1")
 
 
@@ -417,7 +417,7 @@ def test_the_join_command_on_the_page_adds_a_member(cluster, visit, tmp_path):
         _, *words = shlex.split(outcome.inner_text(), comments=True)
         new.cli(*words, *(word for pair in place.items() for word in pair), check=True)
         new.configure().start()
-        expect(row(page, "members", "n4")).to_contain_text("voterready")
+        expect(row(page, "members", "n4")).to_contain_text("followerready")
         cluster.command("member", "remove", "n4", "--dir", cluster.folder)
 
 

@@ -184,7 +184,7 @@ def test_a_drill_on_a_follower_reports_damage_and_the_backup_is_repaired(cluster
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
     leader = cluster.leader()
     back_up(leader)
-    assert "are sound" in target.command("backup", "drill").stdout
+    assert "are intact" in target.command("backup", "drill").stdout
     for whole in (target.folder / db).glob("*/ltx/9/*"):
         os.truncate(whole, 120)
     assert "is damaged" in refusal(target.command("backup", "drill", check=False))
@@ -194,7 +194,7 @@ def test_a_drill_on_a_follower_reports_damage_and_the_backup_is_repaired(cluster
     for node in cluster.nodes:
         assert db in wait_for(lambda one=node: status(one)["drill_failure"], 30, "the drill")
         assert f'backup_drill_failed{{target="{target.url}"}} 1' in node.ask("/metrics")[1]
-    assert "the last drill failed" in cluster.command("status", "--config", leader.config).stdout
+    assert "the last test restore failed" in cluster.command("status", "--config", leader.config).stdout
     configure(cluster.nodes, drill_interval="1s")
     wait_for(lambda: status(leader)["proven_ms"], 30, "a drill of the new copy")
     wait_for(lambda: status(leader)["drill_node"] != cluster.leader().name, 30, "a follower's")

@@ -218,7 +218,7 @@ def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):
     with cluster.writing(db, cluster.leader(), statement="INSERT INTO t VALUES (:who || :k)") as _:
         for _ in range(3):
             done = cluster.command(*checked)
-            assert done.stdout.count("sound") == 3, done.stdout
+            assert done.stdout.count("intact") == 3, done.stdout
     cluster.settle(db)
     with node.client(db) as client:
         client.run("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -227,7 +227,7 @@ def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):
     assert done.returncode == 70, done
     lines = {line.split()[1]: line for line in done.stdout.splitlines() if line.startswith(db)}
     assert "DAMAGED" in lines.pop(node.name), done.stdout
-    assert all("sound" in line for line in lines.values()), done.stdout
+    assert all("intact" in line for line in lines.values()), done.stdout
     assert db in done.stderr
     flip(slot(node, db) / "database")
 

@@ -86,7 +86,7 @@ def test_a_corrupt_copy_is_exported_unchanged(cluster, db, tmp_path):
     assert path.read_bytes() == damaged["bytes"]
     connection = sqlite3.connect(f"file:{path}?immutable=1", uri=True)
     if connection.execute("PRAGMA quick_check").fetchall() != [("ok",)]:
-        assert "NOT SOUND" in done.stdout
+        assert "DAMAGED" in done.stdout
     connection.close()
     diverged(cluster, node, "drop", one["id"])
 

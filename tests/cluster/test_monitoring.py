@@ -256,7 +256,7 @@ def test_systemd_is_notified(make_cluster, tmp_path):
     )
     try:
         wait_for(lambda: "READY=1" in systemd.read(), 30, "READY")
-        wait_for(lambda: systemd.status().startswith("primary, term "), 10, "the role")
+        wait_for(lambda: systemd.status().startswith("leader, term "), 10, "the role")
         wait_for(lambda: "1 of 1 members up, in step" in systemd.status(), 10, "the lag")
         sqlite = ["sqlite3", "-cmd", ".timeout 5000", database, "CREATE TABLE t(x)"]
         subprocess.run(sqlite, check=True, timeout=30)

@@ -99,7 +99,7 @@ def test_check_waits_only_once_for_an_unreachable_node(cluster):
     for node in cluster.nodes:
         found = [row for row in rows if f" {node.name} " in row]
         assert len(found) == len(names)
-        assert all(("not read" if node is away else "sound") in row for row in found), rows
+        assert all(("not read" if node is away else "intact") in row for row in found), rows
 
 
 def test_watch_prints_a_line_each_second_to_a_pipe(cluster, db):
@@ -107,7 +107,7 @@ def test_watch_prints_a_line_each_second_to_a_pipe(cluster, db):
     with watching(cluster, subprocess.PIPE) as process:
         lines = [process.stdout.readline() for _ in range(3)]
         assert interrupt(process) == (0, "")
-    shape = r"\d{4}-\d\d-\d\d [0-9:.]+Z n\d (primary|replica), term \d+, leader n\d, quorum ok, 3 of 3 up, "
+    shape = r"\d{4}-\d\d-\d\d [0-9:.]+Z n\d (leader|follower), term \d+, leader n\d, quorum ok, 3 of 3 up, "
     for line in lines:
         assert re.match(shape, line) and "\x1b" not in line, line
         assert f"{db} " in line and "; safety: " in line

@@ -54,7 +54,7 @@ def show(cluster):
         [[characters, log]] = node.sql(
             DB, "SELECT (SELECT count(*) FROM characters), (SELECT count(*) FROM log)"
         )
-        role = "primary" if node.is_primary() else "replica"
+        role = "leader  " if node.is_primary() else "follower"
         say(f"    {node.name}  {role}  {characters} characters  {log:5} rows  {node.position(DB)}")
 
 

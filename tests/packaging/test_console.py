@@ -19,11 +19,11 @@ PROGRAMS = {
     esac""",
 }
 STATUS = """\
-cluster home, node n2: replica, term 3, quorum ok (12 ms ago), applied 9 of 9, lag 0 ms, up 5s
+cluster home, node n2: follower, term 3, quorum ok (12 ms ago), applied 9 of 9, lag 0 ms, up 5s
 
-NAME  ROLE    STATE      ADDRESS        MATCHED  LAG   RTT  SYNC
-n1    leader  reachable  10.0.0.1:4321        9    0  <1ms   2ms
-n2    voter   reachable  10.0.0.2:4321        9    0     -   2ms
+NAME  ROLE      STATE      ADDRESS        MATCHED  LAG   RTT  SYNC
+n1    leader    reachable  10.0.0.1:4321        9    0  <1ms   2ms
+n2    follower  reachable  10.0.0.2:4321        9    0     -   2ms
 
 APPLICATION  STATE    NODE  STANDBYS  DIRECTORY  ADDRESS
 vault        running  n1    n2        vault      10.0.0.50/24
@@ -69,7 +69,7 @@ def test_it_shows_what_the_seed_waits_for_or_why_it_failed(console):
 
 def test_a_node_shows_the_verdict_and_the_way_to_the_page(console):
     text = console(status=STATUS, config="api:\n  listen: 0.0.0.0:9000\nmesh:\n  listen: x:1\n")
-    assert "node n2: replica\nSafety: AT RISK\n  there is no backup\n" in text
+    assert "node n2: follower\nSafety: AT RISK\n  there is no backup\n" in text
     assert "Application vault at 10.0.0.50/24: running on n1, standbys: n2\n" in text
     assert "  ssh -L 9000:127.0.0.1:9000 root@10.0.0.2\n" in text
 
@@ -80,7 +80,7 @@ def test_a_node_shows_the_verdict_and_the_way_to_the_page(console):
         "",
         "cannot connect to the node",
         STATUS.replace("quorum ok (12 ms ago)", "no quorum for 5s"),
-        STATUS.replace("leader  reachable", "voter  unreachable"),
+        STATUS.replace("leader    reachable", "follower  unreachable"),
     ],
     ids=["silent", "down", "no quorum", "the application's machine is away"],
 )

@@ -25,7 +25,7 @@ with subtest("the databases are seen by a service that is hardened in every way"
 
 with subtest("the unit says how the node stands"):
     roles = [node.get_unit_property("litefs-py", "StatusText") for node in (n1, n2, n3)]
-    t.assertEqual(sum("primary" in role for role in roles), 1, roles)
+    t.assertEqual(sum(role.startswith("leader") for role in roles), 1, roles)
     n1.succeed("litefs-py status", "litefs-py doctor >&2 || true")
 
 with subtest("a machine that shuts down in order comes back"):

@@ -159,7 +159,7 @@ fn for_guards(paths: &mut Paths) {
         path: "/applications/{name}/reports",
         method: "post",
         id: "report_application".to_owned(),
-        summary: "For litefs-py run: report on this machine's instance, and renew its grant",
+        summary: "For litefs-py run: report on this machine's instance, and renew its lease",
         access: Access::Change,
         parameters: Vec::new(),
         body: Some(report),

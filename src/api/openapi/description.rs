@@ -344,7 +344,8 @@ mod tests {
     /// docs/reference/openapi.json is made by `litefs-py openapi`.
     #[test]
     fn the_file_is_up_to_date() {
-        let kept: Value = serde_json::from_str(include_str!("../../../docs/reference/openapi.json")).unwrap();
+        let kept: Value =
+            serde_json::from_str(include_str!("../../../docs/reference/openapi.json")).unwrap();
         assert_eq!(kept, document(), "litefs-py openapi > docs/reference/openapi.json");
     }
 

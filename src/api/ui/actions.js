@@ -102,7 +102,7 @@ const ACTIONS = {
         faults.push(faultOf(await askAsOperator("check?timeout=60s", { database: name })));
       }
       if (faults.some(Boolean)) throw new Error(faults.filter(Boolean).join("\n"));
-      return `${counted(names.length, "database")}: sound, and the same on all nodes.`;
+      return `${counted(names.length, "database")}: intact, and the same on all nodes.`;
     },
   },
 

@@ -72,7 +72,8 @@ function showMembers() {
       : status.serving && !status.not_ready.length ? ["ready", "good"]
       : ["not ready", "warn"];
     const disk = report?.disk_bytes && `${size(report.disk_free_bytes)} of ${size(report.disk_bytes)}`;
-    const { role, waiting } = member;
+    const { waiting } = member;
+    const role = member.role === "voter" ? "follower" : member.role;
     return [
       member.name, waiting ? [`${role}; its ${waiting.change} waits: ${waiting.why}`, "warn"] : role, state, member.address,
       status?.lag_ms == null ? null : duration(status.lag_ms),
@@ -86,7 +87,7 @@ function showMembers() {
     const state =
       !witness.reachable ? ["unreachable", "bad"]
       : witness.problem ? ["unusable", "bad"]
-      : witness.holder ? [`its vote is lent to ${witness.holder}`, "warn"]
+      : witness.holder ? [`${witness.holder} holds its vote`, "warn"]
       : witness.votes ? ["ready", "good"]
       : ["no vote", "quiet"];
     rows.push([null, "witness", state, witness.address, ...Array(6).fill(null)]);
@@ -159,7 +160,7 @@ function showTargets() {
     drill_failure ? [drill_failure, "bad"] : proven_ms ? utc(proven_ms) : ["not yet", "warn"];
   const time = (ms) => ms && utc(ms);
   const backups = view.status.backups.map((one) => [one.url, state(one), time(one.restorable_from_ms), time(one.stored_ms), proven(one)]);
-  const columns = ["Target", "State", "Restorable from", "Newest state", "Last proven restore"];
+  const columns = ["Target", "State", "Restorable from", "Newest state", "Last test restore"];
   showTable("backups", columns, backups, "There is no backup: backup.targets is empty.");
   byId("last-restore").hidden = !view.restore;
   if (view.restore) setText(byId("last-restore"), describeRestore(view.restore));

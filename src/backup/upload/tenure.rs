@@ -305,7 +305,7 @@ impl Tenure {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
             (Job::MomentRemoval { .. }, Ok(())) => {}
             (Job::MomentRemoval { .. }, Err(error)) => {
-                tracing::warn!(%error, "cannot remove old moments from the backup; retrying in an hour");
+                tracing::warn!(%error, "cannot remove old restore points from the backup; retrying in an hour");
             }
             (Job::Removal { database, before_ms, .. }, Ok(())) => {
                 self.catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);

@@ -326,11 +326,11 @@ pub struct BackupSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub interval: Duration,
-    /// How often a follower tests the backup by restoring every database from each target. `0s` turns these drills off.
+    /// How often a follower does a test restore of every database from each target. `0s` turns these test restores off.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub drill_interval: Duration,
-    /// How often the databases that have changed are tested between two full drills. `0s` turns these drills off.
+    /// How often the databases that have changed are tested between two full test restores. `0s` turns that off.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub drill_changed_interval: Duration,

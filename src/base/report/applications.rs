@@ -34,10 +34,10 @@ pub struct ApplicationOptions {
     pub address: Option<String>,
     /// The name of the node on which it should run whenever it can.
     pub preferred: Option<String>,
-    /// How long an instance may run after the last renewal of its grant.
+    /// How long an instance may run after the last renewal of its lease.
     pub lease_ms: u64,
     pub proxy_protocol: bool,
-    /// Whether an instance keeps running when its grant cannot be renewed.
+    /// Whether an instance keeps running when its lease cannot be renewed.
     pub keep_running: bool,
 }
 
@@ -102,9 +102,9 @@ pub fn is_within(path: &[u8], directory: &[u8]) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ApplicationState {
-    /// The application should run, but no machine has its grant.
+    /// The application should run, but it has no active machine.
     Waiting,
-    /// A machine has the grant, but the application is not ready for clients yet.
+    /// The application has an active machine, but is not ready for clients yet.
     Starting,
     Running,
     /// Its instance is being stopped, for a move or because an operator asked for that.
@@ -134,11 +134,11 @@ impl ApplicationState {
 pub struct ApplicationStatus {
     pub name: String,
     pub state: ApplicationState,
-    /// The node that has the grant, and so may write the application's directory.
+    /// The node of the active machine, which alone may write the application's directory.
     pub node: Option<String>,
-    /// The number of that grant. Each grant has a higher one.
+    /// A number that grows each time a machine becomes the active one.
     pub epoch: Option<u64>,
-    /// How many grants there have been.
+    /// How often a machine has become the active one.
     pub grants: u64,
     /// The nodes on whose machines a guard runs, except standbys that clients cannot reach.
     pub guards: Vec<String>,
@@ -149,7 +149,7 @@ pub struct ApplicationStatus {
     /// The reason for the last failure. It is cleared when the application has run for a minute.
     pub failure: Option<String>,
     pub options: ApplicationOptions,
-    /// The TCP port for clients, at the floating address or on the machine with the grant. Only a node whose own machine
+    /// The TCP port for clients, at the floating address or on the active machine. Only a node whose own machine
     /// has a guard knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,

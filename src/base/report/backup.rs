@@ -17,11 +17,11 @@ pub struct BackupStatus {
     /// unknown.
     #[serde(default)]
     pub restorable_from_ms: Option<i64>,
-    /// When a drill last restored all databases from the target, in milliseconds since 1970, or null if none has.
+    /// When a test restore of all databases from the target last passed, in milliseconds since 1970, or null if none has.
     pub proven_ms: Option<i64>,
-    /// The node that did the last drill.
+    /// The node that did the last test restore.
     pub drill_node: Option<String>,
-    /// The problem that the last drill found, or null if it found none.
+    /// The problem that the last test restore found, or null if it found none.
     pub drill_failure: Option<String>,
 }
 

@@ -44,7 +44,7 @@ pub struct ApplicationPlace {
     pub application: String,
     /// Null if the application was forgotten.
     pub state: Option<ApplicationState>,
-    /// The node that has the grant, and the epoch of that grant.
+    /// The node of the active machine, and its epoch.
     pub node: Option<String>,
     pub epoch: Option<u64>,
 }

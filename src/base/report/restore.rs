@@ -19,7 +19,7 @@ pub struct RestoreRequest {
     /// Restore to this path. By default, the original path is backed up and then replaced.
     #[serde(default)]
     pub new_name: Option<String>,
-    /// If a part of the backup is damaged, restore the sound files and databases, and list the others in `skipped`.
+    /// If a part of the backup is damaged, restore the intact files and databases, and list the others in `skipped`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_damaged: bool,
 }

@@ -45,7 +45,7 @@ pub struct Status {
     pub quorum: Quorum,
     pub applied_index: u64,
     pub committed_index: u64,
-    /// How stale this node's data may be. It is 0 on the primary, and null without a leader.
+    /// How stale this node's data may be. It is 0 on the leader, and null without a leader.
     pub lag_ms: Option<u64>,
     /// Whether applications can read the databases. Reading needs no quorum (readers-go-on).
     pub serving: bool,

@@ -29,7 +29,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Show how far behind each target is, and when a drill last restored it.
+    /// Show how far behind each target is, and when its last test restore passed.
     Status {
         #[command(flatten)]
         node: Target,
@@ -57,7 +57,7 @@ enum Command {
         #[command(flatten)]
         source: SourceArgs,
     },
-    /// Test the backup by restoring every database and reading every block from each target. The copies are discarded.
+    /// Do a test restore now: restore every database and read every block from each target. The copies are discarded.
     /// This needs no running node.
     Drill {
         #[command(flatten)]
@@ -131,7 +131,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
                     litefs_py_backup::drill(target, catalog, None, &scratch, &|_| None, blocks);
                 let all = source.catalog.live().count();
                 let line =
-                    format!("{} of {all} databases were restored and are sound", findings.proven);
+                    format!("{} of {all} databases were restored and are intact", findings.proven);
                 (findings, line)
             }
             Err(failure) if urls.len() == 1 => return Err(failure),

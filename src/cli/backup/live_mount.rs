@@ -89,7 +89,7 @@ impl<'a> LiveMount<'a> {
         }
         Err(Failure::new(
             Exit::TryAgain,
-            "its databases could not be read at one moment; stop their writers",
+            "its databases could not be read as of one point in time; stop their writers",
         ))
     }
 }

@@ -24,7 +24,7 @@ pub struct RestoreArgs {
     restore: Option<String>,
     #[arg(long, value_name = "TIME", help = time::HELP, requires = "restore", allow_hyphen_values = true)]
     at: Option<String>,
-    /// If a part of the backup is damaged, start with the sound files and databases, and list the others.
+    /// If a part of the backup is damaged, start with the intact files and databases, and list the others.
     #[arg(long, requires = "restore")]
     skip_damaged: bool,
     #[command(flatten)]

@@ -51,7 +51,7 @@ pub struct Args {
     /// Overwrite an existing file, or replace data in the cluster even if it cannot be backed up first.
     #[arg(long)]
     force: bool,
-    /// If a part of the backup is damaged, restore the sound files and databases, list the others, and exit with 65.
+    /// If a part of the backup is damaged, restore the intact files and databases, list the others, and exit with 65.
     #[arg(long)]
     skip_damaged: bool,
     /// Print JSON.

@@ -233,7 +233,7 @@ impl Cluster<'_> {
         self.write_ready()?;
         let writes = match (self.has_majority(), &self.witness) {
             (true, _) => "",
-            (false, Some(_)) => "; writes wait unless the witness lends it its vote",
+            (false, Some(_)) => "; writes wait unless it holds the witness's vote",
             (false, None) => "; writes wait until a quorum runs",
         };
         say(&format!("{name} serves again{writes}"));

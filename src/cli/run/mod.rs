@@ -140,7 +140,7 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
         });
         asked.is_ok_and(|answer| answer.code == StatusCode::NOT_FOUND)
     };
-    let why = "this service belongs to litefs-py run, and this machine does not have its grant; use litefs-py app";
+    let why = "this service belongs to litefs-py run, and this is not its active machine; use litefs-py app";
     let may_start = guard::is_permitted(&args.permit)
         || args.until_forgotten.as_ref().is_some_and(is_forgotten);
     may_start.then_some(()).ok_or_else(|| Failure::new(Exit::NoPermission, why))

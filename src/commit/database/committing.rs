@@ -107,7 +107,6 @@ impl Database {
             Payload::Inline(bytes) => bytes.len() as u64,
             Payload::Staged { len, .. } => *len,
         };
-        self.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
         let staged = StagedPayload::of(&built.payload);
         let (database, incarnation) = (self.name.clone(), state.gate.incarnation);
         let me = Arc::clone(self);
@@ -133,6 +132,9 @@ impl Database {
         let since = Instant::now();
         let on_event = Box::new(move |id, event| {
             database.shared.counters.latency.add(since.elapsed());
+            if matches!(event, Event::Verdict { verdict: Verdict::Accepted { .. }, .. }) {
+                database.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            }
             database.on_event(id, event);
         });
         self.shared.proposer.submit(staged, make, limit, on_event);

@@ -321,7 +321,7 @@ fn tell_of_more(database: &Database, founders: Option<Position>) {
     if founders.is_some_and(|at| here.txid >= at.txid && here != at) {
         tracing::warn!(
             database = %database.name, here = %here,
-            "this node had other transactions than the founder, and the founder's replace them; the folder that was \
+            "this node had other transactions than the founder, and the founder's replace them; the directory that was \
              converted still has them"
         );
     }

@@ -134,7 +134,7 @@ impl Spool {
         let removed = fs::remove_file(&self.path)
             .and_then(|()| if is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
         if let Err(error) = removed {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a finished draft from the data directory");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove the local copy of replicated writes from the data directory");
         }
     }
 }

@@ -171,7 +171,7 @@ impl Guards {
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
         if is_ending && let Some(fault) = self.leader.fitness.blocking_fault() {
             return Err(unavailable(&format!(
-                "the node does not renew the grant, because {fault}"
+                "the node does not renew the lease, because {fault}"
             )));
         }
         Ok(())

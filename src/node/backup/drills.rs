@@ -93,13 +93,13 @@ impl Drills {
             let (node, findings) = self.order(&order).await;
             let node = self.peers.name_of(node);
             if let Some(why) = &findings.failure {
-                tracing::error!(url, node, why, "a drill could not restore the backup");
+                tracing::error!(url, node, why, "a test restore of the backup has failed");
             } else {
                 tracing::info!(
                     url,
                     node,
                     databases = findings.proven,
-                    "a drill has restored the backup"
+                    "a test restore of the backup has passed"
                 );
             }
             uploader.note_drill(node, progress.index, findings);
@@ -172,7 +172,7 @@ impl Drills {
                 url = order.url,
                 node = node.0,
                 why = failure,
-                "a node cannot do the backup's drill"
+                "a node cannot do the backup's test restore"
             );
         }
         (me, Findings { failure, ..Findings::default() })

@@ -63,11 +63,11 @@ class Backup(Section):
 
     drill_changed_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="45m",
-        description="How often the databases that have changed are tested between two full drills. `0s` turns these drills off.",
+        description="How often the databases that have changed are tested between two full test restores. `0s` turns that off.",
     )
     drill_interval: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="24h",
-        description="How often a follower tests the backup by restoring every database from each target. `0s` turns these drills off.",
+        description="How often a follower does a test restore of every database from each target. `0s` turns these test restores off.",
     )
     exclude: list[str] = Field(
         default_factory=list,
