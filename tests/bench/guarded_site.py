@@ -14,7 +14,6 @@ from common import Bench, Skipped
 
 from harness import LONG, isolation, run, wait_for
 from harness.faulty_disk import FaultyDisk
-from harness.faulty_site import FaultySite
 from harness.guards import Guard, status_of, wait_for_state
 from harness.site import Site
 
@@ -28,7 +27,7 @@ class GuardedSite:
 
     def __init__(self, folder: Path, program: Path, is_simulated: bool) -> None:
         self.folder, self.plain = folder, folder / "plain"
-        self.site = FaultySite(folder, program, DISK_MIB) if is_simulated else Site(folder, program)
+        self.site = Site(folder, program, disk_mib=DISK_MIB if is_simulated else None)
         self.disks: list[FaultyDisk] = []
         if is_simulated:
             self.disks = [*self.site.disks.values(), FaultyDisk(self.plain, DISK_MIB)]

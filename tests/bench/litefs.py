@@ -9,11 +9,10 @@ from statistics import median
 from common import Skipped, work
 from table import Reach
 
-from harness import wait_for
+from harness import DevCluster, wait_for
 from harness.bare_litefs import Bare
 from harness.consul import Consul
-from harness.litefs_cluster import LitefsCluster
-from harness.node import cpu_seconds
+from harness.processes import cpu_seconds
 from harness.programs import find_litefs
 
 # What it may cost.
@@ -27,7 +26,7 @@ class Ours:
     name = "ours"
 
     def __init__(self, folder, binary, nodes, program):
-        self.cluster = LitefsCluster(folder / "ours", binary, nodes=nodes, program=program)
+        self.cluster = DevCluster(folder / "ours", litefs=binary, nodes=nodes, program=program)
         self.cluster.folder.parent.mkdir(parents=True, exist_ok=True)
 
     def start(self):

@@ -2,7 +2,7 @@
 
     pytest tests/cluster            needs root, /dev/fuse and target/debug/litefs-py (cargo build-for-tests)
     LITEFS_PY=/path/to/litefs-py    another program
-    LITEFS_PY_SLOW=1                the slow ones too (make torture)
+    -m slow                         the whole grids and the long runs instead (make torture)
 
 The tests of one file share a cluster, and run in order. Nodes that a test has killed or paused are brought back
 after it. No mount or process is left behind, however a test ends.

@@ -107,7 +107,7 @@ def places(tmp_path_factory):
 @pytest.fixture
 def cluster(places):
     """The three running nodes of docs/install/cluster.md."""
-    if any(place.node is None for place in places.values()):
+    if any(not place.is_alive() for place in places.values()):
         follow(places, "docs/install/cluster.md")
     return places
 
@@ -156,7 +156,7 @@ def follow(places, page):
             token = n1.sh("litefs-py token create").stdout.strip()
             text = block.text.replace("TOKEN", token)
             type_in(place, text.replace("n2", place.name).replace("10.0.0.2", place.address))
-            if place.node is None:
+            if not place.is_alive():
                 place.start()
             wait_for(lambda one=place: votes(n1, one.name), 30, f"{place.name} to vote")
     return said

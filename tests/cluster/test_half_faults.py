@@ -10,9 +10,8 @@ import pytest
 
 from harness import LOG_SCHEMA, LONG, PROGRAM, run, wait_for
 from harness.faulty_disk import FaultyDisk
-from harness.faulty_site import FaultySite
 from harness.guards import application_name, check_counts, status_of
-from harness.site import NAMES
+from harness.site import NAMES, Site
 from harness.slow_links import distance, dropped_packets, slow_router
 from harness.stuck_mount import stuck_mount
 
@@ -23,7 +22,7 @@ LEASE = ["--lease", f"{LEASE_SECONDS}s"]
 
 @pytest.fixture(scope="module")
 def shared_site(tmp_path_factory):
-    site = FaultySite(tmp_path_factory.mktemp("site"), PROGRAM)
+    site = Site(tmp_path_factory.mktemp("site"), PROGRAM, disk_mib=512)
     try:
         yield site.start()
     finally:

@@ -8,10 +8,10 @@ import itertools
 from functools import partial
 
 import pytest
+from crashes import crash_before_answer
 
 from harness import SqlError
 from harness.applications import Program
-from harness.crashes import crash_before_answer
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness import LONG, PROGRAM, DevCluster, Writer, run, wait_for
+from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, wait_for
 from harness.backups import Target, back_up, configure, refusal
 from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
-from harness.node import Daemon
 from harness.witness import Witness, witness_of
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
@@ -37,12 +36,11 @@ since_applications = pytest.mark.skipif(
 )
 
 
-class Upgraded(Daemon):
+class Upgraded(Machine):
     """A node whose program changes."""
 
     def run(self, program):
-        self.spawn(program)
-        wait_for(self.is_ready, 60, f"{self} by {program}")
+        self.start(program=program)
 
     def end(self):
         assert self.stop() == 0
@@ -53,7 +51,7 @@ def nodes(tmp_path):
     """Three nodes as the earlier version sets them up and runs them."""
     cluster, made = DevCluster(tmp_path / "dev", program=EARLIER), []
     try:
-        made += [Upgraded(node.folder, node.api) for node in cluster.start().nodes]
+        made += [Upgraded.of(node) for node in cluster.start().nodes]
         cluster.stop()
         yield made
         for node in made:

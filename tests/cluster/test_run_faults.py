@@ -23,7 +23,7 @@ from harness.guards import (
     wait_for_state,
 )
 from harness.machine import Machine
-from harness.partitions import between
+from harness.network import between
 from harness.processes import TIMEOUT_FACTOR, children, end_process, spawn
 from harness.site import ADDRESS, PORT, TO, Site
 

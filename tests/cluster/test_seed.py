@@ -9,7 +9,9 @@ import yaml
 from harness import PROGRAM, run
 from harness.manual import blocks
 
-CLUSTER, COMPOSE, COMMAND, *FRAGMENTS = (block.text for block in blocks("docs/install/appliance.md"))
+CLUSTER, COMPOSE, COMMAND, *FRAGMENTS = (
+    block.text for block in blocks("docs/install/appliance.md")
+)
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ def kill(process):
 
 def lose(place, application):
     kill(application)
-    kill(place.node)
+    kill(place.process)
 
 
 def curl(place, url, options=""):

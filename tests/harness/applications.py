@@ -19,12 +19,10 @@ from harness.processes import (
     die_with_parent,
     end_process,
     run,
-    wait_for,
 )
 
 # Without `site`, Python starts sooner.
 SQLITE_CLIENT = [sys.executable, "-IS", Path(__file__).with_name("sqlite_client.py")]
-ROVER = Path(__file__).with_name("rover.py")
 
 # SQLite's busy timeout in seconds for a Client, unless a test sets another. Some tests wait until it expires.
 BUSY = 5.0
@@ -208,7 +206,7 @@ class Program(Client):
 
 def content(database, timeout=BUSY_DEADLINE):
     """Returns a hash of everything that a reader sees. The database must pass its integrity check."""
-    with Client(database, timeout) as client:
+    with ReusedClient.connected(database, timeout) as client:
         checked = client.run("PRAGMA integrity_check")
         assert checked == [["ok"]], f"{database}: {checked}"
         client.start(hash=True)
@@ -272,25 +270,3 @@ class Writer:
     def kill(self):
         self.process.kill()
         end_process(self.process)
-
-
-class Rover(Writer):
-    """An application that writes on whichever node is primary (rover.py)."""
-
-    def __init__(self, nodes, name, log, pause=0):
-        self.who, self.log = "rover", Path(log)
-        places = [f"{node.mount}={node.api}" for node in nodes]
-        self.process = subprocess.Popen(
-            [sys.executable, ROVER, name, log, str(pause), *places], preexec_fn=die_with_parent
-        )
-
-    def wrote(self, moment, rows=20, deadline=LONG):
-        """Returns when it has written so many rows after this time."""
-        wait_for(lambda: self.after(moment) >= rows, deadline, "writes after the fault")
-
-    def pause_after(self, moment):
-        """Returns the seconds from the last acknowledged row before this time to the first one after it."""
-        times = [when for what, _, when, _ in self.lines() if what == "+"]
-        before = max((when for when in times if when <= moment), default=moment)
-        after = min((when for when in times if when > moment), default=float("inf"))
-        return after - before

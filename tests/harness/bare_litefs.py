@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 from harness.consul import Consul
-from harness.litefs_cluster import litefs_json, litefs_request
+from harness.litefs import litefs_json, litefs_request
 from harness.processes import free_port, spawn, wait_for
 
 MNT_FORCE, MNT_DETACH = 1, 2

@@ -1,16 +1,13 @@
-"""The base class of clusters: finding the leader, injecting faults, and comparing the nodes.
-
-The subclasses in dev_cluster.py and supervised.py decide how the nodes are started.
-"""
+"""What tests do with several nodes, however they were started: finding the leader, injecting faults, and comparing."""
 
 import os
 import re
 import signal
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from harness.applications import Rover, Writer
+from harness.applications import SqlError, Writer
 from harness.processes import (
     LONG,
     count_threads,
@@ -55,6 +52,9 @@ class Cluster:
     def followers(self):
         leader = self.leader()
         return [node for node in self.running() if node is not leader]
+
+    def followers_of(self, node):
+        return [other for other in self.nodes if other is not node]
 
     # Faults
 
@@ -120,6 +120,15 @@ class Cluster:
         (on or self.leader()).sql(name, *statements)
         self.settle(name)
 
+    def write(self, name, statement, deadline=20):
+        """Repeats the statement on the current primary until it succeeds."""
+
+        def written():
+            with suppress(SqlError):
+                return self.leader().sql(name, statement) is not None
+
+        wait_for(written, deadline, f"a write to {name}")
+
     def settle(self, name, deadline=None):
         """Waits until all running nodes are at one position, and returns it (converges)."""
 
@@ -176,15 +185,6 @@ class Cluster:
         for writer in writers:
             writer.stop()
 
-    @contextmanager
-    def roving(self, name, log, pause=0):
-        """Runs an application that writes on the current primary during the block."""
-        rover = Rover(self.nodes, name, log, pause)
-        try:
-            yield rover
-        finally:
-            rover.stop()
-
     # Cleaning up
 
     def leftovers(self):
@@ -195,8 +195,6 @@ class Cluster:
     def clear(self):
         """Kills the remaining processes and removes the remaining mounts after a failure."""
         for pid, _ in processes_of(self.folder):
-            try:
+            with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
         unmount_below(self.folder)

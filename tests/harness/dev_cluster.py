@@ -7,39 +7,56 @@ import subprocess
 from pathlib import Path
 
 from harness.cluster import Cluster
+from harness.litefs import LitefsNode
 from harness.node import Node
 from harness.processes import LONG, TIMEOUT_FACTOR, Hung, end_process, run, spawn, wait_for
 from harness.programs import PROGRAM
 
 
 class DevCluster(Cluster):
-    node_type = Node
-
     def __init__(
-        self, folder, nodes=3, program=None, settings=None, user=None, flat=False, witness=False
-    ):
+        self, folder, nodes=3, program=None, settings=None, user=None, flat=False, witness=False, litefs=None
+    ):  # fmt: skip
         """`settings` maps lines of each node's configuration to their replacements, before the first start. `user`
         is the uid and gid that run the cluster instead of root. With `flat`, the mount takes only databases
-        (`--flat`)."""
+        (`--flat`). `litefs` is the path of a LiteFS, which is then the engine."""
         super().__init__(folder)
-        self.count, self.program = nodes, Path(program or PROGRAM)
+        self.count, self.program, self.litefs = nodes, Path(program or PROGRAM), litefs
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
-        self.options = ["--flat"] * flat + ["--witness"] * witness
+        self.options = (
+            ["--flat"] * flat + ["--witness"] * witness + ["--engine=litefs"] * bool(litefs)
+        )
         self.dev_log = self.folder.with_suffix(".dev.log")
+        if litefs:
+            self.SETTLED = 30
 
     def command(self, *arguments, check=True, deadline=LONG):
         return run(self.program, *arguments, check=check, deadline=deadline)
 
+    def create(self, name, *statements, on=None):
+        """A mount of LiteFS has no default of WAL mode, so that is set first."""
+        if self.litefs:
+            self.write(name, "PRAGMA journal_mode = wal")
+        super().create(name, *statements, on=on)
+
     # Start and stop
 
-    def spawn(self, *options, **environment):
-        command = [self.program, "dev", "--dir", self.folder, "--nodes", self.count, *options]
-        self.dev = spawn(*command, *self.options, log=self.dev_log, **self.user, **environment)
+    def spawn(self, **environment):
+        command = [self.program, "dev", "--dir", self.folder, "--nodes", self.count, *self.options]
+        if self.litefs:
+            # `litefs-py dev` looks for `litefs` on PATH, but the program under test may have another name.
+            link = self.folder.parent / "bin" / "litefs"
+            link.parent.mkdir(exist_ok=True)
+            if not link.exists():
+                link.symlink_to(self.litefs)
+            environment["PATH"] = f"{link.parent}:{os.environ.get('PATH', '')}"
+            environment["CONSUL_HTTP_ADDR"] = "http://127.0.0.1:1"
+        self.dev = spawn(*command, log=self.dev_log, env=os.environ | environment, **self.user)
 
     def set_up(self):
         """Creates the folder, the certificates and the configuration, and starts no node."""
-        self.spawn(env={**os.environ, "LITEFS_PY_DEV_NODE_PROGRAM": "/bin/false"})
+        self.spawn(LITEFS_PY_DEV_NODE_PROGRAM="/bin/false")
         end_process(self.dev, 60)
         self.dev = None
         assert (self.folder / "dev.json").exists(), self.dev_log.read_text(errors="replace")
@@ -60,9 +77,9 @@ class DevCluster(Cluster):
             return ready.exists()
 
         wait_for(is_ready, deadline, "ready.json")
+        node_type = LitefsNode if self.litefs else Node
         self.nodes = [
-            self.node_type(self.folder / told["name"], told["api"], told["pid"])
-            for told in self.told()
+            node_type(self.folder / told["name"], told["api"], told["pid"]) for told in self.told()
         ]
         return self
 

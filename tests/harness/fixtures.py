@@ -3,7 +3,6 @@
 The conftest.py of each folder imports those that its tests use.
 """
 
-import os
 from contextlib import contextmanager
 
 import pytest
@@ -19,12 +18,9 @@ SCALED_UNLINK_TIMEOUT = {
 
 
 def pytest_collection_modifyitems(items):
-    reason = why_no_cluster()
-    for item in items:
-        if reason:
+    if reason := why_no_cluster():
+        for item in items:
             item.add_marker(pytest.mark.skip(reason=reason))
-        elif "slow" in item.keywords and not os.environ.get("LITEFS_PY_SLOW"):
-            item.add_marker(pytest.mark.skip(reason="slow: only with LITEFS_PY_SLOW=1"))
 
 
 @contextmanager

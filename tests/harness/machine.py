@@ -1,30 +1,47 @@
-"""Nodes that are set up as an operator does it: `litefs-py init`, `token create`, `join`, `node`. Each has a
-folder of its own, as if it were a machine."""
+"""One node process that a test starts itself, and the operator's commands that set it up."""
 
 import json
 import os
+import signal
 from contextlib import contextmanager
 from pathlib import Path
 
 from harness.exit_codes import TRY_AGAIN
-from harness.node import Daemon
-from harness.processes import LONG, end_process, free_port, run, unmount_below, wait_for
+from harness.node import Node
+from harness.processes import LONG, end_process, free_port, run, spawn, unmount_below, wait_for
+from harness.programs import PROGRAM
 
 
-class Machine(Daemon):
-    """One node that is managed with the operator's commands."""
+class Machine(Node):
+    """`litefs-py node` with the configuration in `folder/name`, which `init`, `join` or the test writes."""
 
-    def __init__(self, folder, name, program):
-        self.api_port = free_port()
-        super().__init__(Path(folder) / name, f"http://127.0.0.1:{self.api_port}")
-        self.folder.mkdir()
-        self.program, self.mesh = program, f"127.0.0.1:{free_port()}"
-        # Additional environment variables for the programs of this machine.
-        self.environment = {}
+    def __init__(self, folder, name, program=PROGRAM, network=None):
+        """With a `network`, its programs run in the namespace of this name, and requests use the Unix socket."""
+        super().__init__(Path(folder) / name)
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self.program, self.network, self.process = program, network, None
+        # The options of `litefs-py node`, and additional environment variables for the programs of this machine.
+        self.options, self.environment = ["--config", self.config], {}
+        if network:
+            self.inside, self.address = network.inside(name), network.address(name)
+            self.api_port, self.mesh = 8008, f"{self.address}:4321"
+        else:
+            self.inside, self.address = [], "127.0.0.1"
+            self.api_port, self.mesh = free_port(), f"{self.address}:{free_port()}"
+            self.api = f"http://{self.address}:{self.api_port}"
+
+    @classmethod
+    def of(cls, node, program=PROGRAM):
+        """Takes over a node of a `DevCluster` that has been stopped."""
+        machine = cls(node.folder.parent, node.name, program)
+        machine.api = node.api
+        return machine
+
+    # The operator's commands
 
     def cli(self, *arguments, check=False, deadline=LONG):
-        environment = {**os.environ, **self.environment}
-        return run(self.program, *arguments, check=check, deadline=deadline, env=environment)
+        command = [*self.inside, self.program, *arguments]
+        return run(*command, check=check, deadline=deadline, env=os.environ | self.environment)
 
     def ask_cli(self, *arguments, check=True):
         """Runs a command of the program against this node."""
@@ -77,12 +94,33 @@ class Machine(Daemon):
         self.config.write_text(text)
         return self
 
-    def start(self, ready=True):
-        """With `ready`, it waits until the node serves."""
-        self.spawn(self.program, env={**os.environ, **self.environment})
+    # The process
+
+    def spawn(self, program=None, inside=(), **options):
+        """Starts the daemon without waiting. `inside` is a command prefix, such as `setpriv`."""
+        command = [*self.inside, *inside, program or self.program, "node", *self.options]
+        options.setdefault("env", os.environ | self.environment)
+        self.process = spawn(*command, log=self.folder / "log", **options)
+        self.pid, self.killed, self.paused = self.process.pid, False, False
+
+    def start(self, ready=True, **options):
+        """With `ready`, it waits until the node serves. The options are those of `spawn`."""
+        self.spawn(**options)
         if ready:
-            wait_for(self.serves, 60, f"{self.name} to serve: {self.log()[-2000:]}")
+            wait_for(self.serves, 60, f"{self.name} to serve")
         return self
+
+    def stop(self, how=signal.SIGTERM, deadline=60):
+        """Stops the daemon and returns its exit code, or None if it was never started."""
+        if self.process is None:
+            return None
+        if self.is_alive():
+            self.process.send_signal(how)
+        self.killed = True
+        return end_process(self.process, deadline)
+
+    def is_alive(self):
+        return self.process is not None and self.process.poll() is None
 
     def serves(self):
         assert self.is_alive(), f"{self.name} ended: {self.log()[-2000:]}"

@@ -3,7 +3,7 @@
 import json
 import signal
 
-from harness.processes import LONG, mounts_below, run, wait_for
+from harness.processes import mounts_below, run
 
 # A container lacks this capability by default.
 AS_IN_A_CONTAINER = ["setpriv", "--bounding-set", "-linux_immutable"]
@@ -15,11 +15,6 @@ def doctor(node):
     return {check["name"]: check for check in checks}
 
 
-def start(node, inside=(), **options):
-    node.spawn(node.program, inside, **options)
-    wait_for(node.serves, 2 * LONG, f"{node.name} to serve")
-
-
 def refusal(node):
     """Returns the error of a program that writes into the mount point."""
     return run("mkdir", node.mount / "uploads", check=False).stderr
@@ -28,7 +23,7 @@ def refusal(node):
 def check_cover(node):
     """Without CAP_LINUX_IMMUTABLE, one read-only file system stays beneath the mount, however the node ends."""
     for how in (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM):
-        start(node, AS_IN_A_CONTAINER)
+        node.start(inside=AS_IN_A_CONTAINER)
         found = doctor(node)["mount point"]
         node.stop(how)
         node.ask_cli("unmount")
@@ -41,13 +36,13 @@ def check_cover(node):
 def check_stray_files(node):
     """The directory is immutable. What gets into it all the same is set aside."""
     try:
-        start(node)
+        node.start()
         assert node.stop() == 0
         assert "not permitted" in refusal(node)
         script = "chattr -i . && mkdir uploads && echo saved > uploads/a && chattr +i ."
         run("sh", "-c", script, cwd=node.mount)
         before = doctor(node)["mount point"]
-        start(node)
+        node.start()
         assert "sets it aside" in before["advice"]
         (kept,) = node.folder.glob("mount.aside/*")
         assert (kept / "uploads/a").read_text() == "saved\n"

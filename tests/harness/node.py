@@ -2,13 +2,12 @@
 
 import http.client
 import os
-import signal
 from contextlib import contextmanager
 from pathlib import Path
 
 from harness.api import UnixConnection, request, try_request
 from harness.applications import BUSY, BUSY_DEADLINE, Client, ReusedClient, content
-from harness.processes import LONG, TIMEOUT_FACTOR, end_process, is_alive, spawn, wait_for
+from harness.processes import LONG, TIMEOUT_FACTOR, cpu_seconds, is_alive, wait_for
 
 
 class Node:
@@ -133,33 +132,3 @@ class Node:
     def cpu(self):
         """Returns the processor time so far, in seconds."""
         return cpu_seconds(self.pid)
-
-
-def cpu_seconds(pid):
-    """Processor time that a process has used so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-class Daemon(Node):
-    """A node that the tests start themselves: `litefs-py node` with its configuration."""
-
-    process = None
-
-    def spawn(self, program, inside=(), **options):
-        """Starts the daemon without waiting. `inside` is a command prefix, such as `nsenter`."""
-        command = [*inside, program, "node", "--config", self.config]
-        self.process = spawn(*command, log=self.folder / "log", **options)
-        self.pid, self.killed, self.paused = self.process.pid, False, False
-
-    def is_alive(self):
-        return self.process is not None and self.process.poll() is None
-
-    def stop(self, how=signal.SIGTERM, deadline=60):
-        """Stops the daemon and returns its exit code, or None if it was never started."""
-        if self.process is None:
-            return None
-        if self.is_alive():
-            self.process.send_signal(how)
-        self.killed = True
-        return end_process(self.process, deadline)

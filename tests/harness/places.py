@@ -5,15 +5,15 @@ Namespaces give each machine its own directories and network.
 
 import os
 import shutil
-import signal
 import subprocess
 from contextlib import contextmanager
 
 import pytest
 
 from harness.isolation import MS_BIND, enter_own_root, mount
+from harness.machine import Machine
 from harness.network import Network
-from harness.processes import die_with_parent, run, spawn, wait_for
+from harness.processes import die_with_parent, run, spawn
 from harness.programs import PROGRAM
 
 # The manual's paths. Each machine has its own folder there.
@@ -31,13 +31,12 @@ OWN = [
 SHARE = "/mnt/backup"
 
 
-class Place:
-    """A machine: a network and a mount namespace, held by a process that sleeps."""
+class Place(Machine):
+    """A machine with a mount namespace of its own, which is held by a process that sleeps."""
 
     def __init__(self, name, folder, network):
-        self.name, self.folder = name, folder / name
-        self.address = network.address(name)
-        self.node = None
+        super().__init__(folder, name, "litefs-py", network)
+        self.options, self.socket = [], self.folder / "run/litefs-py/api.sock"
         for own in (*OWN, "/work"):
             (self.folder / own.lstrip("/")).mkdir(parents=True)
         (folder / "share").mkdir(exist_ok=True)
@@ -54,46 +53,22 @@ class Place:
                 mount(source, path, None, MS_BIND)
 
         self.holder = subprocess.Popen(
-            [*network.inside(self.name), "sh", "-c", "echo ready && exec sleep infinity"],
+            [*self.inside, "sh", "-c", "echo ready && exec sleep infinity"],
             stdout=subprocess.PIPE,
             preexec_fn=enter,
         )
         assert self.holder.stdout.readline() == b"ready\n"
-
-    def command(self, *command):
-        return ["nsenter", "-t", str(self.holder.pid), "-m", "-n", *command]
+        self.inside = ["nsenter", "-t", str(self.holder.pid), "-m", "-n"]
 
     def sh(self, text, deadline=60):
         """Runs shell commands in an empty directory outside the checkout."""
         command = f"cd {self.folder}/work\n{text}"
-        return run(*self.command("sh", "-ec", command), deadline=deadline)
+        return run(*self.inside, "sh", "-ec", command, deadline=deadline)
 
     def begin(self, text):
         """Starts a command that runs until it is stopped."""
         script = f"cd {self.folder}/work; exec {text.strip()}"
-        return spawn(*self.command("sh", "-ec", script), log=self.folder / "log")
-
-    def start(self, text="litefs-py node"):
-        self.node = self.begin(text)
-        wait_for(self.is_ready, 60, f"{self.name}: {self.log()}")
-
-    def log(self):
-        return (self.folder / "log").read_text()[-2000:]
-
-    def is_ready(self):
-        assert self.node.poll() is None, self.log()
-        asked = self.command(
-            "curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "127.0.0.1:8008/readiness"
-        )
-        return run(*asked, check=False).stdout == "200"
-
-    def stop(self):
-        """Stops the node, and returns its exit code."""
-        node, self.node = self.node, None
-        if node is None:
-            return 0
-        node.send_signal(signal.SIGTERM)
-        return node.wait(60)
+        return spawn(*self.inside, "sh", "-ec", script, log=self.folder / "log")
 
     def renew(self):
         """Makes it a machine on which nothing was ever installed."""

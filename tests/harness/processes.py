@@ -21,6 +21,8 @@ LONG = 30.0
 # Deadlines are written for a machine that runs one test at a time, and are multiplied by this. `make test` and
 # `make verify` set it, because they run several. A test that passes is not slower for it.
 TIMEOUT_FACTOR = float(os.environ.get("LITEFS_PY_TIMEOUT_FACTOR", "1"))
+# The seconds between two polls.
+PAUSE_MIN, PAUSE_MAX = 0.01, 0.01 * min(TIMEOUT_FACTOR, 4) ** 2
 # These lie below the ports of `litefs-py dev`, and below those that the kernel gives to outgoing connections.
 PORTS = itertools.cycle(random.sample(range(10_000, 15_000), 5_000))
 
@@ -29,12 +31,13 @@ class Hung(Exception):
     """A process on the mount gave no answer in time (bounded-answer)."""
 
 
-def wait_until(condition, seconds, pause=0.01 * TIMEOUT_FACTOR):
-    """Polls `condition`, and returns its first true result, or its last result at the deadline. Tests that share the
-    processors poll less often."""
-    end = time.monotonic() + seconds
-    while not (result := condition()) and time.monotonic() <= end:
-        time.sleep(pause)
+def wait_until(condition, seconds, pause=None):
+    """Polls `condition`, and returns its first true result, or its last result at the deadline.
+
+    Where tests share the processors, the pause grows with the wait. A benchmark runs alone, and keeps the shortest."""
+    began = time.monotonic()
+    while not (result := condition()) and (waited := time.monotonic() - began) <= seconds:
+        time.sleep(pause or min(max(waited / 4, PAUSE_MIN), PAUSE_MAX))
     return result
 
 
@@ -96,21 +99,23 @@ def end_process(process, deadline=LONG):
         raise Hung(f"process {process.pid} does not end: it waits for the mount") from None
 
 
+def stat_of(pid):
+    """The fields of proc_pid_stat(5) from `state` on. The list is empty if there is no such process."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
 def is_alive(pid):
     """A zombie counts as ended."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
+    return stat_of(pid)[:1] not in ([], ["Z"])
 
 
 def count_threads(pid):
     """The main thread is a zombie as soon as it has ended, while the others may still be ending."""
-    try:
-        # A listing of /proc/PID/task can end early while threads exit. This is `num_threads` of proc_pid_stat(5).
-        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[17])
-    except (FileNotFoundError, ProcessLookupError):
-        return 0
+    # A listing of /proc/PID/task can end early while threads exit. This is `num_threads`.
+    return sum(map(int, stat_of(pid)[17:18]))
 
 
 def children(pid):
@@ -126,16 +131,18 @@ def helper_of(node):
             return children(node.pid)
 
 
+def cpu_seconds(pid):
+    """Processor time that a process has used so far: `utime` and `stime`."""
+    fields = stat_of(pid)
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def cpu_seconds_of_tree(pid):
     """Processor time that a process and all its descendants have used so far, including those that have ended."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        below = children(pid)
-    except (FileNotFoundError, ProcessLookupError):
-        return 0.0
-    # utime, stime, cutime and cstime (proc_pid_stat(5)).
-    own = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-    return own + sum(map(cpu_seconds_of_tree, below))
+    seconds = sum(map(int, stat_of(pid)[11:15])) / os.sysconf("SC_CLK_TCK")
+    with suppress(FileNotFoundError, ProcessLookupError):
+        seconds += sum(map(cpu_seconds_of_tree, children(pid)))
+    return seconds
 
 
 def processes_of(folder):

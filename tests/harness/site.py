@@ -8,10 +8,12 @@ from pathlib import Path
 
 from harness import isolation
 from harness.cluster import Cluster
-from harness.guards import Guard, get
+from harness.faulty_disk import FaultyDisk
+from harness.guards import Guard, get, status_of, wait_for_state
 from harness.machine import Machine
-from harness.partitions import PartitionedNetwork
-from harness.processes import LONG, children, end_process, is_alive, run, spawn, wait_for
+from harness.network import Network
+from harness.processes import LONG, children, end_process, is_alive, run, wait_for
+from harness.programs import PROGRAM
 from harness.witness import Witness, wait_until_vote_is_free
 
 NAMES = ["n1", "n2", "n3"]
@@ -28,21 +30,8 @@ class SiteMachine(Machine):
     """Its node runs as `litefs-py node --restart`, so programs keep their files when the daemon restarts."""
 
     def __init__(self, folder, name, program, network):
-        super().__init__(folder, name, program)
-        self.network, self.inside, self.address = (
-            network,
-            network.inside(name),
-            network.address(name),
-        )
-        self.api, self.mesh = None, f"{self.address}:4321"
-
-    def cli(self, *arguments, check=False, deadline=LONG):
-        return run(*self.inside, self.program, *arguments, check=check, deadline=deadline)
-
-    def spawn(self, program, **options):
-        command = [*self.inside, program, "node", "--restart", "--config", self.config]
-        self.process = spawn(*command, log=self.folder / "log", **options)
-        self.pid, self.killed, self.paused = self.process.pid, False, False
+        super().__init__(folder, name, program, network)
+        self.options.append("--restart")
 
     def daemon_pid(self):
         return wait_for(lambda: children(self.pid), LONG, "a daemon")[0]
@@ -92,14 +81,18 @@ class SiteMachine(Machine):
 class Site(Cluster):
     """Use it in a mount namespace of its own."""
 
-    def __init__(self, folder, program, witness=False):
-        """With `witness`, the last machine runs a witness instead of a node."""
-        self.network = PartitionedNetwork([*NAMES, "client"])
+    def __init__(self, folder, program=PROGRAM, witness=False, disk_mib=None):
+        """With `witness`, the last machine runs a witness instead of a node. With `disk_mib`, each node has its data
+        directory on a `FaultyDisk` of this size."""
+        self.network = Network([*NAMES, "client"])
         names = NAMES[:-1] if witness else NAMES
         super().__init__(
             folder, [SiteMachine(folder, name, program, self.network) for name in names]
         )
-        self.guards = []
+        self.guards, self.disks = [], {}
+        for machine in self.nodes if disk_mib else ():
+            self.disks[machine] = FaultyDisk(machine.folder / "disk", disk_mib)
+            machine.data = self.disks[machine].folder / "data"
         self.witness = Witness.on(self.network, NAMES[-1], folder, program) if witness else None
 
     def start(self):
@@ -136,6 +129,23 @@ class Site(Cluster):
         self.guards.append(Guard(machine, name, *floating, *options, **where | more))
         return self.guards[-1]
 
+    def run_application(
+        self, name: str, holder: SiteMachine, *options: str, address: str | None = None
+    ) -> dict:
+        """Runs the application on `holder`, with the other nodes as standbys. Returns its first answer."""
+        for machine in sorted(self.nodes, key=lambda machine: machine is not holder):
+            self.guard(machine, name, *options, address=address).start()
+            wait_for_state(machine, name, "running")
+        self.wait_for_standbys(name)
+        return self.answer("/count", host=holder.address)
+
+    def wait_for_standbys(self, name: str) -> None:
+        def are_known() -> bool:
+            counts = {len(status_of(one, name).get("standbys", ())) for one in self.nodes}
+            return counts == {len(self.nodes) - 1}
+
+        wait_for(are_known, LONG, "all standbys")
+
     def call(self, action, on="client"):
         return self.network.call_inside(getattr(on, "name", on), action)
 
@@ -161,6 +171,10 @@ class Site(Cluster):
 
         return wait_for(answered, LONG, f"an answer at {host}")
 
+    def repair_disks(self) -> None:
+        for disk in self.disks.values():
+            disk.repair()
+
     def heal(self):
         """Ends all guards and applications, and brings the machines back."""
         self.network.heal()
@@ -179,6 +193,7 @@ class Site(Cluster):
             wait_until_vote_is_free(self.nodes)
 
     def clear(self):
+        self.repair_disks()
         if self.witness:
             self.witness.stop()
         for machine in self.nodes:
@@ -189,3 +204,5 @@ class Site(Cluster):
         for guard in self.guards:
             guard.stop()
         self.network.clear()
+        for disk in self.disks.values():
+            disk.remove()

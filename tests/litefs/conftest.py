@@ -7,13 +7,12 @@ Without a LiteFS (that variable, or on PATH) they are skipped, and counted.
 
 import pytest
 
-from harness import LOG_SCHEMA, fixtures
+from harness import LOG_SCHEMA, DevCluster, fixtures
 from harness.fixtures import (  # noqa: F401
     cluster,
     database_name,
     taking_down,
 )
-from harness.litefs_cluster import LitefsCluster
 from harness.programs import find_litefs
 
 
@@ -36,7 +35,7 @@ def make_cluster(tmp_path_factory, litefs):
 
     def make(**options):
         folder = tmp_path_factory.mktemp("litefs") / "dev"
-        clusters.append(LitefsCluster(folder, litefs, **options))
+        clusters.append(DevCluster(folder, litefs=litefs, **options))
         return clusters[-1].start()
 
     with taking_down() as clusters:

@@ -29,7 +29,7 @@ def test_the_most_advanced_node_gets_the_id_when_no_member_has_it(cluster, db):
     for node in cluster.nodes:
         id_file(node).unlink()
     for node in behind:
-        cluster.kill_litefs(node)
+        node.kill_litefs()
 
     def has_given_up():
         return any("none of 2 nodes can be primary" in node.log() for node in behind)

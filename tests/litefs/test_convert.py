@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from rover import Rover
 
 from harness import LOG_SCHEMA, PROGRAM, DevCluster, run, wait_for
 from harness.bare_litefs import Bare, position
@@ -143,7 +144,7 @@ def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured
     afterwards, and the downtime is measured."""
     cluster = make_cluster()
     cluster.create("load.db", *LOG_SCHEMA, many("old", 5000))
-    with cluster.roving("load.db", tmp_path / "before") as rover:
+    with Rover(cluster, "load.db", tmp_path / "before") as rover:
         rover.wrote(time.time(), 50)
     moment = max(when for what, _, when, _ in rover.lines() if what == "+")
     position = cluster.settle("load.db")
@@ -157,7 +158,7 @@ def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured
     embedded = DevCluster(cluster.folder, program=PROGRAM)
     try:
         embedded.start()
-        with embedded.roving("load.db", tmp_path / "after") as after:
+        with Rover(embedded, "load.db", tmp_path / "after") as after:
             after.wrote(time.time())
         pause = min(when for what, _, when, _ in after.lines() if what == "+") - moment
         embedded.same("load.db")

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from rover import Rover
 
 from harness import LOG_SCHEMA, is_alive, run, wait_for
 from harness.backups import refusal
@@ -119,7 +120,7 @@ def test_switchovers_under_load_lose_nothing(cluster, db, tmp_path, mode, measur
         cluster.leader().sql(db, "PRAGMA journal_mode = delete", *LOG_SCHEMA)
         cluster.settle(db)
     pauses, refused = [], []
-    with cluster.roving(db, tmp_path / "log") as rover:
+    with Rover(cluster, db, tmp_path / "log") as rover:
         rover.wrote(time.time())
         for _ in range(ROUNDS):
             leader = cluster.leader()
@@ -153,8 +154,8 @@ def test_a_switchover_goes_to_the_named_node_or_is_rejected(cluster, db):
 
 def test_a_killed_litefs_is_restarted(cluster, db, tmp_path, measured):
     """Its session ends at once, and its mount is removed before the restart."""
-    with cluster.roving(db, tmp_path / "log") as rover:
-        pauses = [rover.gap(moment) for moment in cluster.litefs_killed(rover, ROUNDS)]
+    with Rover(cluster, db, tmp_path / "log") as rover:
+        pauses = [rover.gap(moment) for moment in rover.kill_primaries(ROUNDS)]
     cluster.same(db)
     lost = len(rover.acknowledged() - rows(cluster.leader(), db))
     assert not ended_with_99(cluster)
@@ -166,7 +167,7 @@ def test_a_killed_litefs_is_restarted(cluster, db, tmp_path, measured):
 
 def test_litefs_ends_with_its_killed_daemon(cluster, db, tmp_path, measured):
     """one-primary: LiteFS ends with its daemon; another node takes over when the lease has run out."""
-    with cluster.roving(db, tmp_path / "log") as rover:
+    with Rover(cluster, db, tmp_path / "log") as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
         litefs = leader.litefs_pid()
@@ -183,7 +184,7 @@ def test_litefs_ends_with_its_killed_daemon(cluster, db, tmp_path, measured):
 
 def test_the_guard_ends_litefs_when_the_daemon_is_paused(cluster, db, tmp_path, measured):
     """one-primary, pause-proof: its guard ends LiteFS before another node becomes primary."""
-    with cluster.roving(db, tmp_path / "log") as rover:
+    with Rover(cluster, db, tmp_path / "log") as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
         litefs = leader.litefs_pid()
@@ -205,7 +206,7 @@ def test_the_guard_ends_litefs_when_the_daemon_is_paused(cluster, db, tmp_path, 
 
 def test_a_hanging_litefs_is_killed(cluster, db, tmp_path, measured):
     """The daemon kills a LiteFS that does not answer."""
-    with cluster.roving(db, tmp_path / "log") as rover:
+    with Rover(cluster, db, tmp_path / "log") as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
         litefs = leader.litefs_pid()
@@ -243,7 +244,7 @@ def test_diverged_data_is_set_aside(cluster, db, tmp_path):
         for node in others:
             cluster.pause(node)
             # Otherwise its LiteFS would still find the transaction in its socket.
-            cluster.kill_litefs(node)
+            node.kill_litefs()
         client.run("INSERT INTO log VALUES ('only here', 1)")
         client.close()
     kept = leader.position(db)
@@ -305,7 +306,7 @@ def test_an_empty_node_catches_up(cluster, db):
 
 def test_a_stopping_primary_hands_over_first(cluster, db, tmp_path, measured):
     """Nothing is lost, and nobody waits for a lease to expire."""
-    with cluster.roving(db, tmp_path / "log") as rover:
+    with Rover(cluster, db, tmp_path / "log") as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
         moment = time.time()
@@ -395,7 +396,7 @@ def test_an_application_is_run(make_cluster, tmp_path):
     config.write_text(text.replace("exec: []", f"exec: {json.dumps(command)}"))
     path = {
         **os.environ,
-        "PATH": f"{one.binary.parent}:{one.folder.parent / 'bin'}:{os.environ['PATH']}",
+        "PATH": f"{one.litefs.parent}:{one.folder.parent / 'bin'}:{os.environ['PATH']}",
     }
     daemon = subprocess.Popen([one.program, "node", "--config", config], env=path)
     try:

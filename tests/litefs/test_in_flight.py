@@ -7,6 +7,8 @@ import sqlite3
 import time
 from contextlib import closing, contextmanager
 
+from rover import Rover
+
 from harness import LONG, end_process, wait_for
 from harness.slow_calls import slow_calls
 
@@ -26,7 +28,7 @@ def commit_in_flight(node, db, folder, who):
 def stop_beneath_an_application(cluster, db, log, nodes):
     """Kills the nodes at once while an application writes, so that a WAL remains."""
     # The pause keeps the WAL short of a reset, after which the daemon does not finish the first commit.
-    with cluster.roving(db, log, pause=0.02) as rover:
+    with Rover(cluster, db, log, pause=0.02) as rover:
         rover.wrote(time.time())
         leader = cluster.leader()
         # LiteFS ends a moment after its daemon. The application must not close the database meanwhile, and remove its WAL.
@@ -57,7 +59,7 @@ def held_start(cluster, gates):
     link = cluster.folder.parent / "bin" / "litefs"
     link.unlink()
     wait = f'until [ -e "{gates}/$1" ]; do sleep 0.05; done'
-    link.write_text(f'#!/bin/sh\n{wait}\nexec {cluster.binary} "$@"\n')
+    link.write_text(f'#!/bin/sh\n{wait}\nexec {cluster.litefs} "$@"\n')
     link.chmod(0o755)
     try:
         yield
@@ -65,7 +67,7 @@ def held_start(cluster, gates):
         for subcommand in ("version", "mount"):
             (gates / subcommand).touch()
         link.unlink()
-        link.symlink_to(cluster.binary)
+        link.symlink_to(cluster.litefs)
 
 
 def is_empty(path):
@@ -111,8 +113,8 @@ def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path)
 
 def test_a_litefs_that_is_killed_loses_nothing(cluster, db, tmp_path):
     """nothing-discarded: its own node restarts it, and has the newest data."""
-    with cluster.roving(db, tmp_path / "log") as rover:
-        for _ in cluster.litefs_killed(rover, 6):
+    with Rover(cluster, db, tmp_path / "log") as rover:
+        for _ in rover.kill_primaries(6):
             pass
     cluster.same(db)
     there = {k for (k,) in cluster.leader().sql(db, "SELECT k FROM log")}

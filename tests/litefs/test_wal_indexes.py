@@ -79,7 +79,7 @@ def test_a_restarted_litefs_gets_the_locks_again(cluster, db):
     replica = cluster.followers()[0]
     wait_until_held(replica, db)
     before = replica.litefs_pid()
-    cluster.kill_litefs(replica)
+    replica.kill_litefs()
     wait_for(lambda: replica.litefs_pid() not in (None, before), 15, "another LiteFS")
     wait_until_held(replica, db)
 

@@ -136,7 +136,7 @@ def fill(places):
     sql(n1, "again.db", WAL + ROWS + MANY.format(10, "another life"))
     # The node is removed and joins again under its name, which gives it another id.
     n1.sh("litefs-py member remove n2")
-    wait_for(lambda: n2.node.poll() is not None, 30, "n2 to end")
+    wait_for(lambda: not n2.is_alive(), 30, "n2 to end")
     n2.renew()
     join(places, "n2")
     n1.sh("litefs-py token create --learner\nlitefs-py config set write.lock_wait 60ms")
@@ -189,9 +189,7 @@ def told(place):
 
 def kill(places):
     for place in places.values():
-        place.node.send_signal(signal.SIGKILL)
-        place.node.wait(30)
-        place.node = None
+        place.stop(signal.SIGKILL)
 
 
 def pack(places, archive):

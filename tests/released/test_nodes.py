@@ -36,10 +36,9 @@ def renew_certificate(place):
 
 
 def start_all(places):
-    begun = [(place, place.begin("litefs-py node")) for place in places.values()]
-    for place, node in begun:
-        place.node = node
-    wait_for(lambda: all(place.is_ready() for place in places.values()), 60, "all nodes")
+    for place in places.values():
+        place.spawn()
+    wait_for(lambda: all(place.serves() for place in places.values()), 60, "all nodes")
 
 
 @pytest.mark.parametrize("archive", RELEASES, ids=lambda path: path.parent.name)

@@ -71,7 +71,9 @@ PROMISES = [
     "do-no-harm",
     "route-around",
 ]
-RULE_NUMBERS = re.findall(r"^\*\*Rule (\d+)\.", (ROOT / "docs/internals/rules.md").read_text(), re.MULTILINE)
+RULE_NUMBERS = re.findall(
+    r"^\*\*Rule (\d+)\.", (ROOT / "docs/internals/rules.md").read_text(), re.MULTILINE
+)
 RULES = [f"Rule {number}" for number in sorted(RULE_NUMBERS, key=int)]
 HEAD = """\
 # Mutants

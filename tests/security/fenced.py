@@ -11,10 +11,9 @@ import socket
 import threading
 import time
 
-from harness import DevCluster, die_with_parent
+from harness import DevCluster, Machine, die_with_parent
 from harness.api import over, try_request
 from harness.network import Network
-from harness.node import Daemon
 from harness.processes import TIMEOUT_FACTOR
 
 MESH, API = 4321, 8008
@@ -51,9 +50,7 @@ class Fenced(DevCluster):
         for entry in json.loads((self.folder / "dev.json").read_text())["nodes"]:
             ports[entry["name"]] = entry["mesh_port"], entry["api_port"]
         for name in names:
-            # The node has no API URL here, so the tests use its Unix socket.
-            node = Daemon(self.folder / name)
-            node.address = self.network.address(name)
+            node = Machine(self.folder, name, self.program, self.network)
             self.nodes.append(node)
             text = node.config.read_text()
             mesh, api = ports[name]
@@ -70,7 +67,7 @@ class Fenced(DevCluster):
             shutil.rmtree(node.data)
             (node.folder / "tls/node.cluster").unlink(missing_ok=True)
         for node in self.nodes:
-            node.spawn(self.program, self.network.inside(node.name), preexec_fn=prepare)
+            node.spawn(preexec_fn=prepare)
         self.wait_ready(deadline)
         return self
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from harness.partitions import between
+from harness.network import between
 from harness.processes import TIMEOUT_FACTOR
 
 FAULTS = {}

@@ -11,7 +11,7 @@ from file_worker import Gate, open_files
 from operators import Failed
 
 from harness import Hung, isolation, run
-from harness.partitions import between
+from harness.network import between
 from harness.processes import TIMEOUT_FACTOR, wait_until
 from harness.witness import wait_until_vote_is_free
 
@@ -89,7 +89,7 @@ def lose_machine(world, node, visitors=()):
         world.daemons.wait_dead(node)
         with world.daemons.lock:
             isolation.end_mount(node.mount)
-            node.store.listen()
+            node.store.read()
             node.store.forget()
         world.applications.go(visitors)
         world.events.add("machine-lost", node=node.name)

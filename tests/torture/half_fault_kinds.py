@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from harness import LONG, run
-from harness.faulty_site import FaultySite
-from harness.site import NAMES, SiteMachine, set_link
+from harness.site import NAMES, Site, SiteMachine, set_link
 from harness.slow_links import distance, slow_router
 from harness.stuck_mount import stuck_mount
 
@@ -21,7 +20,7 @@ MEASURING_SECONDS = 2
 
 @dataclass
 class Roles:
-    site: FaultySite
+    site: Site
     # The application's machine.
     holder: SiteMachine
     other: SiteMachine

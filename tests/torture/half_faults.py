@@ -28,11 +28,10 @@ from half_fault_kinds import KINDS, KINDS_WITH_WITNESS, Kind, Roles
 
 from harness import LONG, isolation, wait_for
 from harness.client_network import FRONT, client_network
-from harness.faulty_site import FaultySite
 from harness.guards import check_counts, status_of
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
-from harness.site import NAMES
+from harness.site import NAMES, Site
 from harness.witness import wait_until_vote_is_free
 
 APPLICATION = "web"
@@ -118,7 +117,7 @@ def schedule(options: argparse.Namespace, rng: random.Random) -> Iterator[str]:
             yield name
 
 
-def draw_roles(site: FaultySite, kind: Kind, rng: random.Random) -> Roles:
+def draw_roles(site: Site, kind: Kind, rng: random.Random) -> Roles:
     holder = site.node(status_of(site.leader(), APPLICATION)["node"])
     others = [one for one in site.nodes if one is not holder]
     if site.witness:
@@ -128,7 +127,7 @@ def draw_roles(site: FaultySite, kind: Kind, rng: random.Random) -> Roles:
     return Roles(site, holder, other, third.name, third)
 
 
-def torture(site: FaultySite, options: argparse.Namespace) -> dict[str, list[Outcome]]:
+def torture(site: Site, options: argparse.Namespace) -> dict[str, list[Outcome]]:
     rng, outcomes = random.Random(options.seed), defaultdict(list)
     lease = ["--lease", options.lease] if options.lease else []
     site.run_application(APPLICATION, site.nodes[0], *lease, address=FRONT)
@@ -164,7 +163,7 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="half-faults-"))
     print(f"the logs are in {folder} until the run has passed", flush=True)
     isolation.enter()
-    site = FaultySite(folder, program, disk_mib=3072, witness=options.witness)
+    site = Site(folder, program, disk_mib=3072, witness=options.witness)
     try:
         with client_network(site.start()):
             outcomes = torture(site, options)

@@ -10,8 +10,8 @@ import time
 
 from faults import fault, some_node
 
-from harness.litefs_cluster import litefs_pid
-from harness.partitions import between
+from harness.litefs import litefs_pid
+from harness.network import between
 
 # Some of these durations are longer than a lease, and some are shorter.
 LONG = [0.4, 1.5, 4.0, 7.0]

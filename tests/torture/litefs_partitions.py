@@ -19,12 +19,12 @@ import nemesis
 from faults import fault
 from litefs_faults import HARMLESS
 from litefs_run import MODES, LitefsRun
+from supervised_litefs import why_not
 
 from harness import isolation
-from harness.partitions import between
+from harness.network import between
 from harness.processes import TIMEOUT_FACTOR, wait_until
 from harness.programs import newest_build
-from harness.supervised_litefs import why_not
 
 # Another node writes within so many seconds after a cut, or never.
 ELSEWHERE = 20 * TIMEOUT_FACTOR

@@ -28,10 +28,10 @@ from litefs_faults import HARMLESS, LOSING
 from litefs_judge import Verdict, strange_errors
 from report import Report, fault_windows, table
 from run import CONVERGENCE, Run
+from supervised_litefs import SupervisedLitefsCluster, why_not
 
 from harness import ROOT, Hung, isolation, run
 from harness.programs import newest_build
-from harness.supervised_litefs import SupervisedLitefsCluster, why_not
 
 # Clients of each node, one on a database in WAL mode and one with a rollback journal.
 MODES = ("wal", "delete")

@@ -6,9 +6,10 @@ import shutil
 import subprocess
 import time
 
+from supervised import REMOVED
+
 from harness.exit_codes import CANNOT_CREATE, NO_INPUT
 from harness.processes import TIMEOUT_FACTOR, wait_until
-from harness.supervised import REMOVED
 
 # One command answers within so many seconds (bounded-answer).
 ANSWER = 60
@@ -62,8 +63,8 @@ class Operator:
 
     def join(self, node, learner=False):
         """Joins with a new token, and keeps the settings of the node's configuration."""
-        others = [self.daemons.address(each) for each in self.daemons.nodes if each is not node]
-        place = ["--name", node.name, "--address", self.daemons.address(node)]
+        others = [each.mesh for each in self.daemons.nodes if each is not node]
+        place = ["--name", node.name, "--address", node.mesh]
         place += ["--config", node.config, "--replace"]
         said, end = "", time.monotonic() + DECIDED
         while time.monotonic() < end:

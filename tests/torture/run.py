@@ -33,6 +33,7 @@ from disk_faults import STILL, STILL_TABLES
 from events import Events
 from faults import FAULTS
 from report import Report, fault_windows, table
+from supervised import SupervisedCluster
 from version_faults import (
     EARLIER,
     can_leave_wal,
@@ -48,7 +49,6 @@ from harness import ROOT, isolation, run
 from harness.event_stream import Subscriber
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
-from harness.supervised import SupervisedCluster
 
 # When all faults are over: all nodes serve, and are at one position, within so many seconds.
 CONVERGENCE = 30 * TIMEOUT_FACTOR

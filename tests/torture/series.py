@@ -17,9 +17,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import supervised_litefs
 from report import spread, table
 
-from harness import ROOT, isolation, supervised_litefs
+from harness import ROOT, isolation
 from harness.programs import newest_build
 
 HERE = Path(__file__).parent

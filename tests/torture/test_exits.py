@@ -7,9 +7,8 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
+from supervised import SupervisedNode  # noqa: E402
 from version_faults import is_known_exit  # noqa: E402
-
-from harness.supervised import SupervisedNode  # noqa: E402
 
 MISSING = "12:00:00 ERROR storage: stopping to recover from the log error=its entry is missing\n"
 OTHER = "12:00:01 ERROR notify: the kernel refused a cache notification\n"
@@ -29,7 +28,7 @@ def test_a_known_exit(tmp_path, version, before_start, since_start, is_known):
     program.write_text(f"#!/bin/sh\necho 'litefs-py {version} (105d7ca)'\n")
     program.chmod(0o755)
     (tmp_path / "log").write_text(before_start + since_start)
-    node = SupervisedNode(tmp_path, program)
+    node = SupervisedNode(tmp_path.parent, tmp_path.name, program)
     node.log_start_bytes = len(before_start)
     assert is_known_exit({"program": str(program), "errors": node.errors()}) is is_known
 
@@ -39,6 +38,6 @@ def test_a_known_exit(tmp_path, version, before_start, since_start, is_known):
 )
 def test_an_exit_after_an_expected_error(tmp_path, expected, is_allowed):
     (tmp_path / "log").write_text("12:00:00 ERROR storage: applying failed error=a.db: diverged\n")
-    node = SupervisedNode(tmp_path, "litefs-py")
+    node = SupervisedNode(tmp_path.parent, tmp_path.name)
     node.expected_error = expected
     assert node.is_exit_allowed() is is_allowed

@@ -8,7 +8,7 @@ from faults import fault, some_node
 from operators import Operator
 
 from harness.exit_codes import NO_INPUT
-from harness.partitions import between
+from harness.network import between
 
 NAMES = ["long-outage", "witness-down", "witness-cut-off", "witness-replaced"]
 

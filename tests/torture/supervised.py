@@ -1,6 +1,6 @@
 """Daemons with their own configuration and network, and a supervisor that restarts them as systemd would.
 
-Use this in a process that has its own namespaces (isolation.py). They end with it, which cleans everything up.
+Use this in a process that has its own namespaces (harness/isolation.py). They end with it, which cleans everything up.
 """
 
 import json
@@ -13,11 +13,11 @@ import time
 from harness import isolation
 from harness.certificates import Authority
 from harness.cluster import Cluster
-from harness.descriptor_store import DescriptorStore
 from harness.exit_codes import CONFIG
-from harness.node import Daemon
-from harness.partitions import PartitionedNetwork
+from harness.machine import Machine
+from harness.network import Network
 from harness.processes import TIMEOUT_FACTOR, run, wait_until
+from harness.systemd import Systemd
 from harness.witness import Witness
 
 CLUSTER = "torture"
@@ -30,11 +30,12 @@ RESTART_PAUSE = 0.1
 REMOVED = CONFIG
 
 
-class SupervisedNode(Daemon):
-    def __init__(self, folder, program):
-        super().__init__(folder)
-        self.program = program
-        # The fd store, which lets applications keep their connections. It is created with the node's directory.
+class SupervisedNode(Machine):
+    """A machine, and what the supervisor knows about it."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        # The fd store, which lets applications keep their connections. The first start creates it.
         self.store = None
         # Whether the supervisor starts it when it has ended.
         self.wanted = True
@@ -82,11 +83,11 @@ class SupervisedCluster(Cluster):
 
     def __init__(self, folder, count, program, events, settings):
         names = [f"n{number}" for number in range(1, count + 2)]
-        *nodes, self.guest = (SupervisedNode(folder / name, program) for name in names)
+        self.network = Network([*names, "witness"] if count == 2 else names)
+        *nodes, self.guest = (SupervisedNode(folder, name, program, self.network) for name in names)
         super().__init__(folder, nodes)
         self.everybody = [*self.nodes, self.guest]
         self.guest.wanted = False
-        self.network = PartitionedNetwork([*names, "witness"] if count == 2 else names)
         # Two nodes get a witness, which the test starts and adds.
         self.witness = Witness.on(self.network, "witness", folder, program) if count == 2 else None
         self.program, self.events, self.settings = program, events, settings
@@ -112,15 +113,11 @@ class SupervisedCluster(Cluster):
             configuration = self.configuration(node, number, authority)
             node.config.write_text(json.dumps(configuration, indent=1))
 
-    def address(self, node):
-        return f"{self.network.address(node.name)}:4321"
-
     def configuration(self, node, number, authority):
         """The configuration is written as JSON, which is valid YAML. `join --replace` starts from that of the guest."""
         here = self.everybody if node is self.guest else self.nodes
         members = [
-            {"id": id, "name": each.name, "address": self.address(each)}
-            for id, each in enumerate(here, 1)
+            {"id": id, "name": each.name, "address": each.mesh} for id, each in enumerate(here, 1)
         ]
         tls = {"ca": "ca.crt", "cert": "node.crt", "key": "node.key"}
         tls = {key: str(node.folder / "tls" / name) for key, name in tls.items()}
@@ -167,12 +164,11 @@ class SupervisedCluster(Cluster):
             node.config.write_text(re.sub(r' *"?files"?: false,?\n', "", node.config.read_text()))
         # The kernel ends the daemon with the namespaces. A signal at the end of the starting thread would come too
         # early.
-        node.store = node.store or DescriptorStore(node.folder)
+        node.store = node.store or Systemd(node.folder / "notify.sock")
         keeping, options = node.store.inside()
-        inside = [*self.network.inside(node.name), *keeping]
         log = node.folder / "log"
         node.log_start_bytes = log.stat().st_size if log.exists() else 0
-        node.spawn(node.program, inside, preexec_fn=None, **options)
+        node.spawn(inside=keeping, preexec_fn=None, **options)
         node.killed_at = float("inf")
         self.events.add("start", node=node.name, program=str(node.program))
 
@@ -182,7 +178,7 @@ class SupervisedCluster(Cluster):
             with self.lock:
                 for node in self.everybody:
                     if node.is_alive():
-                        node.store.listen()
+                        node.store.read()
                         if time.monotonic() - node.killed_at > STUCK:
                             isolation.end_mount(node.mount)
                         continue
@@ -262,7 +258,7 @@ class SupervisedCluster(Cluster):
     def end_kept_mount(self, node):
         """Ends the mount that the fd store keeps for the next daemon of a dead node, if there is one."""
         with self.lock:
-            node.store.listen()
+            node.store.read()
             if node.store.kept:
                 isolation.end_mount(node.mount)
                 node.store.forget()

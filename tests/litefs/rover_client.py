@@ -1,7 +1,7 @@
 """An application that writes to the current primary as fast as it can, and logs each result. It is a separate
 process, so that a hanging mount cannot hang the test.
 
-    rover.py DATABASE LOG PAUSE MOUNT=API...
+    rover_client.py DATABASE LOG PAUSE MOUNT=API...
 
 Each line of the log has a state (`?` begun, `+` acknowledged, `-` refused), the row, the time, and the node or
 the error.

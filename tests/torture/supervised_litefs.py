@@ -6,10 +6,11 @@ import signal
 import time
 from datetime import datetime
 
+from supervised import SupervisedCluster
+
 from harness import isolation
-from harness.litefs_cluster import litefs_pid
+from harness.litefs import litefs_pid
 from harness.programs import find_litefs
-from harness.supervised import SupervisedCluster
 
 # Matches the colour codes in a log.
 ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
