@@ -8,6 +8,7 @@ import pytest
 
 from harness import LOG_SCHEMA, SqlError, run, shell, wait_for
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 MODES = ["delete", "truncate", "persist"]
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
@@ -325,12 +326,13 @@ def test_a_connection_switches_to_wal_while_it_keeps_its_lock(cluster, db):
     assert cluster.leader().sql(db, "SELECT count(*) FROM t") == [[120]]
 
 
-def test_a_commit_has_its_true_outcome_after_a_crash(cluster, db):
+@pytest.mark.parametrize("crashes", [3, slow(15)])
+def test_a_commit_has_its_true_outcome_after_a_crash(cluster, db, crashes):
     """The kernel resends the request that ends the journal to the next daemon, which finds the outcome in the log."""
     cluster.create(db, *LOG_SCHEMA)
     node = cluster.followers()[0]
     with cluster.writing(db, node) as (writer,):
-        for _ in range(15):
+        for _ in range(crashes):
             cluster.kill(node)
             cluster.restart(node)
             rows = len(writer.acknowledged())

@@ -12,6 +12,7 @@ from crashes import crash_before_answer
 
 from harness import SqlError
 from harness.applications import Program
+from harness.tiers import singles, slow
 
 
 @pytest.fixture(scope="module")
@@ -19,7 +20,7 @@ def settings():
     return {"journal: wal": "journal: any"}
 
 
-@pytest.mark.parametrize("mode", ["wal", "delete", "truncate", "persist"])
+@pytest.mark.parametrize("mode", ["wal", "delete", slow("truncate"), slow("persist")])
 def test_a_commit_has_its_true_outcome(cluster, db, mode):
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)")
     node = cluster.followers()[0]
@@ -58,8 +59,7 @@ CALLS = {
 }
 
 
-@pytest.mark.parametrize("call", CALLS)
-@pytest.mark.parametrize("flat", [False, True], ids=["files", "flat"])
+@singles(flat=[True, False], call=CALLS)
 def test_a_resent_file_call_succeeds(make_cluster, flat, call):
     before, code, suffixes = CALLS[call]
     cluster = make_cluster(nodes=1, flat=flat)

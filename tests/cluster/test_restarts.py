@@ -10,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from test_exclusive_use import KINDS
 
-from harness import LOG_SCHEMA, SqlError, Writer, end_process, wait_for
+from harness import LOG_SCHEMA, SqlError, end_process, wait_for
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import pairs, singles, slow
 
 ROLLBACK_MODES = ["delete", "truncate", "persist"]
-RESTARTS = 10
+ROLES = ["leader", "follower"]
 # The busy timeout of a program that waits for a lock while a daemon restarts.
 PATIENT = 30 * TIMEOUT_FACTOR
 # The other nodes wait at least so long for a crashed daemon that held the write lock.
@@ -39,14 +40,12 @@ def after_a_crash(cluster, node):
     cluster.restart(node)
 
 
-@pytest.fixture(params=[in_order, after_a_crash])
-def restart(request):
-    return request.param
+RESTARTS = [in_order, after_a_crash]
 
 
-@pytest.fixture(params=["leader", "follower"])
-def node(request, cluster):
-    return cluster.leader() if request.param == "leader" else cluster.followers()[0]
+@pytest.fixture
+def node(cluster, role):
+    return cluster.leader() if role == "leader" else cluster.followers()[0]
 
 
 def make(cluster, db, mode="wal"):
@@ -61,7 +60,7 @@ def count(client):
     return client.one("SELECT count(*) FROM t")
 
 
-@pytest.mark.parametrize("mode", ["wal", *ROLLBACK_MODES])
+@pairs(restart=RESTARTS, role=ROLES, mode=["wal", *ROLLBACK_MODES])
 def test_a_connection_survives(cluster, restart, node, db, mode):
     make(cluster, db, mode)
     with node.client(db) as client:
@@ -76,6 +75,7 @@ def test_a_connection_survives(cluster, restart, node, db, mode):
     cluster.same(db)
 
 
+@pytest.mark.parametrize("role", ROLES)
 def test_the_replay_of_a_deletion_spares_a_newer_database_of_that_name(cluster, node, db):
     make(cluster, db)
     os.unlink(node.db(db))
@@ -90,6 +90,7 @@ def test_the_replay_of_a_deletion_spares_a_newer_database_of_that_name(cluster, 
     cluster.same(db)
 
 
+@pairs(restart=RESTARTS, role=ROLES)
 def test_a_read_transaction_survives(cluster, restart, node, db):
     make(cluster, db)
     node.sql(db, "CREATE TABLE u(x)", "INSERT INTO u VALUES ('old')")
@@ -115,6 +116,7 @@ def test_a_read_transaction_survives(cluster, restart, node, db):
         assert count(reader) == ROWS + 2
 
 
+@pairs(restart=RESTARTS, role=ROLES)
 def test_a_write_transaction_survives(cluster, restart, node, db):
     make(cluster, db)
     with node.client(db) as writer, node.client(db, PATIENT) as waiting:
@@ -165,6 +167,7 @@ def test_a_transaction_survives_a_crash_of_the_leader(cluster, db, is_late):
     assert len(other.sql(db, "SELECT x FROM t")) == ROWS + 1 + committed
 
 
+@singles(restart=RESTARTS, role=ROLES)
 def test_a_transaction_larger_than_the_cache_survives(cluster, restart, node, db):
     make(cluster, db)
     with node.client(db) as writer:
@@ -179,12 +182,12 @@ def test_a_transaction_larger_than_the_cache_survives(cluster, restart, node, db
     cluster.same(db)
 
 
-@pytest.mark.parametrize("begin", KINDS.values(), ids=KINDS)
-def test_a_transaction_in_exclusive_mode_survives(cluster, restart, node, db, begin):
+@pairs(restart=RESTARTS, role=ROLES, kind=KINDS)
+def test_a_transaction_in_exclusive_mode_survives(cluster, restart, node, db, kind):
     """The transaction requests no new lock, and the previous daemon has seen only some of its frames."""
     make(cluster, db)
     with node.client(db) as writer:
-        for statement in ["PRAGMA cache_size=10", *begin]:
+        for statement in ["PRAGMA cache_size=10", *KINDS[kind]]:
             writer.run(statement)
         for number in range(3):
             writer.run("INSERT INTO t VALUES (?)", number)
@@ -200,7 +203,7 @@ def test_a_transaction_in_exclusive_mode_survives(cluster, restart, node, db, be
     assert node.sql(db, "SELECT count(*) FROM t") == [[ROWS + 3 * 51]]
 
 
-@pytest.mark.parametrize("mode", ROLLBACK_MODES)
+@singles(role=ROLES, mode=ROLLBACK_MODES)
 def test_a_restart_waits_for_a_rollback_journal(cluster, node, db, mode):
     make(cluster, db, mode)
     with node.client(db) as writer:
@@ -216,7 +219,7 @@ def test_a_restart_waits_for_a_rollback_journal(cluster, node, db, mode):
     cluster.same(db)
 
 
-@pytest.mark.parametrize("mode", ROLLBACK_MODES)
+@singles(role=ROLES, mode=ROLLBACK_MODES)
 def test_a_crash_rolls_back_a_transaction_with_a_journal(cluster, node, db, mode):
     make(cluster, db, mode)
     with node.client(db) as writer:
@@ -236,6 +239,7 @@ def test_a_crash_rolls_back_a_transaction_with_a_journal(cluster, node, db, mode
     cluster.same(db)
 
 
+@pytest.mark.parametrize("role", ROLES)
 def test_a_crash_rolls_back_a_journal_transaction_in_exclusive_mode(cluster, node, db):
     """The program has committed before, without releasing its lock."""
     make(cluster, db, "delete")
@@ -254,6 +258,7 @@ def test_a_crash_rolls_back_a_journal_transaction_in_exclusive_mode(cluster, nod
     assert node.sql(db, "PRAGMA integrity_check") == [["ok"]]
 
 
+@singles(restart=RESTARTS, role=ROLES)
 def test_a_mapped_database_survives(cluster, restart, node, db):
     make(cluster, db)
     with node.client(db) as client:
@@ -267,32 +272,44 @@ def test_a_mapped_database_survives(cluster, restart, node, db):
         assert client.one("PRAGMA integrity_check") == "ok"
 
 
-@pytest.mark.parametrize("mode", ["wal", "delete"])
-def test_many_restarts_under_load(cluster, restart, node, db, tmp_path, mode):
-    leads = node is cluster.leader()
+def restart_under_load(cluster, writers, rounds, restart_one):
+    """Every writer commits between two restarts. Returns the result of each call of `restart_one`."""
+    results = []
+    for _ in range(rounds):
+        now = time.time()
+        wait_for(lambda: all(one.after(now) for one in writers), 30, "a commit of each writer")
+        results.append(restart_one())
+    return results
+
+
+@pytest.mark.parametrize("rounds", [3, slow(10)])
+@pairs(restart=RESTARTS, role=ROLES, mode=["wal", "delete"])
+def test_many_restarts_under_load(cluster, restart, role, node, db, mode, rounds):
+    """A restart fails no statement, except in the cases that docs/reference/databases.md names for a crash."""
+
+    def may_fail_a_transaction():
+        leader = cluster.leader()
+        victim, began = leader if role == "leader" else node, time.monotonic()
+        restart(cluster, victim)
+        is_late = time.monotonic() - began >= LOCK_KEPT_SECONDS
+        return restart is after_a_crash and (mode != "wal" or victim is leader or is_late)
+
     cluster.create(db, f"PRAGMA journal_mode={mode}", *LOG_SCHEMA)
-    writers = [
-        Writer(one.db(db), one.name, tmp_path / one.name, timeout=PATIENT) for one in cluster.nodes
-    ]
-    crashes = RESTARTS * (restart is after_a_crash)
-    try:
-        for _ in range(RESTARTS):
-            before = {writer.who: len(writer.acknowledged()) for writer in writers}
-            wait_for(
-                lambda before=before: all(
-                    len(writer.acknowledged()) > before[writer.who] for writer in writers
-                ),
-                30,
-                "a commit of each writer",
-            )
-            restart(cluster, cluster.leader() if leads else node)
-    finally:
-        for writer in writers:
-            writer.stop()
+    with cluster.writing(db, *cluster.nodes, timeout=PATIENT) as writers:
+        excused = sum(restart_under_load(cluster, writers, rounds, may_fail_a_transaction))
     for writer in writers:
-        # A crash can fail open transactions (docs/reference/databases.md). With a rollback journal, their changes go with the
-        # daemon. If the next daemon needs more than 0.4 s, it competes with the next holder of the lock.
-        assert len(writer.failures()) <= crashes, writer.failures()
+        assert len(writer.failures()) <= excused, writer.failures()
+    cluster.check_log(db, writers)
+
+
+@pytest.mark.parametrize("rounds", [3, slow(20)])
+@pytest.mark.parametrize("role", ROLES)
+def test_crashes_fail_no_writer_if_no_other_node_writes(cluster, node, db, rounds):
+    """However late the next daemon is, no other node has taken the write lock."""
+    cluster.create(db, "PRAGMA journal_mode=wal", *LOG_SCHEMA)
+    with cluster.writing(db, node, node, timeout=PATIENT) as writers:
+        restart_under_load(cluster, writers, rounds, lambda: after_a_crash(cluster, node))
+    assert [writer.failures() for writer in writers] == [[], []]
     cluster.check_log(db, writers)
 
 
@@ -321,6 +338,7 @@ def test_a_commit_in_flight_is_answered_with_its_outcome(cluster, db):
     cluster.same(db)
 
 
+@pytest.mark.parametrize("role", ROLES)
 def test_a_daemon_can_be_killed_while_it_resumes(cluster, node, db):
     """Nine daemons in a row are killed at random moments. The tenth resumes from the state that the first one left."""
     make(cluster, db)

@@ -9,6 +9,7 @@ import pytest
 
 from harness import run, shell, wait_for
 from harness.processes import helper_of
+from harness.tiers import pairs
 
 TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
 
@@ -120,9 +121,7 @@ def test_records_that_two_nodes_lock_are_both_updated(programs, settle, set_asid
     assert set_aside(c, "records") == []
 
 
-@pytest.mark.parametrize("lock", ["flock", "lockf"])
-@pytest.mark.parametrize("locked", ["counter", "another"])
-@pytest.mark.parametrize("is_mapped", [True, False], ids=["mapped", "written"])
+@pairs(lock=["flock", "lockf"], locked=["counter", "another"], is_mapped=[True, False])
 def test_a_lock_protects_a_file_that_stays_open(programs, settle, lock, locked, is_mapped):
     """lock-protects: two nodes count in turns, and neither syncs nor closes the counter."""
     a, b, c = programs

@@ -79,14 +79,23 @@ def has_random(program, name, size):
     return program(f"open({name!r}, 'rb').read() == random.Random({name!r}).randbytes({size})")
 
 
+def write_in_one_version(program, name, content):
+    """A named file is written back if writing takes 2 s. If that happens near the end of a block, the rest of the block
+    is a small change, which goes into the tree (`is_worth_a_block`). A file without a name is not written back."""
+    program(f"""
+        with open(os.open('.', os.O_TMPFILE | os.O_WRONLY, 0o644), 'wb') as file:
+            file.write({content}); file.flush()
+            os.link(str(file.fileno()), {name!r}, src_dir_fd=os.open('/proc/self/fd', os.O_PATH))""")
+
+
 def test_content_is_stored_once_and_outside_the_tree(cluster, programs, settle):
     a, b, _ = programs
     size, pages = 9 * MIB + 5, a.node.databases(tree=True)[TREE]["pages"]
-    write_random(a, "f", size)
-    # Rule 63: close has returned.
+    write_in_one_version(a, "f", f"random.Random('f').randbytes({size})")
+    # Rule 63: the file has been published.
     assert sum(len(blocks_of(node)) for node in cluster.nodes) >= 2 * 3
     settle()
-    b("shutil.copy('f', 'copy')")
+    write_in_one_version(b, "copy", "open('f', 'rb').read()")
     settle()
     assert all(has_random(program, "f", size) for program in programs)
     assert a("open('copy', 'rb').read() == open('f', 'rb').read()")

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from harness import wait_for
+from harness.tiers import slow
 
 TREE = ".litefs-files"
 
@@ -43,7 +44,7 @@ def generated_step(chance):
     )
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
 def test_generated_steps_behave_as_on_a_local_disk(programs, program_in, tmp_path, seed):
     chance, plain = random.Random(seed), program_in(tmp_path)
     for number in range(1, 201):

@@ -25,6 +25,7 @@ from file_calls import KEEP_SIZE, PUNCH_HOLE
 
 from harness.guards import running
 from harness.processes import TIMEOUT_FACTOR, wait_until
+from harness.tiers import slow
 
 DATABASES = ["a", "b", "c"]
 COMPANIONS = ["-wal", "-shm", "-journal"]
@@ -432,7 +433,7 @@ def take_steps(model, seed, count):
     model.compare()
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [slow(0), slow(1), 2, 3])
 def test_sqlite_and_file_calls_behave_as_in_a_plain_directory(model, seed):
     """database-is-a-file: odd seeds run in a sticky folder, and every third one in that of an application."""
     take_steps(model, seed, 50)
