@@ -7,17 +7,14 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use crate::error::{SeedError, failed};
-use litefs_py_base::text;
+use litefs_py_base::{config, text};
 use litefs_py_guard::{belongs_to_the_machine, normalize};
 
 fn read(file: &Path) -> Result<Vec<Value>, SeedError> {
     let wrong = |why: String| SeedError::Input(format!("{}: {why}", file.display()));
     let bytes = std::fs::read(file).map_err(failed("read", file))?;
     let text = text::decode(&bytes).map_err(|error| wrong(error.to_string()))?;
-    let budget = serde_saphyr::budget! { enforce_alias_anchor_ratio: false };
-    let options = serde_saphyr::options! { with_snippet: false, budget: budget };
-    serde_saphyr::from_str_multiple_with_options(&text, options)
-        .map_err(|error| wrong(error.to_string()))
+    config::parse_documents(&text).map_err(|error| wrong(error.to_string()))
 }
 
 /// The items of a list, or a single value.

@@ -11,9 +11,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::Config;
 use super::parse::{ConfigError, nearest, read};
 use super::shared::hide_tokens;
-use super::{Config, show};
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
 pub const LIVE: [&str; 14] = [
@@ -256,7 +256,7 @@ fn set(config: &Config, key: &str, value: Value) -> Result<Config, SettingError>
         }
     }
     let invalid = |why| SettingError::Invalid { key: key.to_owned(), why };
-    let text = show(&tree).map_err(|error| invalid(error.to_string()))?;
+    let text = serde_saphyr::to_string(&tree).map_err(|error| invalid(error.to_string()))?;
     read(&text).map_err(|ConfigError(problems)| {
         let why = problems.into_iter().next().map(|problem| problem.message);
         invalid(why.unwrap_or_default())

@@ -2,10 +2,12 @@
 
 use std::fmt;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 use super::Config;
+use super::erased::{Reader, Seed, erase};
 
 /// The largest configuration, in bytes.
 const MAX_LEN: usize = 1 << 20;
@@ -50,17 +52,57 @@ pub(super) fn read(text: &str) -> Result<Config, ConfigError> {
 
 /// Parses any YAML. Errors name the line and say what to change.
 pub fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
-    let one = |at, message| ConfigError(vec![Problem { at, message }]);
+    let mut value = None;
+    parse_into(text, &mut |source| {
+        value = Some(T::deserialize(Reader(source))?);
+        Ok(())
+    })?;
+    value.ok_or_else(|| one(None, "the configuration is empty".to_owned()))
+}
+
+fn one(at: Option<(u64, u64)>, message: String) -> ConfigError {
+    ConfigError(vec![Problem { at, message }])
+}
+
+/// Has no type parameter, so that the parser is compiled only in this crate.
+#[inline(never)]
+fn parse_into(text: &str, seed: Seed<'_>) -> Result<(), ConfigError> {
     if text.len() > MAX_LEN {
         return Err(one(None, format!("the configuration is longer than {MAX_LEN} bytes")));
     }
     let options = serde_saphyr::options! { with_snippet: false };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
+    let parsed = serde_saphyr::with_deserializer_from_str_with_options(text, options, |parser| {
+        erase(parser, seed)
+    });
+    parsed.map_err(|error| {
         let at = error.location().filter(|at| at.line() > 0);
         let line = at.and_then(|at| text.lines().nth(usize::try_from(at.line()).ok()? - 1));
         let pasted = line.and_then(pasted).map(str::to_owned);
         one(at.map(|at| (at.line(), at.column())), pasted.unwrap_or_else(|| explain(&error)))
     })
+}
+
+/// Parses all documents of a YAML file that another program defines, such as a Compose file. It may have any number of
+/// aliases for each anchor.
+pub fn parse_documents(text: &str) -> Result<Vec<Value>, ConfigError> {
+    struct Document(Value);
+
+    impl<'de> Deserialize<'de> for Document {
+        fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
+            let mut value = Value::Null;
+            erase(parser, &mut |source| {
+                value = Value::deserialize(Reader(source))?;
+                Ok(())
+            })?;
+            Ok(Self(value))
+        }
+    }
+
+    let budget = serde_saphyr::budget! { enforce_alias_anchor_ratio: false };
+    let options = serde_saphyr::options! { with_snippet: false, budget: budget };
+    let documents = serde_saphyr::from_str_multiple_with_options::<Document, Vec<_>>(text, options)
+        .map_err(|error| one(None, error.to_string()))?;
+    Ok(documents.into_iter().map(|document| document.0).collect())
 }
 
 /// Finds characters that were copied from editors, web pages or chats, and that users do not
@@ -87,7 +129,7 @@ fn pasted(line: &str) -> Option<&'static str> {
 ///
 /// # Errors
 /// When a path is not UTF-8.
-pub fn show(config: &impl Serialize) -> Result<String, serde_saphyr::ser::Error> {
+pub fn show(config: &Config) -> Result<String, serde_saphyr::ser::Error> {
     serde_saphyr::to_string(config)
 }
 
@@ -99,7 +141,7 @@ pub fn show_changed(config: &Config) -> Result<String, ShowError> {
     let defaults = Config::new("", 0, Vec::new());
     let mut changed = serde_json::to_value(config)?;
     without(&mut changed, &serde_json::to_value(&defaults)?);
-    Ok(show(&changed)?)
+    Ok(serde_saphyr::to_string(&changed)?)
 }
 
 /// Why a configuration cannot be written as text.
@@ -112,7 +154,7 @@ pub enum ShowError {
 }
 
 /// Removes values that are equal in both.
-fn without(value: &mut serde_json::Value, same: &serde_json::Value) {
+fn without(value: &mut Value, same: &Value) {
     let (Some(keys), Some(others)) = (value.as_object_mut(), same.as_object()) else { return };
     keys.retain(|key, value| {
         let other = others.get(key);
