@@ -51,8 +51,14 @@ def emulator(machine: str) -> list[str]:
     return [found]
 
 
-def static_program():
-    """Returns the program that `make static` builds, or the one that LITEFS_PY_STATIC names."""
+def packaged_program() -> Path:
+    """Returns the program that `make static` builds, or the one that LITEFS_PY_STATIC names.
+
+    For tests, LITEFS_PY_DYNAMIC can name an ordinary build instead. Its package runs only where the C library is at least as
+    new as this machine's.
+    """
+    if dynamic := os.environ.get("LITEFS_PY_DYNAMIC"):
+        return Path(dynamic)
     built = ROOT / "target" / f"{MACHINE}-unknown-linux-musl" / "dist" / "litefs-py"
     program = Path(os.environ.get("LITEFS_PY_STATIC", built))
     check_static(program, MACHINE)
@@ -87,6 +93,15 @@ def dynamic_libraries(program):
         ["readelf", "--dynamic", program], capture_output=True, text=True, check=True
     )
     return re.findall(r"\(NEEDED\).*\[(.+)\]", told.stdout)
+
+
+def library_files(program: Path) -> dict[str, tuple[bytes, int]]:
+    """Returns the content and the mode of the loader and of each library of a program. A static one has none."""
+    if not dynamic_libraries(program):
+        return {}
+    listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=True).stdout
+    paths = re.findall(r"(/\S+) \(0x", listed)
+    return {path.lstrip("/"): (Path(path).read_bytes(), 0o755) for path in paths}
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from common import (
     litefs_files,
     made_whole,
     named,
-    static_program,
+    packaged_program,
     time_of_the_source,
     version,
 )
@@ -116,7 +116,7 @@ def write_control(root, full_version):
 
 
 def fill(root, full_version):
-    program = static_program()
+    program = packaged_program()
     install(program, root, "usr/bin/litefs-py", 0o755)
     for unit in UNITS:
         install(HERE / unit, root, f"usr/lib/systemd/system/{unit}")

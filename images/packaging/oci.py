@@ -25,10 +25,11 @@ from common import (
     MACHINE,
     architecture,
     build_litefs,
+    library_files,
     litefs_files,
     made_whole,
     named,
-    static_program,
+    packaged_program,
     time_of_the_source,
     version,
 )
@@ -90,6 +91,7 @@ def layer(program, seconds, engine=()):
     files = {name: (text.encode(), 0o644) for name, text in DESCRIBED["files"].items()}
     files[DESCRIBED["certificates"]] = (certificates(), 0o644)
     files[DESCRIBED["program"]] = (program.read_bytes(), 0o755)
+    files.update(library_files(program))
     files.update(engine)
     parents = {str(parent): "755" for name in files for parent in Path(name).parents[:-1]}
     packed = io.BytesIO()
@@ -155,7 +157,7 @@ def blob(described):
 def make():
     seconds = time_of_the_source()
     created = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    files = layer(static_program(), seconds, engine_files())
+    files = layer(packaged_program(), seconds, engine_files())
     diff_id = f"sha256:{hashlib.sha256(files).hexdigest()}"
     layout = Layout()
     manifest = {

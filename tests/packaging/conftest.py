@@ -2,6 +2,7 @@
 
 pytest tests/packaging          needs `make static` for the packages; root and /dev/fuse to start them
 LITEFS_PY_STATIC=/path          another static program
+LITEFS_PY_DYNAMIC=/path         an ordinary build, as in `make verify`
 """
 
 import os
@@ -31,18 +32,18 @@ SCENARIOS = sorted(
 
 
 @pytest.fixture(scope="session")
-def static_program():
+def packaged_program():
     """What the packages are made from."""
     import common
 
     try:
-        return common.static_program()
+        return common.packaged_program()
     except SystemExit as missing:
         pytest.skip(str(missing))
 
 
 @pytest.fixture(scope="session")
-def image(static_program):
+def image(packaged_program):
     """The container image."""
     from containers import make_image
 

@@ -43,7 +43,7 @@ def make(*options):
 
 
 @pytest.fixture(scope="module")
-def package(static_program):
+def package(packaged_program):
     need("dpkg-deb", "readelf")
     return make()
 
@@ -115,11 +115,12 @@ def test_the_same_source_makes_the_same_package(package):
     assert make().read_bytes() == before
 
 
-def test_a_program_for_another_architecture_is_refused(static_program):
+def test_a_program_for_another_architecture_is_refused(packaged_program):
     import common
 
     (other,) = set(common.ARCHITECTURES) - {common.HOST}
-    environment = {**os.environ, "LITEFS_PY_STATIC": str(static_program), "LITEFS_PY_ARCH": other}
+    environment = {**os.environ, "LITEFS_PY_STATIC": str(packaged_program), "LITEFS_PY_ARCH": other}
+    environment.pop("LITEFS_PY_DYNAMIC", None)
     done = run(*MAKE, check=False, env=environment)
     assert done.returncode == 1 and f"is no program for {other}" in done.stderr
 

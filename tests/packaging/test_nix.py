@@ -159,23 +159,23 @@ def test_every_machine_finishes_an_upgrade_after_its_reboot(evaluate):
     assert "litefs-py-seed" not in told["services"] and told["paths"] == {}
 
 
-def test_the_file_of_the_template_makes_a_seed(static_program, tmp_path):
+def test_the_file_of_the_template_makes_a_seed(packaged_program, tmp_path):
     shutil.copytree(ROOT / "nixos/examples/fleet", tmp_path / "fleet")
     secrets = tmp_path / "secrets"
     secrets.mkdir()
     (secrets / "aws").write_text("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")
     (secrets / "backup.key").write_bytes(base64.encodebytes(os.urandom(32)))
-    run(static_program, "seed", tmp_path / "fleet/cluster.yml", "--output", secrets / "seed")
+    run(packaged_program, "seed", tmp_path / "fleet/cluster.yml", "--output", secrets / "seed")
     seed = json.loads((secrets / "seed/litefs-py.seed").read_text())
     assert [machine["name"] for machine in seed["machines"]] == ["n1", "n2", "n3"]
 
 
-def test_the_declarative_example_evaluates(evaluate, static_program, tmp_path):
+def test_the_declarative_example_evaluates(evaluate, packaged_program, tmp_path):
     told = evaluate(f"(import {DECLARATIVE})")
     assert told["failed"] == []
     config = tmp_path / "config.yml"
     config.write_text(json.dumps(told["configuration"]))
-    command = [static_program, "config", "check", config]
+    command = [packaged_program, "config", "check", config]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)
     assert done.returncode == 0, done.stderr
 

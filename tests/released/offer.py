@@ -304,7 +304,7 @@ def debian(program):
         stand_in = Path(folder) / "litefs-py"
         stand_in.write_text(f'#!/bin/sh\nexec "{Path(program).resolve()}" "$@"\n')
         stand_in.chmod(0o755)
-        deb.static_program = lambda: stand_in
+        deb.packaged_program = lambda: stand_in
         deb.architecture = lambda: "any"
         root = Path(folder) / "root"
         root.mkdir()

@@ -21,7 +21,7 @@ LOGS = ROOT / "target" / "test-logs"
 LITEFS = ROOT / "target" / "tools" / "bin" / "litefs"
 
 # So many tests run at the same time. Most tests of real nodes wait more than they compute.
-SLOTS = 4
+SLOTS = 5
 # So many steps compute in the background at the same time.
 BACKGROUND_STEPS = 2
 # When no step has ended for so many seconds, those that run are named.
@@ -38,8 +38,6 @@ class Step:
     environment: dict[str, str] = field(default_factory=dict)
     # Where its commands run.
     folder: Path = ROOT
-    # Why this machine cannot run it; empty if it can.
-    skip: str = ""
     # The steps that must have passed before it begins.
     needs: tuple[str, ...] = ()
     # How many tests it runs at the same time.
@@ -106,17 +104,13 @@ def run_step(step: Step, logs: Path = LOGS) -> Result:
     """Runs it, counts its tests, and prints how it ended."""
     log, began = log_of(step.name, logs), time.monotonic()
     log.with_suffix(".xml").unlink(missing_ok=True)
-    if step.skip:
-        log.write_text(f"skipped: {step.skip}\n")
-        counts, cpu_seconds = Counts(skipped=1, skips=[(step.name, step.skip)]), 0.0
-    else:
-        is_good, cpu_seconds = run_commands(step, log)
-        counts = step.count(log)
-        if not is_good and not counts.failed:
-            counts.passed = 0 if step.count is count_one else counts.passed
-            counts.failed, counts.failures = 1, [(step.name, last_lines(log, 2))]
-        elif counts == Counts() and step.count is not count_nothing:
-            counts.failed, counts.failures = 1, [(step.name, "it ran no test")]
+    is_good, cpu_seconds = run_commands(step, log)
+    counts = step.count(log)
+    if not is_good and not counts.failed:
+        counts.passed = 0 if step.count is count_one else counts.passed
+        counts.failed, counts.failures = 1, [(step.name, last_lines(log, 2))]
+    elif counts == Counts() and step.count is not count_nothing:
+        counts.failed, counts.failures = 1, [(step.name, "it ran no test")]
     fail_unlisted_skips(step.name, counts, AllowedSkips.parse((ROOT / SKIPS_FILE).read_text()))
     seconds = time.monotonic() - began
     temporary = temporary_of(step.name)
@@ -126,7 +120,7 @@ def run_step(step: Step, logs: Path = LOGS) -> Result:
             end += f"\nThe files of its tests are kept in {temporary}."
     else:
         shutil.rmtree(temporary, ignore_errors=True)
-        end = f"skipped: {step.skip}" if step.skip else f"passed, {seconds:.0f} s"
+        end = f"passed, {seconds:.0f} s"
     print(f"{step.name:<16} {end}", flush=True)
     return Result(step.name, counts, seconds, cpu_seconds)
 

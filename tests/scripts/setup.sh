@@ -18,7 +18,7 @@
 #     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
 #     static  the target of static programs, and a C compiler for it
 #     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig
-#     packages  `static`, and what packages are built and tried with
+#     packages  what packages are built and tried with
 #     images  what the disk image is made of, and started with
 #     nix     deadnix and nixfmt in target/tools
 #     deny    cargo-deny in target/tools
@@ -28,11 +28,18 @@
 #     applications  Gitea, ChromaDB and Prometheus in target/tools; Gitea needs micromamba
 #     real    Gitea, PocketBase and Wagtail in target/tools, for the benchmark
 #
+# Tools, and whatever else does not depend on our source, are kept in $XDG_CACHE_HOME/litefs-py or ~/.cache/litefs-py under
+# their versions, and target has links to them. That directory can be deleted at any time.
+#
 # Tools that are written in Rust come from conda-forge if the machine has micromamba. Otherwise they are compiled,
 # which takes some minutes. The parts from `web` to `images` only warn about what they cannot install; the tests that
 # need it then fail.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+
+CACHE=${XDG_CACHE_HOME:-~/.cache}/litefs-py
+# The scripts that fill these directories of target put versions or hashes into the names of their entries.
+KEPT=(debian dependencies django earlier litestream pythons sqlite-programs tools/litefs)
 
 CARGO_DENY=0.19.0
 NEXTEST=0.9.132
@@ -51,6 +58,40 @@ say() { printf 'setup: %s\n' "$*"; }
 fail() {
     printf 'setup: %s\n' "$*" >&2
     exit 1
+}
+
+# Without a cache directory that can be written, everything stays below target.
+link_cache() {
+    local name
+    if ! mkdir -p "$CACHE/tools" 2>/dev/null || [[ ! -w $CACHE ]]; then
+        CACHE=$PWD/target/cache
+    fi
+    mkdir -p target/tools/bin
+    for name in "${KEPT[@]}"; do
+        mkdir -p "$CACHE/$name"
+        [[ -e target/$name ]] || ln -sfn "$CACHE/$name" "target/$name"
+    done
+}
+
+# Links target/tools/$1 to the cache's directory for its version $2. The other arguments are a command that fills the
+# directory, and gets its path as the last argument. It runs once, even if several checkouts ask at the same time.
+cached() {
+    local name=$1 folder=$CACHE/tools/$1-$2
+    shift 2
+    (
+        flock 9
+        [[ -e $folder/.complete ]] && exit
+        say "installing ${folder##*/}"
+        rm -rf "$folder"
+        "$@" "$folder" && touch "$folder/.complete"
+    ) 9>"$folder.lock" || return
+    [[ -L target/tools/$name ]] || rm -rf "target/tools/$name"
+    ln -sfn "$folder" "target/tools/$name"
+}
+
+# The same for a directory whose program bin/$1 also belongs into target/tools/bin.
+cached_program() {
+    cached "$@" && ln -sfn "../$1/bin/$1" "target/tools/bin/$1"
 }
 
 # Installs Debian packages. It waits while another apt is running, because the build would differ without them.
@@ -187,24 +228,32 @@ setup_demo() {
     require demo "${lacking[@]}"
 }
 
-# An environment of Python in the directory $1, with the requirements in the file $2.
-venv() {
-    local folder=$1 requirements=$2 wanted
-    wanted=$(sha256sum <"$requirements")
-    [[ -x $folder/bin/python && $(cat "$folder/.requirements" 2>/dev/null) == "$wanted" ]] && return
-    say "making $folder with $requirements"
-    if command -v uv >/dev/null; then
-        uv venv --quiet --allow-existing "$folder"
-        uv pip install --quiet --python "$folder/bin/python" -r "$requirements"
-    else
-        python3 -m venv "$folder"
-        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check -r "$requirements"
-    fi
-    printf '%s\n' "$wanted" >"$folder/.requirements"
+python_version() { python3 -c 'import platform; print("python" + platform.python_version())'; }
+
+# Makes an environment of Python in the last argument. The others are for pip.
+pip_into() {
+    local folder=${*: -1}
+    python3 -m venv "$folder" &&
+        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check "${@:1:$#-1}"
+}
+
+# An environment of Python in target/tools/$1, with the requirements in the file $2.
+cached_venv() {
+    cached "$1" "$(python_version)-$(sha256sum <"$2" | cut -c1-12)" pip_into -r "$2"
 }
 
 setup_python() {
-    venv .venv tests/requirements.txt
+    local wanted
+    wanted=$(sha256sum <tests/requirements.txt)
+    [[ -x .venv/bin/python && $(cat .venv/.requirements 2>/dev/null) == "$wanted" ]] && return
+    say "making .venv with tests/requirements.txt"
+    if has uv; then
+        uv venv --quiet --allow-existing .venv
+        uv pip install --quiet --python .venv/bin/python -r tests/requirements.txt
+    else
+        pip_into -r tests/requirements.txt .venv
+    fi
+    printf '%s\n' "$wanted" >.venv/.requirements
 }
 
 setup_uv() {
@@ -213,9 +262,7 @@ setup_uv() {
     [[ -x python/.venv/bin/python && $(cat python/.venv/.locked 2>/dev/null) == "$wanted" ]] && return
     uv=$(command -v uv || true)
     if [[ -z $uv ]]; then
-        say "uv into target/tools/uv"
-        python3 -m venv target/tools/uv
-        target/tools/uv/bin/python -m pip install --quiet --disable-pip-version-check uv
+        cached uv "$(python_version)" pip_into uv
         uv=target/tools/uv/bin/uv
     fi
     say "making python/.venv of python/uv.lock"
@@ -243,27 +290,20 @@ setup_litefs() {
     local built
     command -v go >/dev/null || optional golang-go
     if built=$(python3 python/litefs-py/build_litefs.py); then
-        mkdir -p target/tools/bin
-        [[ $built -ef target/tools/bin/litefs ]] || ln -f "$built" target/tools/bin/litefs
+        ln -sfn "$built" target/tools/bin/litefs
     else
         say "missing: LiteFS. Install Go 1.21 or later, or put litefs on PATH."
     fi
 }
 
-# Packages of conda-forge, in the directory target/tools/$1.
-conda() {
-    local folder=$PWD/target/tools/$1
-    shift
-    [[ $(cat "$folder/.packages" 2>/dev/null) == "$*" ]] && return
-    say "micromamba create $*"
-    rm -rf "$folder"
-    micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$@" >/dev/null
-    echo "$*" >"$folder/.packages"
+# Installs packages of conda-forge into the last argument.
+conda_into() {
+    micromamba create --quiet --yes --prefix "${*: -1}" --override-channels --channel conda-forge "${@:1:$#-1}" >/dev/null
 }
 
 setup_s3() {
     if command -v micromamba >/dev/null; then
-        conda minio "minio-server=$MINIO_SERVER" "minio-client=$MINIO_CLIENT"
+        cached minio "$MINIO_SERVER-$MINIO_CLIENT" conda_into "minio-server=$MINIO_SERVER" "minio-client=$MINIO_CLIENT"
     elif ! command -v minio >/dev/null; then
         say "missing: MinIO. Install micromamba, or put minio and mc on PATH."
     fi
@@ -310,35 +350,28 @@ setup_static() {
 
 setup_aarch64() {
     static_target aarch64
-    [[ $(uname -m) == aarch64 || -x target/tools/zig/bin/cargo-zigbuild ]] && return
-    say "Zig and cargo-zigbuild into target/tools/zig (440 MB)"
-    if ! python3 -m venv target/tools/zig ||
-        ! target/tools/zig/bin/python -m pip install --quiet --disable-pip-version-check \
-            "ziglang==$ZIG" "cargo-zigbuild==$ZIGBUILD"; then
+    [[ $(uname -m) == aarch64 ]] && return
+    cached zig "$ZIG-$ZIGBUILD-$(python_version)" pip_into "ziglang==$ZIG" "cargo-zigbuild==$ZIGBUILD" ||
         say "no Zig: no program for aarch64"
-    fi
 }
 
 setup_packages() {
     local missing
-    setup_static
     mapfile -t missing < <(trying_missing)
     optional "${missing[@]}"
-    PATH="$PATH:target/tools/bin" command -v promtool >/dev/null || unpack_prometheus promtool
+    prometheus_program promtool
 }
 
 # Installing Debian's package would start a Prometheus server, so only the program $1 is taken from it.
+prometheus_program() {
+    has "$1" && return
+    cached_program "$1" "debian-$(cut -d. -f1 /etc/debian_version 2>/dev/null | tr / -)" unpack_prometheus "$1" ||
+        say "missing: $1. The tests that need it cannot run."
+}
+
 unpack_prometheus() {
-    local program=$1 folder=target/tools/prometheus
-    say "$program of Debian's package prometheus into target/tools"
-    rm -rf "$folder"
-    mkdir -p "$folder" target/tools/bin
-    if (cd "$folder" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x ./*.deb .); then
-        mv "$folder/usr/bin/$program" target/tools/bin/
-    else
-        say "missing: $program. The tests that need it cannot run."
-    fi
-    rm -rf "$folder"
+    mkdir -p "$2/bin" && cd "$2" && apt-get download -qq -o APT::Sandbox::User=root prometheus &&
+        dpkg-deb -x ./*.deb package && mv "package/usr/bin/$1" bin/ && rm -r package ./*.deb
 }
 
 setup_images() {
@@ -357,24 +390,18 @@ optional() {
     say "missing: $* (Debian's names). The tests that need them cannot run."
 }
 
-# A program of crates.io, in target/tools/bin. It runs for seconds, so it is not worth optimising.
+# The program $1 of the crate $2 in version $3. It runs for seconds, so it is not worth optimising.
 crate() {
-    local program=$1 crate=$2 version=$3
-    grep -qs "^\"$crate $version " target/tools/.crates.toml && return
-    say "building $program $version into target/tools"
-    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --debug --locked --root target/tools --version "$version" "$crate"
+    CARGO_PROFILE_DEV_DEBUG=false cached_program "$1" "$3" cargo install --quiet --debug --locked --version "$3" "$2" --root
 }
 
 # The same for a program that conda-forge has under the name of its crate, in the same version.
 prebuilt() {
-    local program=$1 version=$2
-    if ! command -v micromamba >/dev/null; then
-        crate "$program" "$program" "$version"
-        return
+    if has micromamba; then
+        cached_program "$1" "$2" conda_into "$1=$2"
+    else
+        crate "$1" "$1" "$2"
     fi
-    conda "$program" "$program=$version"
-    mkdir -p target/tools/bin
-    ln -sf "../$program/bin/$program" "target/tools/bin/$program"
 }
 
 setup_nextest() {
@@ -407,7 +434,7 @@ setup_gluster() {
 
 install_gitea() {
     if command -v micromamba >/dev/null; then
-        conda gitea "gitea=$GITEA"
+        cached gitea "$GITEA" conda_into "gitea=$GITEA"
     elif ! command -v gitea >/dev/null; then
         say "missing: Gitea. Install micromamba, or put gitea on PATH."
     fi
@@ -416,27 +443,25 @@ install_gitea() {
 setup_real() {
     command -v go >/dev/null || optional golang-go
     install_gitea
-    venv target/tools/wagtail tests/bench/requirements.txt
-    [[ -x target/tools/pocketbase/base ]] && return
-    say "building PocketBase $POCKETBASE"
-    GOBIN=$PWD/target/tools/pocketbase go install "github.com/pocketbase/pocketbase/examples/base@v$POCKETBASE" ||
-        say "missing: PocketBase, which needs a recent Go."
+    cached_venv wagtail tests/bench/requirements.txt
+    cached pocketbase "$POCKETBASE" build_pocketbase || say "missing: PocketBase, which needs a recent Go."
+}
+
+build_pocketbase() {
+    GOBIN=$1 go install "github.com/pocketbase/pocketbase/examples/base@v$POCKETBASE"
 }
 
 setup_applications() {
     command -v go >/dev/null || optional golang-go
     install_gitea
-    venv target/tools/chromadb tests/applications/requirements.txt
-    PATH="$PATH:target/tools/bin" command -v prometheus >/dev/null || unpack_prometheus prometheus
+    cached_venv chromadb tests/applications/requirements.txt
+    prometheus_program prometheus
 }
 
-(($# > 0)) || set -- system rust lints python uv nextest web go litefs s3 packages deny nix
+(($# > 0)) || set -- system rust lints python uv nextest web go litefs s3 static packages deny nix
 for part in "$@"; do
-    case $part in
-    system | rust | python | uv | nextest | web | go | s3 | static | aarch64 | packages | images | deny | nix | \
-        litefs | posix | applications | real | keepalived | gluster | lints | test | verify | demo)
-        "setup_$part"
-        ;;
-    *) fail "there is no part '$part'; see the head of this file" ;;
-    esac
+    declare -F "setup_$part" >/dev/null || fail "there is no part '$part'; see the head of this file"
+    # These parts only say what is missing, and need nothing but bash for that.
+    [[ $part =~ ^(test|verify|demo)$ ]] || link_cache
+    "setup_$part"
 done

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The steps of `make lint`, `make test` and `make verify`. torture.py has the long ones.
+"""The steps of `make lint`, `make test` and `make verify`. torture_parts.py has the long ones.
 
     tests/scripts/steps.py verify                  all steps of a target
     tests/scripts/steps.py verify files nemesis    only these, with the steps that they need
@@ -35,6 +35,7 @@ PYTHON = ROOT / "python"
 PYTHON_TOOLS = PYTHON / ".venv" / "bin"
 PYTHON_PATHS = ["images", "tests", "vm-tests", "vm-tests/run"]
 
+SETUP = "tests/scripts/setup.sh"
 ISOLATED = str(ROOT / "tests" / "scripts" / "isolated")
 PROGRAM = str(ROOT / "target" / "debug" / "litefs-py")
 TEST_ENVIRONMENT = {
@@ -42,7 +43,6 @@ TEST_ENVIRONMENT = {
     # The tests share the processors, so their deadlines are longer (tests/harness/processes.py).
     "LITEFS_PY_TIMEOUT_FACTOR": str(SLOTS),
 }
-STATIC = f"{os.uname().machine}-unknown-linux-musl"
 
 # Runs Django's own tests on a mount: those about databases, or all of them with --all.
 DJANGO_SUITE = "litefs-django/tests/suite/run.py"
@@ -58,8 +58,8 @@ FEW_SEEDS = "200..204"
 
 WHAT_VERIFY_ADDS = """
 `make verify` adds the tests that mount: real clusters, power losses, the demo, the Python packages on a cluster, and
-the packages in containers. It also adds 233 seeds of the simulation, the model checker and the other lints.
-It needs root, /dev/fuse, namespaces, loop devices, apt and micromamba, and takes 40 to 70 minutes on two cores."""
+the packages in containers. It also adds more seeds of the simulation, the model checker and the other lints.
+It needs root, /dev/fuse, namespaces, loop devices, apt and micromamba."""
 
 
 def git_files(*patterns: str) -> list[str]:
@@ -84,18 +84,24 @@ def cargo_targets(names: list[str]) -> list[str]:
     return [f"--test={name}" for name in names]
 
 
+def cached(profile: str, *command: str) -> list[str]:
+    """The command of Cargo, with the dependencies that the cache has for this directory of target."""
+    return [sys.executable, "tests/scripts/cached.py", profile, *command]
+
+
 def build_step(name: str, *arguments: str) -> Step:
-    return Step(name, [["cargo", "test", "--locked", "--no-run", *arguments]], count_nothing)
+    command = cached("debug", "cargo", "test", "--locked", "--no-run", *arguments)
+    return Step(name, [command], count_nothing)
 
 
 def tools_step(*more: str) -> Step:
-    return Step("tools", [["tests/scripts/setup.sh", "python", "uv", *more]], count_nothing)
+    return Step("tools", [[SETUP, "python", "uv", *more]], count_nothing)
 
 
 def downloads_step() -> Step:
     """Fetches what the background steps need. On a busy machine, a server would drop their slow connections."""
     commands = [
-        ["tests/scripts/setup.sh", "deny", "nix"],
+        [SETUP, "deny", "nix"],
         ["cargo", "fetch", "--locked"],
         [sys.executable, "tests/sqlite_programs/source.py", "--download"],
     ]
@@ -120,23 +126,14 @@ def quick_lint_steps() -> list[Step]:
 
 
 def clippy_step(*needs: str) -> Step:
-    command = [
-        "cargo",
-        "clippy",
-        "--locked",
-        "--workspace",
-        "--all-targets",
-        "--",
-        "-D",
-        "warnings",
-    ]
-    return Step("clippy", [command], needs=needs)
+    command = ["cargo", "clippy", "--locked", "--workspace", "--all-targets", "--", "-Dwarnings"]
+    return Step("clippy", [cached("debug", *command)], needs=needs)
 
 
 def other_lint_steps() -> list[Step]:
     """Dependencies, shell and Nix."""
     deny = [
-        ["tests/scripts/setup.sh", "deny"],
+        [SETUP, "deny"],
         ["cargo", "fetch", "--locked"],
         [str(TOOLS / "cargo-deny"), "--offline", "check", "bans", "licenses", "sources"],
     ]
@@ -144,7 +141,7 @@ def other_lint_steps() -> list[Step]:
     scripts = git_files(*scripts, "images/machine/*", "images/install")
     nix = git_files("*.nix")
     nix_lints = [
-        ["tests/scripts/setup.sh", "nix"],
+        [SETUP, "nix"],
         [str(TOOLS / "nixfmt"), "--check", *nix],
         [str(TOOLS / "deadnix"), "--fail", *nix],
         ["nix-instantiate", "--parse", *nix],
@@ -207,39 +204,45 @@ def python_step(name: str, *arguments: str, slots: int = 1) -> Step:
     return replace(step, folder=PYTHON)
 
 
-def django_step(name: str, *options: str) -> Step:
+def django_step(*options: str) -> Step:
     command = [str(PYTHON_TOOLS / "python"), DJANGO_SUITE]
     commands = [[*command, "--download"], [ISOLATED, *command, *options]]
     needs = ("build", "tools")
     return Step(
-        name, commands, count_closing_line, dict(TEST_ENVIRONMENT), PYTHON, needs=needs, slots=2
+        "django", commands, count_closing_line, dict(TEST_ENVIRONMENT), PYTHON, needs=needs, slots=2
     )
 
 
-def model_step(name: str, *options: str) -> Step:
+def model_step(*options: str) -> Step:
     command = ["cargo", "test", "--locked", "--profile=model", "--package=litefs-py-model"]
-    command += ["--", "--show-output", *options]
-    return Step(name, [command], count_cargo)
+    commands = [cached("model", *command, "--no-run"), [*command, "--", "--show-output", *options]]
+    return Step("model", commands, count_cargo)
 
 
-def package_steps(profile: str, *options: str) -> tuple[Step, Step, Step]:
-    """Builds and inspects the packages, and runs them in containers. `options` are passed to vm-tests/run."""
-    folder = ROOT / "target" / ("packages" if profile == "dist" else f"{profile}-packages")
-    environment = TEST_ENVIRONMENT | {
-        "LITEFS_PY_STATIC": str(ROOT / "target" / STATIC / profile / "litefs-py"),
-        "LITEFS_PY_PACKAGES": str(folder),
-        "LITEFS_PY_PACKED": "9" if profile == "dist" else "1",
-    }
-    build = [["cargo", "build", "--locked", "--profile", profile, "--target", STATIC]]
-    build += [[sys.executable, f"images/packaging/{kind}.py"] for kind in ("deb", "oci")]
+def machines_step(name: str, *options: str) -> Step:
+    """Runs scenarios of vm-tests in containers, with the newest package."""
     run = [sys.executable, "vm-tests/run", *options]
-    machines = [[*run, "--prepare"], [ISOLATED, *run]]
-    inspect = pytest_step("packages", "tests/packaging")
-    return (
-        Step("static", build, count_nothing, environment),
-        replace(inspect, environment=environment, needs=(*inspect.needs, "static")),
-        Step("machines", machines, count_closing_line, environment, needs=("static",)),
-    )
+    commands = [[*run, "--prepare"], [ISOLATED, *run]]
+    return Step(name, commands, count_closing_line, dict(TEST_ENVIRONMENT))
+
+
+def package_steps() -> list[Step]:
+    """Packages the program of the other tests, inspects the packages, and runs them in containers."""
+    environment = TEST_ENVIRONMENT | {
+        "LITEFS_PY_DYNAMIC": PROGRAM,
+        "LITEFS_PY_PACKAGES": str(ROOT / "target" / "test-packages"),
+        "LITEFS_PY_PACKED": "1",
+    }
+    pack = [[sys.executable, f"images/packaging/{kind}.py"] for kind in ("deb", "oci")]
+    users = [
+        machines_step("machines", "--fast"),
+        machines_step("compose", "compose_failover", "seed"),
+        pytest_step("packages", "tests/packaging"),
+    ]
+    return [
+        Step("pack", pack, count_nothing, environment, needs=("build",), slots=0),
+        *(replace(step, environment=environment, needs=("pack", "tools")) for step in users),
+    ]
 
 
 # The targets of make
@@ -271,8 +274,6 @@ def test_steps() -> list[Step]:
 def verify_steps() -> list[Step]:
     """The steps that are in neither `make test` nor `make torture`."""
     optimised = cargo_targets([*QUICK_TARGETS, *LONG_TARGETS, "simulation"])
-    static, packages, machines = package_steps("demo", "--fast")
-    compose = replace(package_steps("demo", "compose_failover", "seed")[2], name="compose")
     sqlite = [[sys.executable, "tests/sqlite_programs/source.py"]]
     programs = pytest_step("programs", "tests/sqlite_programs", slots=2)
     demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
@@ -289,13 +290,13 @@ def verify_steps() -> list[Step]:
         nextest_step("write path", QUICK_TARGETS),
         nextest_step("power loss", LONG_TARGETS),
         replace(root_units, needs=(*root_units.needs, "unit build")),
+        *package_steps(),
         *in_background(
-            static,
             Step("sqlite", sqlite, count_nothing, {"PYTHONPATH": str(ROOT / "tests")}),
             simulation_step("--profile=dev"),
             # It locks the build directory for minutes, in which cargo could start no test.
             clippy_step("root units", "write path", "power loss"),
-            model_step("model"),
+            model_step(),
             *other_lint_steps(),
             after=("downloads",),
         ),
@@ -306,11 +307,8 @@ def verify_steps() -> list[Step]:
         browser,
         pytest_step("released", "tests/released"),
         pytest_step("security", "tests/security"),
-        django_step("django"),
+        django_step(),
         replace(programs, needs=(*programs.needs, "sqlite")),
-        machines,
-        compose,
-        packages,
         pytest_step("litefs", "tests/litefs"),
         pytest_step("mutants", "tests/mutants"),
     ]

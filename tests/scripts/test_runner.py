@@ -1,6 +1,5 @@
 """The runner behind `make test`: a test that did not run never counts as passed."""
 
-import runpy
 import sys
 import tempfile
 
@@ -40,9 +39,8 @@ def test_a_skip_fails_unless_the_list_has_its_test_and_its_reason(tmp_path, skip
     assert totals(tmp_path, step) == ([counts], code)
 
 
-def test_a_step_that_is_skipped_or_runs_no_test_fails(tmp_path):
-    plan = [Step("skipped", [["true"]], skip="no time"), printing("nothing", "empty")]
-    assert totals(tmp_path, *plan) == ([(0, 1, 0), (0, 1, 0)], 1)
+def test_a_step_that_runs_no_test_fails(tmp_path):
+    assert totals(tmp_path, printing("nothing")) == ([(0, 1, 0)], 1)
 
 
 def test_an_exit_code_fails_a_step_whose_tests_have_passed(tmp_path):
@@ -68,9 +66,7 @@ def test_no_background_step_is_the_first_to_install_a_tool(plan):
     """Beside a busy core, such a step gets so little time that its downloads fail."""
     installed = set()
     for step in plan():
-        tools = {
-            tool for cmd in step.commands if cmd[0] == "tests/scripts/setup.sh" for tool in cmd[1:]
-        }
+        tools = {tool for cmd in step.commands if cmd[0] == steps.SETUP for tool in cmd[1:]}
         assert not (step.is_background and tools - installed), step.name
         installed |= tools
 
@@ -142,15 +138,3 @@ def test_a_rust_test_is_of_one_kind_and_a_crash_fails_it(tmp_path, crate, kind, 
     command = [sys.executable, rust_tests.__file__, "--run", kind, str(program)]
     step = Step("units", [command], count_cargo, {"CARGO_PKG_NAME": crate})
     assert totals(tmp_path, step) == ([counts], counts[1])
-
-
-def test_a_part_of_torture_runs_the_program_that_it_builds():
-    """A fresh clone has no debug build, and any other clone may have an outdated one."""
-    # The name `torture` is also that of a directory and of a module of tests/litefs.
-    torture = runpy.run_path(str(ROOT / "tests/scripts/torture.py"))
-    for part in ("soak", "nemesis-3", "files", "django-1", "wheels", "pythons"):
-        step = torture["PARTS"][part]()
-        assert torture["BUILD"] in step.commands, part
-        assert step.environment["LITEFS_PY"] == str(ROOT / "target/release/litefs-py"), part
-    for part in ("packages", "release"):
-        assert torture["PARTS"][part]().environment["LITEFS_PY"].endswith("/dist/litefs-py"), part

@@ -1,4 +1,4 @@
-"""The Debian that the machines run: made once by mmdebstrap or debootstrap, kept in target/vm-tests; and
+"""The Debian that the machines run: made once by mmdebstrap or debootstrap, kept in target/debian; and
 upon it a layer with the package, made anew for each package.
 """
 
@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-KEPT = ROOT / "target" / "vm-tests"
+KEPT = ROOT / "target" / "debian"
 # The suite of each release. Debian 12 has systemd 252, and Debian 13 has 257.
 SUITES = {"12": "bookworm", "13": "trixie"}
 DEFAULT = "12"

@@ -1,0 +1,92 @@
+#!/usr/bin/env python3
+"""Runs a command of Cargo with the dependencies that an earlier checkout has compiled, and keeps those that it compiles.
+
+    tests/scripts/cached.py PROFILE COMMAND...      PROFILE is the directory below target, such as debug or demo
+
+They are kept in target/dependencies, which setup.sh links to the user's cache. Our own crates are never kept: Cargo judges
+them by the times of their files, which say nothing across checkouts.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+# The cache keeps the dependencies of so many versions of Cargo.lock.
+GENERATIONS = 3
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def copy_units(source: Path, target: Path, crates: set[str]) -> None:
+    """Copies each compiled unit of these crates that is missing or older in `target`. Cargo compares the files' times."""
+    for fingerprint in sorted(source.glob(".fingerprint/*")):
+        crate, _, unit = fingerprint.name.rpartition("-")
+        stamp = Path(".fingerprint", fingerprint.name, "invoked.timestamp")
+        if not (source / stamp).exists():
+            stamp = Path("build", fingerprint.name, "invoked.timestamp")
+        if crate not in crates or modified(source / stamp) <= modified(target / stamp):
+            continue
+        # Without its fingerprint, Cargo compiles a unit again whose copy was interrupted.
+        shutil.rmtree(target / ".fingerprint" / fingerprint.name, ignore_errors=True)
+        outputs = [*source.glob(f"deps/*-{unit}.*"), *source.glob(f"build/*-{unit}")]
+        for path in [*outputs, fingerprint]:
+            copy = target / path.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            if path.is_dir():
+                shutil.copytree(path, copy, dirs_exist_ok=True)
+            else:
+                shutil.copy2(path, copy)
+
+
+def modified(path: Path) -> int:
+    return path.stat().st_mtime_ns if path.exists() else 0
+
+
+def synchronize(profile: str, kept: Path, crates: set[str], *, is_saving: bool) -> None:
+    """A build for another target has a second directory, beside that of its build scripts."""
+    built = ROOT / "target"
+    source, target = (built, kept) if is_saving else (kept, built)
+    with locked(kept.with_name("lock")):
+        for found in [*source.glob(f"{profile}/deps"), *source.glob(f"*-linux-*/{profile}/deps")]:
+            folder = found.parent.relative_to(source)
+            with locked(built / folder / ".cargo-lock"):
+                copy_units(source / folder, target / folder, crates)
+
+
+def main() -> int:
+    profile, *command = sys.argv[1:]
+    lock = tomllib.loads((ROOT / "Cargo.lock").read_text())["package"]
+    versions = [(crate["name"], crate["version"]) for crate in lock if "source" in crate]
+    compiler = subprocess.check_output(["rustc", "-vV"], cwd=ROOT, text=True)
+    key = hashlib.sha256(f"{compiler}{versions}".encode()).hexdigest()[:16]
+    kept = ROOT / "target" / "dependencies" / key
+    kept.mkdir(parents=True, exist_ok=True)
+    os.utime(kept)
+    for old in sorted(kept.parent.glob("?" * len(key)), key=modified)[:-GENERATIONS]:
+        shutil.rmtree(old, ignore_errors=True)
+    crates = {name for name, _ in versions}
+    synchronize(profile, kept, crates, is_saving=False)
+    code = subprocess.call(command)
+    if code == 0:
+        synchronize(profile, kept, crates, is_saving=True)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,57 @@
+"""What `make torture` selects, and which results it keeps."""
+
+import runpy
+import subprocess
+
+import pytest
+import steps
+from runner import ROOT, Step
+from torture_parts import ALWAYS, SHIPPED, Part, parts
+
+# The name `torture` is also that of a directory and of a module of tests/litefs.
+torture = runpy.run_path(str(ROOT / "tests/scripts/torture.py"))
+
+
+def test_samples_fit_their_time_and_reach_every_part_that_can_fit():
+    table = parts(1)
+    samples = [torture["sample"](table, seed) for seed in range(500)]
+    minutes = [sum(table[name].minutes for name in names) for names in samples]
+    assert max(minutes) <= torture["SAMPLE_MINUTES"]
+    missed = set(table).difference(*samples)
+    assert missed == {"mutants"}
+    assert all(names[: len(ALWAYS)] == ALWAYS for names in samples)
+
+
+def test_each_input_exists():
+    assert not [
+        path for part in parts(1).values() for path in part.inputs if not (ROOT / path).exists()
+    ]
+
+
+def test_a_part_builds_the_program_that_it_runs():
+    """A fresh clone has no debug build, and any other clone may have an outdated one."""
+    for name in ("soak", "nemesis-3", "files", "django-1", "wheels", "packages"):
+        step = parts(1)[name].step
+        assert step.environment["LITEFS_PY"] == SHIPPED, name
+        assert any(command[-1] == "static" for command in step.commands), name
+
+
+@pytest.mark.parametrize(("edited", "runs"), [("input", 2), ("other", 1)])
+def test_an_edit_discards_only_the_results_that_it_can_affect(tmp_path, monkeypatch, edited, runs):
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    monkeypatch.setattr(steps, "ROOT", tmp_path)
+    run_part = torture["run_part"]
+    run_step = run_part.__globals__["run_step"]
+    replaced = {
+        "ROOT": tmp_path,
+        "RESULTS": tmp_path,
+        "run_step": lambda it: run_step(it, tmp_path),
+    }
+    for name, value in replaced.items():
+        monkeypatch.setitem(run_part.__globals__, name, value)
+    part = Part(Step("", [["sh", "-c", "echo >>runs"]], folder=tmp_path), ("input",), 1)
+    (tmp_path / "input").write_text("first")
+    run_part("part", part, 1, may_reuse=True)
+    (tmp_path / edited).write_text("second")
+    assert run_part("part", part, 1, may_reuse=True).counts.passed == 1
+    assert (tmp_path / "runs").read_text() == "\n" * runs
