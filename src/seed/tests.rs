@@ -219,6 +219,16 @@ fn the_format_of_version_1_is_unchanged() {
 }
 
 #[test]
+fn the_format_of_version_2_is_unchanged() {
+    let stored = include_str!("../../tests/fixtures/released/0.3.0/litefs-py.seed");
+    let seed = Seed::decode(stored).unwrap();
+    assert_eq!(seed.encode().unwrap(), stored);
+    assert!(seed.tls().is_ok() && seed.settings().is_ok());
+    assert_eq!((seed.format, seed.applications.len()), (2, 2));
+    assert_eq!(seed.witness.unwrap().address, "10.0.0.3:4322");
+}
+
+#[test]
 fn a_machine_is_known_by_its_card_before_its_address() {
     let Seed { machines, .. } = with("").unwrap();
     let choose = |mac: &str, own: &[&str]| {

@@ -20,6 +20,7 @@ from harness.programs import PROGRAM
 OWN = [
     "/etc/litefs-py",
     "/var/lib/litefs-py",
+    "/var/lib/litefs-py-apps",
     "/run/litefs-py",
     "/litefs",
     "/backup",

@@ -19,6 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import backups
 import nodes
+import pair
 from common import version
 from offer import ROOT, offers
 from releases import RELEASED, write
@@ -69,6 +70,8 @@ def main():
     isolation.enter_network_and_mounts()
     offered(folder)
     left_on_disk(folder)
+    with tempfile.TemporaryDirectory() as place, three_places(Path(place)) as places:
+        pair.record(places, folder)
     for path in sorted(folder.iterdir()):
         print(f"{path.relative_to(ROOT)}: {path.stat().st_size} bytes")
 

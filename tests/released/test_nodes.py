@@ -2,19 +2,23 @@
 configuration, certificates, logs, databases and files. Their backups are restored. tests/released/record.py made them."""
 
 import json
+import signal
 import subprocess
 
 import backups
 import nodes
+import pair
 import pytest
 from releases import RELEASED
 
 from harness import wait_for
 from harness.certificates import Authority
 from harness.places import three_places
+from harness.witness import wait_until_vote_is_free
 
 RELEASES = sorted(RELEASED.glob("*/nodes.tar.xz"))
 BACKUPS = sorted(RELEASED.glob("*/backups.tar.xz"))
+PAIRS = sorted(RELEASED.glob("*/pair.tar.xz"))
 WRITE = "INSERT INTO t(word) VALUES ('written by {}')"
 
 
@@ -79,6 +83,27 @@ def test_the_nodes_of_a_release_start_with_their_data(places, archive):
         backups.take(places)
         nodes.kill(places)
         assert backups.restore_cluster(places["n1"], "encrypted") == backups.held(written["n1"])
+
+
+@pytest.mark.parametrize("archive", PAIRS, ids=lambda path: path.parent.name)
+def test_a_pair_of_a_release_keeps_its_loan_and_its_added_application(places, archive):
+    n1, n2, third = places.values()
+    for place in places.values():
+        place.renew()
+    nodes.unpack(archive, places)
+    for place in (n1, n2):
+        renew_certificate(place)
+    with pair.witness_on(third):
+        n1.start()
+        assert pair.rows(n1) == pair.ROWS
+        n2.start()
+        wait_until_vote_is_free([n1, n2])
+        n1.stop(signal.SIGKILL)
+        wait_for(n2.is_primary, 60, "n2 to lead")
+        assert pair.rows(n2) == pair.ROWS
+        (recorded,) = pair.epochs(n2)
+        with pair.guarded(n2):
+            wait_for(lambda: pair.epochs(n2)[-1] > recorded, 120, "the application on n2")
 
 
 def test_the_files_of_format_1_are_upgraded(places):

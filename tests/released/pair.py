@@ -1,0 +1,106 @@
+"""Two nodes and a witness of a release as they are on disk, with an added application, and a seed for such a cluster.
+
+n2 was killed first, so n1 holds the witness's vote, and is the only one that has the last rows.
+"""
+
+import shutil
+import signal
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import nodes
+
+from harness import PROGRAM, run, wait_for
+from harness.witness import Witness, wait_until_vote_is_free, witness_of
+
+# Each instance of the application records its epoch.
+ADD = """
+litefs-py app add notes --yes --lease 1m -- sh -c 'echo $LITEFS_PY_APP_EPOCH >>/litefs/notes/epochs; exec sleep 600'
+"""
+ROWS = 200
+DESCRIPTION = """
+cluster: released
+machines:
+  - {{name: n1, address: 10.0.0.1}}
+  - {{name: n2, address: 10.0.0.2/24, mac: "52:54:00:00:00:02"}}
+witness: {{address: "10.0.0.3:4322", token: {token}}}
+applications:
+  notes: {{command: [sleep, "600"]}}
+  web: {{compose: web/compose.yaml}}
+"""
+
+
+def witness_on(place):
+    """Its data directory is where a node would have its own."""
+    witness = Witness(place.folder, PROGRAM, f"{place.address}:4322", place.inside)
+    witness.data = place.folder / "var/lib/litefs-py"
+    return witness
+
+
+@contextmanager
+def running(place, command):
+    process = place.begin(command)
+    try:
+        yield
+    finally:
+        process.terminate()
+        process.wait(60)
+
+
+@contextmanager
+def guarded(place):
+    """Does what the units of an added application do, because these machines have no systemd."""
+    approval = place.folder / "var/lib/litefs-py-apps/notes/approval.json"
+    with running(place, "litefs-py app serve"):
+        wait_for(lambda: approval.exists() and approval.read_text(), 60, "the installation")
+        with running(place, "litefs-py app guard notes"):
+            yield
+
+
+def epochs(place):
+    return [int(line) for line in place.sh("cat /litefs/notes/epochs || true").stdout.split()]
+
+
+def rows(place):
+    place.sh("litefs-py barrier")
+    return int(
+        place.sh("sqlite3 -cmd '.timeout 30000' /litefs/wal.db 'SELECT count(*) FROM t'").stdout
+    )
+
+
+def add_application(place):
+    systemctl = place.folder / "bin" / "systemctl"
+    systemctl.symlink_to(shutil.which("true"))
+    adding = place.begin(ADD)
+    with guarded(place):
+        assert adding.wait(60) == 0, place.log()
+        wait_for(lambda: epochs(place), 60, "an instance of the application")
+    systemctl.unlink()
+
+
+def record_seed(token, file):
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "web").mkdir()
+        (folder / "web/compose.yaml").write_text("services:\n  web: {image: web}\n")
+        (folder / "cluster.yml").write_text(DESCRIPTION.format(token=token))
+        run(PROGRAM, "seed", folder / "cluster.yml", "--output", folder / "seed")
+        shutil.copyfile(folder / "seed/litefs-py.seed", file)
+
+
+def record(places, folder):
+    n1, n2, third = places.values()
+    nodes.found(places)
+    nodes.join(places, "n2")
+    with witness_on(third) as witness:
+        n1.sh(f"litefs-py member add-witness {witness.address} --token {witness.token}")
+        wait_until_vote_is_free([n1, n2])
+        nodes.sql(n2, "wal.db", nodes.WAL + nodes.ROWS + nodes.MANY.format(ROWS // 2, "both"))
+        add_application(n1)
+        n2.stop(signal.SIGKILL)
+        wait_for(lambda: witness_of(n1).get("holder") and n1.is_ready(), 60, "the loan")
+        nodes.sql(n1, "wal.db", nodes.MANY.format(ROWS // 2, "n1 alone"))
+        n1.stop(signal.SIGKILL)
+        record_seed(witness.token, folder / "litefs-py.seed")
+    nodes.pack(places, folder / "pair.tar.xz")
