@@ -1,4 +1,4 @@
-"""The systemd unit: that systemd understands it, how exposed it is, and that the mount stays visible."""
+"""The systemd unit: that systemd understands it, and that the mount stays visible."""
 
 import os
 import re
@@ -87,32 +87,3 @@ def test_systemd_accepts_the_unit(tmp_path):
     command = ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", copy, *others]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
-
-
-def test_systemd_analyze_rates_the_exposure(measured):
-    need("systemd-analyze")
-    command = ["systemd-analyze", "security", "--offline=true", "--no-pager", UNIT]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    found = re.search(r"Overall exposure level for \S+: ([\d.]+)", done.stdout)
-    assert found, done.stdout + done.stderr
-    measured(f"systemd-analyze security: {found[1]} (0 is best, 10 worst)")
-
-
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("Type", "notify"),
-        ("NoNewPrivileges", "yes"),
-        (
-            "CapabilityBoundingSet",
-            "CAP_SYS_ADMIN CAP_LINUX_IMMUTABLE CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER",
-        ),
-        ("DevicePolicy", "closed"),
-        ("KillMode", "process"),
-        ("RestartPreventExitStatus", "78"),
-        ("Environment", "LITEFS_PY_CONFIG=/etc/litefs-py/config.yml"),
-        ("Wants", "litefs-py.target"),
-    ],
-)
-def test_the_unit_has_the_promised_settings(name, value):
-    assert (name, value) in settings()

@@ -1,35 +1,32 @@
 #!/usr/bin/env python3
-"""Applies each patch of tests/mutants, which breaks the code on purpose, and checks that the named test fails.
+"""Applies each patch of tests/mutants, which breaks the code on purpose, and checks that the named test notices.
 
-    tests/scripts/mutants.py                 all of them
-    tests/scripts/mutants.py no-lost-ack     those of a promise; or "Rule 6" (or only 6), or a patch's name
-    tests/scripts/mutants.py --part 1/2      the first half: each stays under 40 minutes
-    tests/scripts/mutants.py --list          lists the mutants, and runs nothing
-    tests/scripts/mutants.py --table         prints the table of tests/mutants/README.md
+    tests/scripts/mutants.py                     all of them
+    tests/scripts/mutants.py no-lost-ack 6       those of a promise, of a rule, or with a name
+    tests/scripts/mutants.py --changed HEAD~5    those whose code, patch or test file differs from that commit
+    tests/scripts/mutants.py --sample 10         at most so many of the selected ones, drawn at random
 
-Works in a copy of the tree, target/mutants/tree, never in the tree itself. First the named tests run on
-the code as it is, and must pass; then each patch is applied, the code must still compile, and the test
-must fail. A mutant that was caught is recorded in target/mutants/results.json, and is not run again until
-the code, the patch or the test changes. Standard library only.
+A mutant is caught if its test passes on the code as it is, and fails on an assertion with the patch. The script works in
+a copy of the tree, and keeps the output of each test in target/mutants. It uses only the standard library.
 """
 
 from __future__ import annotations
 
 import argparse
-import hashlib
-import itertools
-import json
+import contextlib
+import enum
 import os
+import random
 import re
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Iterator
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
+from xml.etree import ElementTree
 
 from runner import ROOT
 from steps import git_files
@@ -37,139 +34,122 @@ from steps import git_files
 PATCHES = ROOT / "tests" / "mutants"
 PLACE = ROOT / "target" / "mutants"
 TREE = PLACE / "tree"
-RESULTS = PLACE / "results.json"
-# The time limit of one test, in seconds. A hang counts as a failure for a promise that is about time.
-LONG = 300
-# Tests of several nodes may fail just because the machine is busy. Such a test counts if it passes one of three runs
-# on the unchanged code, and it has caught a mutant when it has failed twice.
-OF_SEVERAL_NODES = {"raft_cluster", "write_path", "cluster", "litefs"}
-# For each Python suite, its own directory and then the other directories that it uses.
-PYTHON = {
-    "cluster": ["tests/cluster"],
-    "files": ["tests/files"],
-    "litefs": ["tests/litefs", "tests/cluster", "tests/torture"],
-}
-UNBROKEN, BROKEN = 3, 2
-PROMISES = [
-    "no-lost-ack",
-    "one-history",
-    "invisible-until-committed",
-    "one-primary",
-    "caught-up",
-    "nothing-discarded",
-    "bounded-answer",
-    "readers-go-on",
-    "converges",
-    "authenticated-access",
-    "newest-wins",
-    "written-back",
-    "file-before-row",
-    "lock-protects",
-    "database-is-a-file",
-    "programs-run",
-    "one-instance",
-    "do-no-harm",
-    "route-around",
-]
-RULE_NUMBERS = re.findall(
-    r"^\*\*Rule (\d+)\.", (ROOT / "docs/internals/rules.md").read_text(), re.MULTILINE
-)
-RULES = [f"Rule {number}" for number in sorted(RULE_NUMBERS, key=int)]
-HEAD = """\
-# Mutants
+JUNIT = PLACE / "junit.xml"
+TEST_SECONDS_MAX = 600
+BUILD_SECONDS_MAX = 1800
+PYTHON_SUITES = {"cluster", "files", "litefs"}
+# A busy machine can fail a test of several nodes, so such a test has to fail twice.
+OF_SEVERAL_NODES = {"raft_cluster", "write_path", *PYTHON_SUITES}
+# How pytest reports `assert` and `pytest.raises`. The harness raises the last two if a statement that has to succeed
+# fails, or if a mount misses the deadline of bounded-answer.
+ASSERTION = re.compile(r"(assert|AssertionError|Failed|harness\.\w+\.(SqlError|Hung))\b")
 
-Each patch here breaks one promise or rule in one place, and names a test that must then fail. The first lines of a patch:
 
-    keeps: no-lost-ack, Rule 11
-    what: a record says more than its database holds
-    test: src/store tests::recovery
-
-`test` is `src/CRATE FILTER` for unit tests, a test of `tests/` with its arguments, or `cluster` or `litefs` with `FILE::TEST`.
-
-    tests/scripts/mutants.py                  # applies, builds and runs all of them; "Rule 6" or a name: some
-    tests/scripts/mutants.py --list           # what each breaks, and which test sees it
-    tests/scripts/mutants.py --table > tests/mutants/README.md
-
-When a patch no longer applies, make it anew on the changed code. Every promise and rule needs at least one.
-
-"""
+class Outcome(enum.Enum):
+    PASSED = "passes"
+    ASSERTION = "fails on an assertion"
+    SKIPPED = "is skipped"
+    NOTHING_RAN = "matches no test"
+    OTHER = "fails, but not on an assertion"
+    TIMEOUT = "does not end"
+    NO_BUILD = "does not compile"
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """A patch and the fields of its header."""
+    """A patch and the fields of its header, which tests/mutants/README.md describes."""
 
-    name: str
+    patch: Path
     keeps: tuple[str, ...]
     what: str
-    # `src/CRATE FILTER`, or a test of tests/ with its arguments (`write_path FILTER`), or `cluster FILE[::TEST]` of
-    # tests/cluster, or `litefs FILE[::TEST]` of tests/litefs, which is skipped where there is no LiteFS, or
-    # `model FILTER`, a search of tests/model.
     test: str
 
+    @classmethod
+    def read(cls, patch: Path) -> Mutant:
+        header = patch.read_text().partition("\n--- ")[0]
+        fields = dict(re.findall(r"^(\w+): *(.+)$", header, re.MULTILINE))
+        if missing := {"keeps", "what", "test"} - fields.keys():
+            sys.exit(f"{patch}: its first lines do not say {', '.join(sorted(missing))}")
+        keeps = tuple(part.strip() for part in fields["keeps"].split(","))
+        return cls(patch, keeps, fields["what"], fields["test"])
+
+    def __str__(self) -> str:
+        return f"{self.name} ({', '.join(self.keeps)}): {self.what} [{self.test}]"
+
     @property
-    def patch(self) -> Path:
-        return PATCHES / f"{self.name}.patch"
+    def name(self) -> str:
+        return self.patch.stem
 
     @property
     def target(self) -> str:
         return self.test.split()[0]
 
     @property
-    def about(self) -> str:
-        return f"{self.name} ({', '.join(self.keeps)}): {self.what} [{self.test}]"
+    def filters(self) -> list[str]:
+        prefix = f"tests/{self.target}/" if self.target in PYTHON_SUITES else ""
+        return [prefix + word for word in self.test.split()[1:]]
 
+    def patched_files(self) -> list[str]:
+        return re.findall(r"^--- a/(\S+)", self.patch.read_text(), re.MULTILINE)
 
-def read(path: Path) -> Mutant:
-    said: dict[str, str] = {}
-    for line in path.read_text().splitlines():
-        if line.startswith("--- "):
-            break
-        key, colon, value = line.partition(":")
-        if colon:
-            said[key.strip()] = value.strip()
-    missing = {"keeps", "what", "test"} - said.keys()
-    if missing:
-        sys.exit(f"{path}: its first lines do not say {', '.join(sorted(missing))}")
-    keeps = tuple(part.strip() for part in said["keeps"].split(","))
-    return Mutant(path.stem, keeps, said["what"], said["test"])
+    def depends_on(self, changed: set[str]) -> bool:
+        tests = [word.partition("::")[0] for word in self.filters]
+        return bool(changed & {f"tests/mutants/{self.patch.name}", *self.patched_files(), *tests})
 
-
-def in_order(mutant: Mutant) -> tuple[int, str, str]:
-    """Groups the mutants by test program, with the cheap ones first."""
-    first = {"src": 0, "cluster": 2, "litefs": 3}
-    return first.get(mutant.target.split("/")[0], 1), mutant.test, mutant.name
+    def apply(self, tree: Path, *options: str) -> bool:
+        command = ["patch", "-p1", "-F2", "--force", "--no-backup-if-mismatch", "--reject-file=-"]
+        command += [f"--directory={tree}", f"--input={self.patch}", *options]
+        return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def all_mutants() -> list[Mutant]:
-    return sorted(map(read, PATCHES.glob("*.patch")), key=in_order)
+    """Those of one test program are neighbours, so that little is compiled between them."""
+    return sorted(map(Mutant.read, PATCHES.glob("*.patch")), key=lambda one: (one.test, one.name))
 
 
-def applies(mutant: Mutant, tree: Path, *options: str) -> str:
-    """Applies the patch. Returns an empty string on success, and the output of patch(1) otherwise."""
-    patch = ["patch", "-p1", "-F2", "--force", "--no-backup-if-mismatch", "--reject-file=-"]
-    done = subprocess.run(
-        [*patch, "--directory", str(tree), "--input", str(mutant.patch), *options],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    return "" if done.returncode == 0 else done.stdout + done.stderr
+# Judging
 
 
-def table(mutants: list[Mutant]) -> str:
-    lines = ["| promise or rule | patches |", "|---|---|"]
-    for kept in [*PROMISES, *RULES]:
-        names = sorted(mutant.name for mutant in mutants if kept in mutant.keeps)
-        lines.append(f"| {kept} | {', '.join(names)} |")
-    return "\n".join(lines) + "\n"
+def outcome_of_cargo(output: str) -> Outcome:
+    """A panic is how a Rust test asserts. A program that crashes prints no result."""
+    result = re.search(r"^test result: \w+\. (\d+) passed; (\d+) failed", output, re.MULTILINE)
+    if result is None:
+        return Outcome.OTHER
+    if int(result[2]):
+        # The simulation reports a seed that it had to kill as a failure.
+        return Outcome.TIMEOUT if "FAILED it hangs" in output else Outcome.ASSERTION
+    return Outcome.PASSED if int(result[1]) else Outcome.NOTHING_RAN
 
 
-# ---- running a test ---------------------------------------------------------------------------
+def outcome_of_pytest(junit: Path) -> Outcome:
+    """A `failure` comes from the test's body, and an `error` from a fixture or an import."""
+    if not junit.exists():
+        return Outcome.OTHER
+    report = ElementTree.parse(junit)
+    failures = [failure.get("message", "") for failure in report.iter("failure")]
+    if any(map(ASSERTION.match, failures)):
+        return Outcome.ASSERTION
+    if failures or report.find(".//error") is not None:
+        return Outcome.OTHER
+    if report.find(".//skipped") is not None:
+        return Outcome.SKIPPED
+    return Outcome.NOTHING_RAN if report.find(".//testcase") is None else Outcome.PASSED
+
+
+def verdict(unbroken: Outcome, broken: Outcome | None) -> tuple[str, str]:
+    """Returns the mutant's column in the closing line, and the reason. `broken` is None if the patch was not tried."""
+    if unbroken is not Outcome.PASSED:
+        column = "skipped" if unbroken is Outcome.SKIPPED else "failed"
+        return column, f"without the mutant, its test {unbroken.value}"
+    if broken is None:
+        return "failed", "the patch does not apply"
+    return "passed" if broken is Outcome.ASSERTION else "failed", f"its test {broken.value}"
+
+
+# Running
 
 
 def cargo_test(target: str) -> list[str]:
-    """The command of cargo that selects the test program."""
     if target == "model":
         which = ["--profile=model", "--package=litefs-py-model", "--test=holds"]
     elif target == "src/cli":
@@ -177,287 +157,147 @@ def cargo_test(target: str) -> list[str]:
     elif target.startswith("src/"):
         which = [f"--package=litefs-py-{Path(target).name}", "--lib"]
     else:
-        which = [f"--test={target}"]
+        # The test `dev` builds the program with the same dependencies as all other tests.
+        which = [f"--test={'dev' if target in PYTHON_SUITES else target}"]
     return ["cargo", "test", "--locked", *which]
 
 
-def command(test: str) -> list[str]:
-    target, *arguments = test.split()
-    if target in PYTHON:
-        tests = [f"tests/{target}/{argument}" for argument in arguments]
-        return [str(ROOT / ".venv/bin/pytest"), "-q", "-x", *tests]
-    # A test program with its own harness understands only its own options.
-    shows = [] if any(argument.startswith("-") for argument in arguments) else ["--show-output"]
-    return [*cargo_test(target), "--", *shows, *arguments]
-
-
-def build(test: str) -> list[str]:
-    target = test.split()[0]
-    # The test `dev` builds the program with the same dependencies as all other tests.
-    return [*cargo_test("dev" if target in PYTHON else target), "--no-run"]
-
-
-def run(arguments: list[str], limit: float) -> tuple[bool, str]:
-    """Returns whether the command succeeded, and its output. It runs in its own mount namespace if possible, so that
-    the mounts of a broken daemon end with it."""
-    if os.geteuid() == 0 and shutil.which("unshare"):
-        arguments = ["unshare", "--mount", "--propagation", "private", "--", *arguments]
-    with tempfile.TemporaryDirectory(prefix="mutants-", ignore_cleanup_errors=True) as temporary:
-        environment = {
-            **os.environ,
+def run(command: list[str], seconds: float, log: Path) -> int | None:
+    """Returns the exit code, or None at the deadline. The mounts of a broken daemon end with the namespace."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary, log.open("w") as out:
+        environment = os.environ | {
             "CARGO_TARGET_DIR": str(PLACE / "target"),
-            "LITEFS_PY": str(PLACE / "target/debug/litefs-py"),
             "CARGO_TERM_COLOR": "never",
+            "LITEFS_PY": str(PLACE / "target/debug/litefs-py"),
             "TMPDIR": temporary,
         }
+        streams = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out}
         process = subprocess.Popen(
-            arguments,
-            cwd=TREE,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-            start_new_session=True,
+            command, cwd=TREE, env=environment, start_new_session=True, **streams
         )
         try:
-            output, _ = process.communicate(timeout=limit)
-            return process.returncode == 0, output
+            return process.wait(seconds)
         except subprocess.TimeoutExpired:
-            return False, f"no end after {limit:.0f} s"
+            return None
         finally:
-            end(process)
+            # Like Ctrl-C, this lets the test clean up.
+            process.send_signal(signal.SIGINT)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(30)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
-def end(process: subprocess.Popen[str]) -> None:
-    """Ends all processes of the test, also when this script is interrupted: first as Ctrl-C does, so that they clean
-    up, and then by force."""
-    if process.poll() is None:
-        process.send_signal(signal.SIGINT)
-        try:
-            process.wait(30)
-        except subprocess.TimeoutExpired:
-            pass
+def run_test(mutant: Mutant, log: Path) -> Outcome:
+    """Builds and runs the mutant's test on the copy as it is now."""
+    if run([*cargo_test(mutant.target), "--no-run"], BUILD_SECONDS_MAX, log) != 0:
+        return Outcome.NO_BUILD
+    is_python = mutant.target in PYTHON_SUITES
+    pytest = [str(ROOT / ".venv/bin/pytest"), "-q", "-x", f"--junitxml={JUNIT}"]
+    program = pytest if is_python else [*cargo_test(mutant.target), "--"]
+    JUNIT.unlink(missing_ok=True)
+    if run(["tests/scripts/isolated", *program, *mutant.filters], TEST_SECONDS_MAX, log) is None:
+        return Outcome.TIMEOUT
+    return outcome_of_pytest(JUNIT) if is_python else outcome_of_cargo(log.read_text("latin-1"))
+
+
+def run_broken(mutant: Mutant) -> Outcome | None:
+    originals = {TREE / name: (TREE / name).read_bytes() for name in mutant.patched_files()}
+    log = PLACE / f"{mutant.name}.log"
     try:
-        os.killpg(process.pid, signal.SIGKILL)
-    except ProcessLookupError:
-        pass
-    process.wait(30)
-
-
-def ran_something(output: str) -> bool:
-    """A filter that matches no test passes, but proves nothing."""
-    return bool(re.search(r"\b[1-9]\d* passed", output))
-
-
-def why_skipped(output: str) -> str:
-    """Returns what this machine lacks for the test, or an empty string."""
-    said = re.search(r"^SKIPPED \S+ (.+)$", output, re.MULTILINE)
-    return said[1] if said else ""
-
-
-# ---- the tree to be broken --------------------------------------------------------------------
+        outcome = run_test(mutant, log) if mutant.apply(TREE) else None
+        is_repeated = outcome is Outcome.ASSERTION and mutant.target in OF_SEVERAL_NODES
+        return run_test(mutant, log) if is_repeated else outcome
+    finally:
+        for path, content in originals.items():
+            path.write_bytes(content)
 
 
 def copy_tree() -> None:
-    """Copies the current files of the work tree. Unchanged files are left alone, and changed ones get the current
-    time, because cargo compares modification times."""
-    names = {name for name in git_files() if (ROOT / name).is_file()}
-    for name in names:
-        source, target = ROOT / name, TREE / name
-        if not target.is_file() or target.read_bytes() != source.read_bytes():
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, target)
-            shutil.copymode(source, target)
-    for path in sorted(TREE.rglob("*"), reverse=True):
-        if path.is_dir() and not any(path.iterdir()):
-            path.rmdir()
-        elif path.is_file() and str(path.relative_to(TREE)) not in names:
+    """Changed files get the current time, and the others keep theirs, because cargo compares modification times."""
+    copies = {TREE / name: ROOT / name for name in git_files() if (ROOT / name).is_file()}
+    for copy, source in copies.items():
+        if not copy.is_file() or copy.read_bytes() != source.read_bytes():
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(source, copy)
+    for path in list(TREE.rglob("*")):
+        if path.is_file() and path not in copies:
             path.unlink()
 
 
 def copy_dependencies() -> None:
-    """Copies the dependencies that are already built, without the artifacts of our own crates."""
+    """Copies the dependencies that are already built. Test programs have no dot in their names."""
+
+    def own(folder: str, names: list[str]) -> list[str]:
+        pattern = r"(lib)?litefs[-_]py" + r"|[^.]*$" * folder.endswith("deps")
+        return [name for name in names if re.match(pattern, name)]
+
     built, here = ROOT / "target" / "debug", PLACE / "target" / "debug"
-    if here.exists() or not built.is_dir():
-        return
-
-    def own(_folder: str, names: list[str]) -> list[str]:
-        crate = re.compile(r"(lib)?litefs[-_]py")
-        # Test programs have no dot in their names.
-        return [
-            name
-            for name in names
-            if crate.match(name) or (_folder.endswith("deps") and "." not in name)
-        ]
-
-    for part in ("deps", "build", ".fingerprint"):
-        shutil.copytree(built / part, here / part, symlinks=True, ignore=own)
+    if built.is_dir() and not here.exists():
+        for part in ("deps", "build", ".fingerprint"):
+            shutil.copytree(built / part, here / part, symlinks=True, ignore=own)
 
 
-def digest(*paths: Path) -> str:
-    total = hashlib.sha256()
-    for path in paths:
-        total.update(str(path.relative_to(ROOT)).encode() + b"\0")
-        total.update(hashlib.sha256(path.read_bytes()).digest())
-    return total.hexdigest()
-
-
-def test_files(target: str) -> Iterator[Path]:
-    if target.startswith("src/"):
-        return
-    for name in git_files(*PYTHON.get(target, ["tests"])):
-        parts = Path(name).parts
-        if target in PYTHON or parts[1] in (target, f"{target}.rs", "common"):
-            yield ROOT / name
-
-
-class Results:
-    """Records the tests that passed and the mutants that were caught, by name and by a digest of their inputs."""
-
-    def __init__(self) -> None:
-        self.known: dict[str, dict[str, object]] = {}
-        if RESULTS.exists():
-            self.known = json.loads(RESULTS.read_text())
-        sources = git_files("src", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml")
-        self.source = digest(*(ROOT / name for name in sources if (ROOT / name).is_file()))
-
-    def key(self, test: str, *more: Path) -> str:
-        files = sorted(path for path in test_files(test.split()[0]) if path.is_file())
-        return hashlib.sha256(f"{self.source} {test} {digest(*more, *files)}".encode()).hexdigest()
-
-    def has(self, name: str, key: str) -> bool:
-        return self.known.get(name, {}).get("key") == key
-
-    def keep(self, name: str, key: str, seconds: float) -> None:
-        self.known[name] = {"key": key, "seconds": round(seconds, 1)}
-        fresh = RESULTS.with_suffix(".new")
-        fresh.write_text(json.dumps(self.known, indent=1, sort_keys=True) + "\n")
-        fresh.replace(RESULTS)
-
-
-# ---- all of it --------------------------------------------------------------------------------
-
-
-def passes_unbroken(test: str, key: str, results: Results) -> tuple[str, str]:
-    """Returns why the test cannot judge mutants (empty if it can), and why it is skipped."""
-    name = f"unbroken: {test}"
-    if results.has(name, key):
-        return "", ""
-    began = time.monotonic()
-    good, output = run(build(test), LONG * 4)
-    if good:
-        good, output = passes_once(test, UNBROKEN)
-    if skipped := why_skipped(output):
-        return "", skipped
-    if not good or not ran_something(output):
-        return "\n".join(output.splitlines()[-40:]), ""
-    results.keep(name, key, time.monotonic() - began)
-    return "", ""
-
-
-def passes_once(test: str, runs: int) -> tuple[bool, str]:
-    """Returns whether the built test passes in one of its runs, and the output of the last run."""
-    good, output = run(command(test), LONG)
-    if not good and runs > 1 and test.split()[0] in OF_SEVERAL_NODES:
-        return passes_once(test, runs - 1)
-    return good, output
-
-
-def try_mutant(mutant: Mutant) -> str:
-    """Returns an empty string if the mutant was caught, and the reason otherwise."""
-    files = re.findall(r"^--- a/(\S+)", mutant.patch.read_text(), re.MULTILINE)
-    whole = {TREE / name: (TREE / name).read_bytes() for name in files}
-    try:
-        if why := applies(mutant, TREE):
-            return f"the patch does not apply any more:\n{why}"
-        good, output = run(build(mutant.test), LONG * 4)
-        if not good:
-            return "it does not compile:\n" + "\n".join(output.splitlines()[-20:])
-        good, output = passes_once(mutant.test, BROKEN)
-        (PLACE / f"{mutant.name}.log").write_text(output)
-        return f"{mutant.test} passes all the same" if good else ""
-    finally:
-        for path, content in whole.items():
-            path.write_bytes(content)
-
-
-def chosen(arguments: argparse.Namespace) -> list[Mutant]:
-    mutants = all_mutants()
-    wanted = {f"Rule {name}" if name.isdigit() else name for name in arguments.names}
-    known = {name for mutant in mutants for name in (mutant.name, *mutant.keeps)}
-    if wanted - known:
-        sys.exit(f"no mutant is called, or keeps: {', '.join(sorted(wanted - known))}")
-    if wanted:
-        mutants = [mutant for mutant in mutants if wanted & {mutant.name, *mutant.keeps}]
-    if arguments.part:
-        part, of = map(int, arguments.part.split("/"))
-        mutants = mutants[len(mutants) * (part - 1) // of : len(mutants) * part // of]
-    return mutants
-
-
-def try_all(mutants: list[Mutant], results: Results) -> dict[str, int]:
-    """Tries the mutants of each test program together, after running its tests on the unchanged code."""
-    counts = {"caught": 0, "missed": 0, "skipped": 0}
-    # The keys describe the copy, because the work tree may change during the run.
-    keys = {mutant: results.key(mutant.test, mutant.patch) for mutant in mutants}
-    unbroken_keys = {mutant.test: results.key(mutant.test) for mutant in mutants}
-    for _target, together in itertools.groupby(mutants, key=lambda mutant: mutant.target):
-        waiting = []
-        for mutant in together:
-            if results.has(mutant.name, keys[mutant]):
-                counts["caught"] += 1
-                print(f"caught before   {mutant.about}", flush=True)
-            else:
-                waiting.append(mutant)
-        tests = dict.fromkeys(mutant.test for mutant in waiting)
-        unbroken = {test: passes_unbroken(test, unbroken_keys[test], results) for test in tests}
-        for mutant in waiting:
-            why, skipped = unbroken[mutant.test]
-            began = time.monotonic()
-            if skipped:
-                counts["skipped"] += 1
-                print(f"SKIPPED {mutant.name}: {skipped}", flush=True)
-                continue
-            why = f"it fails on the code as it is:\n{why}" if why else try_mutant(mutant)
-            seconds = time.monotonic() - began
-            if why:
-                counts["missed"] += 1
-                print(f"NOT CAUGHT      {mutant.about}: {why}", flush=True)
-            else:
-                counts["caught"] += 1
-                results.keep(mutant.name, keys[mutant], seconds)
-                print(f"caught {seconds:6.0f} s {mutant.about}", flush=True)
+def try_all(mutants: list[Mutant]) -> Counter[str]:
+    """All unbroken tests run first, because they share one build."""
+    by_test = {mutant.test: mutant for mutant in mutants}
+    unbroken = {
+        test: run_test(mutant, PLACE / f"{mutant.name}.unbroken.log")
+        for test, mutant in by_test.items()
+    }
+    counts: Counter[str] = Counter()
+    for mutant in mutants:
+        broken = run_broken(mutant) if unbroken[mutant.test] is Outcome.PASSED else None
+        column, reason = verdict(unbroken[mutant.test], broken)
+        counts[column] += 1
+        word = {"passed": "caught", "failed": "NOT CAUGHT", "skipped": "SKIPPED"}[column]
+        print(f"{word} {mutant.name}: {reason} [{mutant.test}]", flush=True)
     return counts
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n\n")[0])
-    parser.add_argument("names", nargs="*", help="patches, promises or rules; none: all")
-    parser.add_argument("--part", help="such as 1/2: the first half")
-    parser.add_argument("--list", action="store_true", help="lists them, and runs nothing")
-    parser.add_argument("--table", action="store_true", help="writes the table for people")
-    arguments = parser.parse_args()
-    mutants = chosen(arguments)
-    if arguments.table:
-        print(HEAD + table(mutants), end="")
-        return 0
-    if arguments.list:
-        print("\n".join(mutant.about for mutant in mutants))
-        return 0
+def select(mutants: list[Mutant], options: argparse.Namespace) -> list[Mutant]:
+    wanted = {f"Rule {name}" if name.isdigit() else name for name in options.names}
+    if unknown := wanted - {name for one in mutants for name in (one.name, *one.keeps)}:
+        sys.exit(f"no mutant is called, or keeps: {', '.join(sorted(unknown))}")
+    mutants = [one for one in mutants if not wanted or wanted & {one.name, *one.keeps}]
+    if options.changed:
+        diff = ["git", "diff", "--name-only", options.changed, "--"]
+        changed = set(subprocess.check_output(diff, cwd=ROOT, text=True).split())
+        mutants = [one for one in mutants if one.depends_on(changed)]
+    if options.sample is not None:
+        drawn = random.sample(mutants, min(options.sample, len(mutants)))
+        mutants = [one for one in mutants if one in drawn]
+    part, parts = map(int, options.part.split("/"))
+    return mutants[len(mutants) * (part - 1) // parts : len(mutants) * part // parts]
 
-    # However this script is stopped, even as a background job, its children must end and the tree must be restored.
+
+def parse(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("names", nargs="*", help="patches, promises or rules")
+    parser.add_argument("--changed", metavar="COMMIT")
+    parser.add_argument("--sample", type=int, metavar="COUNT")
+    parser.add_argument("--part", default="1/1", help="such as 1/2 for the first half")
+    parser.add_argument("--list", action="store_true", help="lists them, and runs nothing")
+    return parser.parse_args(arguments)
+
+
+def main() -> int:
+    options = parse(sys.argv[1:])
+    mutants = select(all_mutants(), options)
+    if options.list:
+        print(*mutants, sep="\n")
+        return 0
+    # However this script is stopped, even as a background job, its children must end.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     PLACE.mkdir(parents=True, exist_ok=True)
     copy_dependencies()
     copy_tree()
-    began = time.monotonic()
-    counts = try_all(mutants, Results())
-    print(f"\n{len(mutants)} mutants in {time.monotonic() - began:.0f} s")
-    print("{caught} passed, {missed} failed, {skipped} skipped".format(**counts))
-    return 1 if counts["missed"] else 0
+    counts = try_all(mutants)
+    print(f"{counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped")
+    return 1 if counts["failed"] else 0
 
 
 if __name__ == "__main__":
