@@ -5,7 +5,6 @@ import re
 import shutil
 import subprocess
 
-import pytest
 from conftest import ROOT, need
 
 UNIT = ROOT / "images" / "packaging" / "litefs-py.service"
