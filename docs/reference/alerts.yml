@@ -1,4 +1,4 @@
-# Rules for Prometheus: what of a litefs-py cluster somebody should look at. docs/operate/monitoring.md says what
+# Rules for Prometheus: what of a litefs-py cluster somebody should look at. docs/reference/metrics.md says what
 # each metric means. Adapt the times and limits; put it into rule_files. Nodes are known by the name of their job,
 # `litefs…`; several clusters by a label `cluster` that each one's targets have in the scrape configuration.
 groups:

@@ -7,14 +7,15 @@ Each code block runs on n1 of a running cluster, with these exceptions:
 - BEFORE has the preparation that a block needs;
 - ELSEWHERE lists the blocks that cannot run here, with the reason, and SHOWN lists diagrams and sample output.
 
+A `console` block also shows the output. Its words have to appear in the real output, whereas numbers and times may differ.
 For inline commands, the program has to know every subcommand and flag.
 """
 
 import json
 import re
 import shlex
-import signal
 import sys
+from dataclasses import replace
 
 import pytest
 import yaml
@@ -27,8 +28,9 @@ from harness.processes import TIMEOUT_FACTOR
 sys.path.append(str(ROOT / "tests" / "released"))
 from offer import commands  # noqa: E402
 
-# The pages about python/, Nix and the seed have their own tests, and tests/drivers runs the real applications.
+# The tutorial and the pages about python/, Nix and the seed have their own tests, and tests/drivers runs the real applications.
 OTHERS = {
+    "docs/start/tutorial.md",
     "docs/install/appliance.md",
     "docs/applications/python.md",
     "docs/applications/django.md",
@@ -41,7 +43,7 @@ BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page
 
 # Blocks are identified by how they begin.
 SHOWN = [
-    *("Status: ", "litefs-py: cluster", "INFO the connection", "event: position"),
+    *("clients", "litefs-py: cluster", "event: position"),
     *("application (anything", "data_dir/", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {
@@ -49,7 +51,6 @@ ELSEWHERE = {
     "cargo build-for-tests && .venv/bin/python tests/released/record.py": "it writes down a release",
     "make release": "make torture PART=release runs it",
     "sha256sum --check": "make torture PART=release checks the sums",
-    "pip install ./litefs_py": "make torture PART=wheels installs the wheel",
     "tar -C /usr/local": "make torture PART=release unpacks the archive",
     "apt install ./litefs-py": "the step machines installs the package, by vm-tests/debian/package_life.py",
     "#cloud-config": "make torture PART=qemu boots the image with user data",
@@ -62,9 +63,9 @@ ELSEWHERE = {
     "litefs-py app add": "wants systemd and Docker; the step compose and make torture PART=added run it",
     "systemctl enable --now litefs-py-apps": "wants systemd; the step compose runs it",
     "litefs-py upgrade": "wants systemd and apt; the step machines runs it, by upgrade_turns.py",
-    "litefs-py run gitea": "make torture PART=applications runs Gitea under a guard",
     "docker compose run": "wants Docker; make torture PART=added runs it, by node_in_compose.py",
-    "services.litefs-py.apps": "tests/packaging/test_nix_services.py evaluates it",
+    "services.litefs-py.enable": "wants Nix; a test below looks its options up",
+    "DATABASES = ": "a test below compares it with the page on Django, which has its own tests",
     "litefs-py witness": "wants a cluster of two nodes; test_witness.py runs these commands",
     "ssh -L": "wants a machine with a browser",
     "backend writes": "wants HAProxy",
@@ -73,7 +74,6 @@ ELSEWHERE = {
 # The preparation for a line with this prefix.
 FILE = "/etc/litefs-py/config.yml"
 BEFORE = {
-    "target/demo/litefs-py dev": f"mkdir -p target/demo\nln -sf {PROGRAM.resolve()} target/demo/litefs-py",
     "litefs-py import /var/lib/app/app.db": "rm -f /litefs/app.db\nsqlite3 /var/lib/app/app.db 'create table t(x)'",
     "systemctl stop litefs": f"cp -r {ROOT}/tests/fixtures/litefs-data/dbs /var/lib/litefs/",
     "litefs-py diverged list": "mkdir -p /var/lib/litefs-py/aside/app.db-1-1764300000\n"
@@ -88,7 +88,9 @@ STOPPED = ["litefs-py convert", "litefs-py recover"]
 ASKS = {"litefs-py recover": 64}
 # The values for the manual's placeholders.
 MEANT = {"ID": "app.db-1-1764300000", "FILE": "out.db"}
-RUNS_ON = re.compile(r"(litefs-py node|systemctl start litefs-py)$|\S*litefs-py dev --dir \S+$")
+RUNS_ON = re.compile(r"(litefs-py node|systemctl start litefs-py)$")
+# What these print depends on the machine or on timing, so only the headings of their tables are compared.
+VARIES = ("litefs-py status", "litefs-py doctor", "litefs-py backup now")
 # This machine does not have LiteFS's own service.
 NOT_HERE = "systemctl stop litefs"
 SQLITE = f"sqlite3 -cmd '.timeout {int(5000 * TIMEOUT_FACTOR)}'"
@@ -114,7 +116,7 @@ def cluster(places):
 
 def type_in(place, text):
     """Runs all lines, and waits for a server to be ready before the next line. Returns the output of the last ones."""
-    dev, lines, said = None, [], ""
+    lines, said = [], ""
     for line in text.splitlines():
         line = line.partition("  #")[0].rstrip()
         line = re.sub(r"\b(ID|FILE)\b", lambda word: MEANT[word[0]], line)
@@ -124,22 +126,25 @@ def type_in(place, text):
         if RUNS_ON.match(line):
             place.sh("\n".join(lines))
             lines = []
-            if " dev " in line:
-                dev = place.begin(line)
-                ready = place.folder / "tmp" / "cluster" / "ready.json"
-                wait_for(lambda: ready.exists() or dev.poll() is not None, 60, "the cluster")
-                assert dev.poll() is None, place.log()
-            else:
-                place.start()
+            place.start()
         elif line in ASKS:
             lines.append(f"{line} || [ $? = {ASKS[line]} ]")
         elif line != NOT_HERE:
             lines.append(line)
     if any(lines):
         said = place.sh("\n".join(lines)).stdout
-    if dev:
-        dev.send_signal(signal.SIGINT)
-        assert dev.wait(60) == 0, place.log()
+    return said
+
+
+def run_block(place, block):
+    """Runs the block, compares the output with what the page shows, and returns it."""
+    if not block.output:
+        return type_in(place, block.text)
+    said = type_in(place, f"exec 2>&1\n{block.text}")
+    varies = any(command in block.text for command in VARIES)
+    word = re.compile(r"\b[A-Z]{3,}\b" if varies else r"\b[A-Za-z]{3,}\b")
+    missing = set(word.findall(block.output)) - set(word.findall(said))
+    assert not missing, f"{block} shows {missing}, but the output is:\n{said}"
     return said
 
 
@@ -150,7 +155,7 @@ def follow(places, page):
     n1 = places["n1"]
     for block in [one for one in BLOCKS if one.page == page and is_typed(one)]:
         if "litefs-py join TOKEN" not in block.text:
-            said = type_in(places[block.machine or "n1"], block.text)
+            said = run_block(places[block.machine or "n1"], block)
             continue
         for place in (places["n2"], places["n3"]):
             token = n1.sh("litefs-py token create").stdout.strip()
@@ -169,15 +174,19 @@ def votes(place, name):
 
 def is_typed(block):
     """Whether the block has commands for a machine with a node."""
-    known = [*SHOWN, *ELSEWHERE, "make demo"]
+    known = [*SHOWN, *ELSEWHERE]
     text = block.text.lstrip()
-    return block.language in ("", "sh") and not any(text.startswith(key) for key in known)
+    return block.language in ("", "sh", "console") and not any(text.startswith(key) for key in known)
 
 
-BACKUP, FAILOVER = "docs/operate/backup.md", "docs/applications/one-machine-at-a-time.md"
+TYPED = [block for block in BLOCKS if is_typed(block)]
+FAILOVER = "docs/applications/one-machine-at-a-time.md"
+BACKUP = [block for block in TYPED if block.page == "docs/operate/backup.md"]
+RESTORE = [
+    block for block in TYPED if block.page == "docs/operate/restore.md" and "restore" in block.text
+]
 FOUNDING = sorted(
-    {block.page for block in BLOCKS if "litefs-py init" in block.text and is_typed(block)}
-    - {BACKUP}
+    {block.page for block in TYPED if "litefs-py init" in block.text and block not in RESTORE}
 )
 
 
@@ -189,23 +198,25 @@ def test_a_page_sets_up_three_nodes_from_scratch(places, page):
     assert page != "docs/install/cluster.md" or said.endswith("\nhello\n")
 
 
-def test_the_backup_page_runs_from_top_to_bottom(cluster):
-    """The last block of the page is for a new machine, after all three are lost."""
-    *blocks, last = [one for one in BLOCKS if one.page == BACKUP and is_typed(one)]
+def test_the_pages_on_backup_and_restore_run(cluster):
+    in_place, copies, new_machine = RESTORE
     n1 = cluster["n1"]
     shell = f"{SQLITE} /litefs/app.db"
     n1.sh(f"{shell} 'create table orders(x); insert into orders values (7)'")
-    for block in blocks:
-        type_in(n1, block.text)
+    for block in BACKUP:
+        run_block(n1, block)
+    # The second block uses a variable of the first.
+    run_block(n1, replace(in_place, text=in_place.text + copies.text))
+    n1.sh("litefs-py backup now")
     assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
     for place in cluster.values():
         place.renew()
-    type_in(n1, last.text)
+    run_block(n1, new_machine)
     assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
 
 
 def test_the_failover_page_runs(cluster):
-    guard, steering = [one for one in BLOCKS if one.page == FAILOVER and is_typed(one)]
+    guard, steering = [one for one in TYPED if one.page == FAILOVER]
     n1, guards = cluster["n1"], [place.begin(guard.text) for place in cluster.values()]
 
     def listed():
@@ -213,7 +224,8 @@ def test_the_failover_page_runs(cluster):
 
     try:
         wait_for(lambda: any(len(one["standbys"]) == 2 for one in listed()), 30, "two standbys")
-        assert type_in(n1, steering.text).count("<title>Directory listing") == 2
+        wait_for(lambda: listed()[0]["state"] == "running", 30, "the application")
+        assert run_block(n1, steering).count("<title>Directory listing") == 2
         assert listed()[0]["grants"] == 2
     finally:
         for process in guards:
@@ -238,11 +250,11 @@ def test_a_rolling_restart_fails_no_statement(cluster):
 
 @pytest.mark.parametrize(
     "block",
-    [b for b in BLOCKS if is_typed(b) and b.page not in [*FOUNDING, BACKUP, FAILOVER]],
+    [b for b in TYPED if b.page not in [*FOUNDING, FAILOVER] and b not in BACKUP + RESTORE],
     ids=str,
 )
 def test_a_block_of_commands_runs(cluster, block):
-    type_in(cluster[block.machine or "n1"], block.text)
+    run_block(cluster[block.machine or "n1"], block)
 
 
 @pytest.mark.parametrize(
@@ -266,11 +278,24 @@ def test_yaml_for_another_program_is_well_formed(block):
     assert isinstance(yaml.safe_load(block.text), dict)
 
 
+def test_the_readme_has_the_settings_of_the_django_page():
+    (shown,) = [block for block in blocks("README.md") if block.language == "python"]
+    assert any(shown.text in block.text for block in blocks("docs/applications/django.md"))
+
+
+def test_the_readme_sets_options_that_the_nixos_module_has():
+    (shown,) = [block for block in blocks("README.md") if block.language == "nix"]
+    options = re.findall(r"services\.litefs-py\.(\S+) =", shown.text.replace("grafana", "<name>"))
+    reference = (ROOT / "docs/reference/nix-options.md").read_text()
+    assert options
+    assert not [option for option in options if f"`services.litefs-py.{option}`" not in reference]
+
+
 def test_each_block_is_run_or_listed_as_an_exception():
     known = [*SHOWN, *ELSEWHERE]
     for block in BLOCKS:
         named = any(block.text.lstrip().startswith(key) for key in known)
-        assert named or block.language in ("", "sh", "yaml"), f"{block}: no test runs this"
+        assert named or is_typed(block) or block.language == "yaml", f"{block}: no test runs this"
 
 
 def test_each_exception_still_matches_a_block():

@@ -16,10 +16,13 @@ def prose(page):
     return FENCED.sub("", page.read_text())
 
 
+def slug(heading):
+    """The anchor that GitHub gives to a heading."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
 def anchors(page):
-    """The anchors that GitHub gives to the headings."""
-    headings = re.findall(r"(?m)^#+ (.*)$", prose(page))
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return {slug(heading) for heading in re.findall(r"(?m)^#+ (.*)$", prose(page))}
 
 
 def links(page):
@@ -40,9 +43,30 @@ def test_every_link_has_a_target():
     assert not broken
 
 
-def test_the_readme_lists_every_page():
-    listed = {target for _, target, _ in links(ROOT / "README.md")}
-    assert not set(ROOT.glob("docs/*/*.md")) - listed
+@pytest.mark.parametrize(
+    ("index", "pages"),
+    [
+        ("docs/README.md", "docs/*/*.md"),
+        ("docs/internals/decisions/README.md", "docs/internals/decisions/*.md"),
+    ],
+)
+def test_the_index_lists_every_page(index, pages):
+    listed = {target for _, target, _ in links(ROOT / index)}
+    assert not set(ROOT.glob(pages)) - listed - {ROOT / index}
+
+
+def test_every_page_and_heading_that_a_source_file_names_exists():
+    """A heading follows the path, as an anchor or in quotes after a comma."""
+    pattern = r'\bdocs/[a-zA-Z0-9_/-]+\.(md|json|yml)(#[a-z0-9-]+|, "[A-Z][^"/]+")?'
+    found = run("git", "grep", "-IoE", pattern, cwd=ROOT).stdout.splitlines()
+    assert found
+
+    def exists(mention):
+        path, heading = re.fullmatch(r".*?:([\w/-]+\.\w+)(.*)", mention).groups()
+        page = ROOT / path
+        return page.exists() and (not heading or slug(heading.strip('#, "')) in anchors(page))
+
+    assert not [mention for mention in found if not exists(mention)]
 
 
 @pytest.fixture(scope="module")

@@ -168,7 +168,7 @@ def test_manual_dashboard_and_alerts_use_existing_metrics(metrics):
     # test_witness.py has a cluster with a witness.
     there = {*metrics.kinds, "litefs_py_witness_usable", "litefs_py_witness_one_copy"}
     tables = "".join(
-        x for x in (DOCS / "operate/monitoring.md").read_text().splitlines(True) if x[0] == "|"
+        x for x in (DOCS / "reference/metrics.md").read_text().splitlines(True) if x[0] == "|"
     )
     assert set(NAME.findall(tables)) == there
     dashboard = json.loads((DOCS / "reference/grafana-dashboard.json").read_text())

@@ -17,7 +17,7 @@ from harness.programs import POCKETBASE
 WAGTAIL = "wagtail==8.1.1"
 
 FIRST_POCKETBASE, NEXT_POCKETBASE, SITE, REPLICATE, RESTORE = (
-    block.text for block in blocks("docs/applications/every-machine.md")
+    block.text for block in blocks("docs/applications/every-machine.md") if block.language == "sh"
 )
 
 

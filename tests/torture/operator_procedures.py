@@ -1,4 +1,4 @@
-"""The procedures of operations.md, backup.md and witness.md. The operator waits only for what those pages say.
+"""The procedures of docs/operate and docs/install/witness.md. The operator waits only for what those pages say.
 
 A machine fails only when `member can-stop` says that the cluster can do without it, so nothing may ever be lost. There is
 a backup only for the restores, because it would hide blocks that the nodes have lost.

@@ -160,7 +160,7 @@ class SupervisedCluster(Cluster):
 
     def spawn(self, node):
         if node.program != self.program:
-            # A downgrade removes the settings that the older version may not know (docs/operate/upgrades.md).
+            # A downgrade removes the settings that the older version may not know (docs/reference/older-versions.md).
             node.config.write_text(re.sub(r' *"?files"?: false,?\n', "", node.config.read_text()))
         # The kernel ends the daemon with the namespaces. A signal at the end of the starting thread would come too
         # early.

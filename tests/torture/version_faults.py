@@ -28,7 +28,7 @@ def left_out():
 
 
 def limits():
-    """What this run leaves out besides faults, and why (docs/operate/upgrades.md)."""
+    """What this run leaves out besides faults, and why (docs/reference/older-versions.md)."""
     found = {}
     if EARLIER and not can_leave_wal(Path(EARLIER)):
         found["leaving WAL mode on a node while it runs the earlier version"] = "it refuses that"

@@ -15,7 +15,7 @@ def ends_the_mount(package):
 
 
 def install(node, package):
-    """Installs the package with the options that docs/install/packages.md gives for a script."""
+    """Installs the package with the options that docs/reference/older-versions.md gives for a script."""
     node.succeed(
         "DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --allow-downgrades "
         f"-o Dpkg::Options::=--force-confold -o Dpkg::Use-Pty=0 {package} >&2",

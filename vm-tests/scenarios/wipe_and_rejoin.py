@@ -1,5 +1,5 @@
 # machines: n1 n2 n3
-# docs/operate/members.md, "One node has lost its data directory": the machine is just started.
+# docs/operate/failures.md, "A node has lost its data": the machine is just started.
 start_all()
 form(n1, n2, n3)
 load(n1, n2)
