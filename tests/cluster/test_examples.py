@@ -176,7 +176,9 @@ def is_typed(block):
     """Whether the block has commands for a machine with a node."""
     known = [*SHOWN, *ELSEWHERE]
     text = block.text.lstrip()
-    return block.language in ("", "sh", "console") and not any(text.startswith(key) for key in known)
+    return block.language in ("", "sh", "console") and not any(
+        text.startswith(key) for key in known
+    )
 
 
 TYPED = [block for block in BLOCKS if is_typed(block)]
