@@ -1,10 +1,12 @@
-"""Shared fixtures. A test's directory determines its marker."""
+"""Shared fixtures. A test's directory determines its marker, unless it has the marker `integration`."""
 
 import http.server
 import os
 import sqlite3
 import sys
+import tempfile
 import threading
+from contextlib import contextmanager
 from pathlib import Path
 
 import hypothesis
@@ -32,12 +34,43 @@ os.environ.setdefault("LITEFS_PY_DEV_KEEP_MS", "3000")
 def pytest_collection_modifyitems(items):
     """Marks each test."""
     for item in items:
-        kind = "integration" if "integration" in Path(item.fspath).parts else "unit"
+        needs_node = "integration" in item.path.parts or item.get_closest_marker("integration")
+        kind = "integration" if needs_node else "unit"
         item.add_marker(getattr(pytest.mark, kind))
         if "hypothesis" in getattr(item, "keywords", {}) or getattr(
             getattr(item, "obj", None), "is_hypothesis_test", False
         ):
             item.add_marker(pytest.mark.property)
+
+
+@pytest.fixture(autouse=True)
+def _patient_connections(request, monkeypatch):
+    """Lifts the limit of 2 s for connecting, which is meant for a machine that is gone.
+
+    Under asyncio that time also runs while this process waits for a core, so a connection that the kernel has already
+    made can time out.
+    """
+    if request.node.get_closest_marker("unit"):
+        monkeypatch.setattr("litefs_py.adapters.http.wire._CONNECT", 600.0)
+
+
+@pytest.fixture
+def foreign_folder():
+    """Provides a directory, and a context manager inside which this process is bound by the modes of its files."""
+
+    @contextmanager
+    def as_ordinary_user():
+        before = os.geteuid()
+        os.seteuid(before or 65534)
+        try:
+            yield
+        finally:
+            os.seteuid(before)
+
+    # Other users cannot enter pytest's directories, or one that TMPDIR names.
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        os.chmod(folder, 0o777)
+        yield Path(folder), as_ordinary_user
 
 
 class PlayedMount(Mount):

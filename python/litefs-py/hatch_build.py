@@ -6,9 +6,10 @@
     LITEFS_PY_LITEFS=/path/to/litefs                         a LiteFS that was built elsewhere, or `none`
     LITEFS_PY_LITEFS_LICENSES=/path                          the file or directory with its licences
 
-Without the first cargo builds it, of the sources around (in the repository) or within (in the sdist). Editable
-installs have none: there LITEFS_PY, or PATH, says where it is. Go builds LiteFS (build_litefs.py), and without Go
-the wheel lacks it. See docs/internals/decisions/wheel-by-hatch-hook.md.
+Without the first cargo builds it, of the sources around (in the repository) or within (in the sdist). A build on
+macOS or Windows has no program. Nor has an editable install: there LITEFS_PY, or PATH, says where it is.
+Go builds LiteFS (build_litefs.py), and without Go the wheel lacks it.
+See docs/internals/decisions/wheel-by-hatch-hook.md.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class CustomBuildHook(BuildHookInterface):
 
     def _program(self, build_data: dict[str, Any]) -> None:
         named = os.environ.get("LITEFS_PY_BINARY", "")
-        if named == "none":
+        if named == "none" or not (named or sys.platform == "linux"):
             return
         program = Path(named) if named else self._built()
         build_data["shared_scripts"][str(program)] = "litefs-py"
@@ -91,7 +92,7 @@ class CustomBuildHook(BuildHookInterface):
             ),
             None,
         )
-        if manifest is None or shutil.which("cargo") is None or sys.platform != "linux":
+        if manifest is None or shutil.which("cargo") is None:
             raise RuntimeError(
                 f"litefs-py has no wheel for {sys.platform} {platform.machine()}, and to build it takes "
                 f"cargo (Rust 1.95) on Linux. LITEFS_PY_BINARY names a program that is built, or 'none' to "

@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, is_typeddict
 
 Offer = dict[str, dict[str, Any]]
 
@@ -32,8 +32,8 @@ PACKAGES = ["litefs_py", "litefs_django", "litefs_fastapi"]
 # Internal modules, which may change freely.
 INSIDE = re.compile(
     r"litefs_py\.(adapters|usecases|__main__|domain\.(errors|cookie|spelling|sqlite_codes))\b"
-    r"|litefs_django\.(admin|apps|checks|conf|forwarding|management|migrations|models|views|db\.backends\.litefs\.)"
-    r"|litefs_fastapi\.(asgi|cookies|failures|litefs|wsgi)\b"
+    r"|litefs_django\.(admin|apps|attempt|db\.migration_lock|checks|conf|forwarding|management|migrations|models|views|db\.backends\.litefs\.)"
+    r"|litefs_fastapi\.(asgi|cookies|failures|health|litefs|read_committed|wsgi)\b"
 )
 
 
@@ -120,6 +120,8 @@ def of_class(name: str, kind: type) -> Offer:
                 found |= arguments(f"{name}.{key}", function)
             elif key != "model_config":
                 found.setdefault(f"{name}.{key}", {})
+    if issubclass(kind, dict) and not is_typeddict(kind):
+        found[f"{name}.__iter__"] = {"is": "method"}
     return found
 
 

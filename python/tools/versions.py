@@ -25,6 +25,7 @@ DJANGOS = {
     "5.1": ("3.10", "3.13"),
     "5.2": ("3.10", "3.14"),
     "6.0": ("3.12", "3.14"),
+    "6.1": ("3.12", "3.14"),
 }
 PYTHON = Path(__file__).resolve().parent.parent
 TARGET = PYTHON.parent / "target"

@@ -3,7 +3,8 @@
 The program in litefs-py's is static where that can be built (musl), and its wheel then runs on every Linux of that
 machine; else it is an ordinary one, and the wheel says which glibc it wants. For another machine there is only the
 static one: by Zig as the C compiler and linker, from PyPI (`tests/scripts/setup.sh aarch64`). The wheel also has
-LiteFS, if Go can build it (litefs-py/build_litefs.py).
+LiteFS, if Go can build it (litefs-py/build_litefs.py). A second wheel has no program, and pip takes it on every
+other system, such as macOS and Windows.
 
     .venv/bin/python tools/wheels.py [--arch aarch64] [--profile dist] [--program FILE] [--into FOLDER]
 """
@@ -98,6 +99,7 @@ def main() -> None:
     into = options.into.absolute()
     pack("litefs-py", "wheel", into, LITEFS_PY_BINARY=str(program.absolute()))
     if options.arch == platform.machine():
+        pack("litefs-py", "wheel", into, LITEFS_PY_BINARY="none")
         pack("litefs-py", "sdist", into)
         for package in PURE:
             pack(package, "wheel", into)

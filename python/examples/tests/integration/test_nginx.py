@@ -18,7 +18,10 @@ def balanced(monkeypatch):
 
 
 def test_the_page_has_the_lines_of_the_example(balanced):
-    assert f"```nginx\n{balanced.RETRIES}```" in (EXAMPLES / "../../docs/applications/django.md").read_text()
+    assert (
+        f"```nginx\n{balanced.RETRIES}```"
+        in (EXAMPLES / "../../docs/applications/django.md").read_text()
+    )
 
 
 @pytest.mark.parametrize(

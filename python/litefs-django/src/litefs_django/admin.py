@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
+from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from litefs_py import LitefsError
@@ -12,9 +13,15 @@ from litefs_py import LitefsError
 from litefs_django import conf
 from litefs_django.models import Cluster
 
+# The class is generic only in the type stubs.
+if TYPE_CHECKING:
+    _ModelAdmin = admin.ModelAdmin[Cluster]
+else:
+    _ModelAdmin = admin.ModelAdmin
+
 
 @admin.register(Cluster)
-class ClusterAdmin(admin.ModelAdmin):
+class ClusterAdmin(_ModelAdmin):
     """A read-only page."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
@@ -32,8 +39,6 @@ class ClusterAdmin(admin.ModelAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """Renders the state of the cluster."""
         if not self.has_view_permission(request):
-            from django.core.exceptions import PermissionDenied
-
             raise PermissionDenied
         context: dict[str, Any] = {
             **self.admin_site.each_context(request),

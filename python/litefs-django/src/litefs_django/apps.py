@@ -21,5 +21,7 @@ class LitefsConfig(AppConfig):
         register(checks.check_settings, "litefs")
         register(checks.check_databases, "litefs")
         register(checks.check_middleware, "litefs")
+        register(checks.check_migrate, "litefs")
+        register(checks.check_replication, "litefs", deploy=True)
         register(checks.check_node, "litefs", deploy=True)
         request_started.connect(signals.listen)

@@ -10,16 +10,25 @@
 | litefs.W003 | transactions that begin DEFERRED |
 | litefs.W004 | the node does not answer (with --deploy) |
 | litefs.W005 | the node is not ready (with --deploy) |
+| litefs.W006 | no database is on the mount (with --deploy) |
+| litefs.W007 | uploads are stored outside the mount (with --deploy) |
+| litefs.W008 | another application hides our `migrate` |
 """
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
+from django.core.files.storage import FileSystemStorage, default_storage
+from django.core.management import get_commands, load_command_class
+from django.db.models import FileField
 from litefs_py import LitefsError
 
 from litefs_django import conf
@@ -94,6 +103,78 @@ def check_middleware(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     what = "is not the first of MIDDLEWARE" if MIDDLEWARE in listed else "is not in MIDDLEWARE"
     hint = "Put it first, so that it sees the writes of other middleware and can answer 503 while the node is down."
     return [Warning(f"{MIDDLEWARE} {what}", hint=hint, id="litefs.W002")]
+
+
+def check_migrate(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
+    """Checks that `manage.py migrate` takes the cluster's lock."""
+    app = get_commands()["migrate"]
+    if app == "litefs_django" or check_settings() or not conf.litefs().enabled:
+        return []
+    # The other application's command may be derived from ours.
+    command = load_command_class(app, "migrate") if isinstance(app, str) else app
+    if getattr(command, "takes_cluster_lock", False):
+        return []
+    message = f"{app} hides the migrate command of litefs_django, so two nodes can apply a migration twice"
+    hint = f"List litefs_django before {app} in INSTALLED_APPS. Its command then runs the other one under the lock."
+    return [Warning(message, hint=hint, id="litefs.W008")]
+
+
+def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
+    """Checks that the project keeps its data on the mount. It runs only with `--deploy`."""
+    if check_settings():
+        return []
+    if not conf.litefs().enabled:
+        message = "no database is on the mount, because LITEFS['ENABLED'] is False"
+        hint = "Set LITEFS = {'MOUNT': '/litefs'} in production."
+        return [Warning(message, hint=hint, id="litefs.W006")]
+    try:
+        mount = conf.mount().path
+    except LitefsError:
+        # `check_node` reports that.
+        return []
+    found: list[CheckMessage] = []
+    if not any(_is_replicated(database, mount) for database in settings.DATABASES.values()):
+        message = f"no database is on the mount {mount}, so none is replicated"
+        hint = f"Set ENGINE to {ENGINE!r}, and check that no later setting replaces DATABASES."
+        found.append(Warning(message, hint=hint, id="litefs.W006"))
+    for directory in sorted(_upload_directories()):
+        if not _is_within(mount, directory):
+            message = (
+                f"uploads in {directory} are not on the mount {mount}, so no other node has them"
+            )
+            hint = (
+                "Set MEDIA_ROOT to a directory on the mount, or use a storage that all nodes share."
+            )
+            found.append(Warning(message, hint=hint, id="litefs.W007"))
+    return found
+
+
+def _is_replicated(database: dict[str, Any], mount: Path) -> bool:
+    name = str(database.get("NAME") or ":memory:")
+    if name == ":memory:" or "mode=memory" in name:
+        return False
+    if database.get("ENGINE") == ENGINE and conf.relative_name(name):
+        return True
+    return _is_within(mount, name.removeprefix("file:"))
+
+
+def _is_within(mount: Path, path: str) -> bool:
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(mount))
+
+
+def _upload_directories() -> set[str]:
+    """Returns the directories of the project's local storages. A project without uploads has none."""
+    fields = (field for model in apps.get_models() for field in model._meta.fields)
+    storages = [field.storage for field in fields if isinstance(field, FileField)]
+    if settings.MEDIA_ROOT:
+        storages.append(default_storage)
+    found = set()
+    for storage in storages:
+        # A storage whose package is missing fails when it is first used.
+        with suppress(ImproperlyConfigured):
+            if isinstance(storage, FileSystemStorage):
+                found.add(str(storage.location))
+    return found
 
 
 def check_node(app_configs: Any = None, **_: Any) -> list[CheckMessage]:

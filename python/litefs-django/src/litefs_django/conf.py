@@ -59,14 +59,14 @@ def admin_mount() -> Mount:
 def name_within(folder: Path, path: Path) -> str | None:
     """Returns a database's name, given its full path, or None if it is outside the directory."""
     is_within = folder in path.parents and ".." not in path.relative_to(folder).parts
-    return str(path.relative_to(folder)) if is_within else None
+    return path.relative_to(folder).as_posix() if is_within else None
 
 
 def relative_name(name: str) -> str | None:
     """Returns a relative NAME in its normal form, or None if it is absolute, a URI, or leaves its directory."""
     path = Path(name)
     is_elsewhere = path.is_absolute() or name.startswith("file:") or ".." in path.parts
-    return None if is_elsewhere else str(path)
+    return None if is_elsewhere else path.as_posix()
 
 
 def database_names() -> dict[str, str]:

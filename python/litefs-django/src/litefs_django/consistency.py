@@ -5,21 +5,24 @@ def report(request): …              …                        …
 
 with read_your_writes(token) as seen:   # waits until this node has reached the token
     …
-seen.token                              # also covers the writes of the block
+str(seen.token)                         # also covers the writes of the block, as text for the next job
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from types import TracebackType
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from litefs_py import Token
 from litefs_py.framework import writes
 
 from litefs_django import conf
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,7 +43,7 @@ class _Scope:
         """Returns the scope for one call of the decorated function."""
         return self
 
-    def __enter__(self) -> Any:
+    def __enter__(self) -> Self:
         self.enter()
         return self
 
@@ -52,7 +55,7 @@ class _Scope:
     ) -> None:
         self.leave()
 
-    async def __aenter__(self) -> Any:
+    async def __aenter__(self) -> Self:
         await self.enter_async()
         return self
 
@@ -103,8 +106,8 @@ def barrier(function: Any = None, /, *, timeout: float = 10.0) -> Any:
 class ReadYourWrites(_Scope):
     """After the block, `token` covers both the awaited token and the block's writes."""
 
-    def __init__(self, token: Token | None, timeout: float) -> None:
-        self.token = Token() if token is None else token
+    def __init__(self, token: Mapping[str, int] | str | None, timeout: float) -> None:
+        self.token = Token(token)
         self.timeout = timeout
         self._watch: Any = None
         self._names: set[str] = set()
@@ -133,8 +136,13 @@ class ReadYourWrites(_Scope):
         self.token = self.token.joined(conf.mount().token(*self._names))
 
 
-def read_your_writes(token: Token | None = None, *, timeout: float = 10.0) -> ReadYourWrites:
-    """Waits for a token and produces a new one, for code without cookies, such as jobs and queues."""
+def read_your_writes(
+    token: Mapping[str, int] | str | None = None, *, timeout: float = 10.0
+) -> ReadYourWrites:
+    """Waits for a token and produces a new one, for code without cookies, such as jobs and queues.
+
+    The token may be a `Token`, its text, or what JSON made of it. Anything else raises `ValueError` before the block.
+    """
     return ReadYourWrites(token, timeout)
 
 

@@ -24,11 +24,19 @@ class NotPrimaryError(litefs_py.NotPrimaryError, OperationalError):
 
 
 class SerializationFailure(litefs_py.SerializationFailure, OperationalError):
-    """Another transaction changed what this one had read, before its first write. Nothing was committed."""
+    """Another transaction got ahead of this one's first write. Nothing was committed."""
 
 
 class CommitOutcomeUnknown(litefs_py.CommitOutcomeUnknown, OperationalError):
     """A COMMIT failed, but may have been committed anyway."""
+
+
+class AccessDenied(litefs_py.AccessDenied, OperationalError):
+    """This process lacks the permission to use the mount or a directory in it."""
+
+
+class MigrationLockLost(OperationalError):
+    """`migrate` was refused a commit, because another run may have taken its lock."""
 
 
 def of_django(error: LitefsError) -> LitefsError:
@@ -37,7 +45,7 @@ def of_django(error: LitefsError) -> LitefsError:
         return CommitOutcomeUnknown(str(error), error.transactions)
     if isinstance(error, litefs_py.NotPrimaryError):
         return NotPrimaryError(str(error), error.primary, error.address, error.passed)
-    for kind in (NodeDown, QuorumLost, SerializationFailure):
+    for kind in (NodeDown, QuorumLost, SerializationFailure, AccessDenied):
         if isinstance(error, kind.__bases__[0]):
             return kind(str(error))
     return error

@@ -10,10 +10,12 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
+from django.http.response import HttpResponseBase
 from litefs_py.framework import forwarding
 from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_django import conf
+from litefs_django.attempt import attempt_of
 
 log = logging.getLogger("litefs_django")
 
@@ -37,7 +39,7 @@ class Forwarded(StreamingHttpResponse):
 
 def is_of_concern(request: HttpRequest) -> bool:
     """Returns whether a replica has to call `before` for this request instead of simply serving it."""
-    return rules().concern(request.method, _path(request))
+    return rules().concern(_method(request), _path(request))
 
 
 def before(request: HttpRequest, primary: str | None) -> Forward | Answer | None:
@@ -47,12 +49,16 @@ def before(request: HttpRequest, primary: str | None) -> Forward | Answer | None
 
 def after(request: HttpRequest, error: BaseException) -> Forward | Answer:
     """Decides on a request that failed here without committing anything."""
-    return rules().after(request.method, _path(request), _headers(request), error)
+    return rules().after(_method(request), _path(request), _headers(request), error)
 
 
 def is_write(request: HttpRequest) -> bool:
     """Returns whether the request is expected to write."""
-    return rules().is_write(request.method, _path(request))
+    return rules().is_write(_method(request), _path(request))
+
+
+def _method(request: HttpRequest) -> str:
+    return request.method or ""
 
 
 def _path(request: HttpRequest) -> str:
@@ -77,10 +83,10 @@ def respond(answer: Answer) -> HttpResponse:
     return response
 
 
-def do(request: HttpRequest, step: Forward | Answer) -> HttpResponse:
+def do(request: HttpRequest, step: Forward | Answer) -> HttpResponseBase:
     """Carries out a decision: it forwards the request, or returns the middleware's own answer."""
     if isinstance(step, Answer):
-        return respond(step)
+        return _refuse(request, step)
     outgoing, pieces = _outgoing(request, step)
     try:
         return Forwarded(forwarding.send(outgoing, pieces))
@@ -90,10 +96,10 @@ def do(request: HttpRequest, step: Forward | Answer) -> HttpResponse:
         return _no_answer(request, error)
 
 
-async def do_async(request: HttpRequest, step: Forward | Answer) -> HttpResponse:
+async def do_async(request: HttpRequest, step: Forward | Answer) -> HttpResponseBase:
     """Like `do`, for asyncio."""
     if isinstance(step, Answer):
-        return respond(step)
+        return _refuse(request, step)
     outgoing, pieces = await sync_to_async(_outgoing, thread_sensitive=False)(request, step)
     try:
         return Forwarded(await forwarding.send_async(outgoing, _awaited(pieces)))
@@ -104,8 +110,18 @@ async def do_async(request: HttpRequest, step: Forward | Answer) -> HttpResponse
 
 
 def _not_sent(request: HttpRequest, error: Exception) -> HttpResponse:
-    log.warning("%s: cannot reach the primary: %s", request.path, error)
-    return respond(rules().unavailable())
+    return _refuse(request, rules().unavailable(f"cannot reach the primary: {error}"))
+
+
+def _refuse(request: HttpRequest, answer: Answer) -> HttpResponse:
+    log_refusal(request, answer)
+    return respond(answer)
+
+
+def log_refusal(request: HttpRequest, answer: Answer) -> None:
+    """Logs why the middleware gives this answer."""
+    attempt_of(request).is_refused = True
+    log.warning("%r: answered %d: %s", request.path, answer.status, answer.reason)
 
 
 def _no_answer(request: HttpRequest, error: Exception) -> HttpResponse:
@@ -143,7 +159,7 @@ def _outgoing(request: HttpRequest, step: Forward) -> tuple[forwarding.Outgoing,
         target = forwarding.target_of_environ(environ)
     seconds = conf.litefs().forward_timeout
     outgoing = forwarding.Outgoing(
-        step.url, target, request.method, forwarding.outward(headers, hop), length, seconds
+        step.url, target, _method(request), forwarding.outward(headers, hop), length, seconds
     )
     return outgoing, pieces
 

@@ -10,12 +10,14 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.core.signals import got_request_exception
 from django.http import HttpRequest, HttpResponse
+from django.http.response import HttpResponseBase
 from litefs_py import (
     CommitOutcomeUnknown,
     LitefsError,
@@ -28,13 +30,14 @@ from litefs_py.framework import SAFE_TO_REPEAT, cookie, writes
 from litefs_py.framework.forwarding import Answer, Forward
 
 from litefs_django import conf, errors, forwarding
+from litefs_django.attempt import attempt_of, begin_attempt
 from litefs_django.db import transaction
 
 log = logging.getLogger("litefs_django")
 
 
 class LitefsMiddleware:
-    """Sets a cookie with the positions after a write, and delays a request until this node has reached its cookie."""
+    """Sets a cookie and a header with the positions after a write, and delays a request that brings them back."""
 
     sync_capable = True
     async_capable = True
@@ -46,13 +49,13 @@ class LitefsMiddleware:
             markcoroutinefunction(self)
         logging.getLogger("django.request").addFilter(_as_warning)
 
-    def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
+    def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         """Handles one request."""
         if self._awaits:
             return self._async(request)
         return self._sync(request)
 
-    def _sync(self, request: HttpRequest) -> HttpResponse:
+    def _sync(self, request: HttpRequest) -> HttpResponseBase:
         if forwarding.is_of_concern(request):
             primary = conf.mount().primary()
             step = forwarding.before(request, primary)
@@ -64,23 +67,20 @@ class LitefsMiddleware:
         except WaitTimeout as error:
             log.warning("%s: served without waiting any longer: %s", request.path, error)
         except NodeDown as error:
-            request._litefs_error = error
-            return forwarding.respond(forwarding.rules().unavailable())
+            return forwarding.do(request, forwarding.rules().failed(error))
         for mode in _modes(request):
-            request._litefs_error = None
-            with writes.watching() as names, errors.watching() as raised, transaction.mode(mode):
-                request._litefs_written = names
+            with _attempt(request, mode) as raised:
                 response = self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _was_overtaken(request, names):
+            if not _was_overtaken(request):
                 break
         step = _step_after(request, response)
         if step is not None:
             return forwarding.do(request, step)
-        return _answer(request, response, token, names)
+        return _answer(request, response, token)
 
-    async def _async(self, request: HttpRequest) -> HttpResponse:
+    async def _async(self, request: HttpRequest) -> HttpResponseBase:
         if forwarding.is_of_concern(request):
             primary = await sync_to_async(conf.mount().primary, thread_sensitive=False)()
             step = forwarding.before(request, primary)
@@ -92,69 +92,82 @@ class LitefsMiddleware:
         except WaitTimeout as error:
             log.warning("%s: served without waiting any longer: %s", request.path, error)
         except NodeDown as error:
-            request._litefs_error = error
-            return forwarding.respond(forwarding.rules().unavailable())
+            return forwarding.do(request, forwarding.rules().failed(error))
         for mode in _modes(request):
-            request._litefs_error = None
-            with writes.watching() as names, errors.watching() as raised, transaction.mode(mode):
-                request._litefs_written = names
+            with _attempt(request, mode) as raised:
                 response = await self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _was_overtaken(request, names):
+            if not _was_overtaken(request):
                 break
         step = _step_after(request, response)
         if step is not None:
             return await forwarding.do_async(request, step)
-        return _answer(request, response, token, names)
+        return _answer(request, response, token)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Answers without an error page or a logged traceback if another node can serve the request."""
         if not _may_be_repeated(request, error):
             return None
-        request._litefs_error = error
+        attempt_of(request).error = error
         return forwarding.respond(forwarding.rules().failed(error))
 
 
 def _modes(request: HttpRequest) -> tuple[str | None, ...]:
-    """Returns the transaction mode for each attempt at a request.
+    """Returns the transaction mode for each attempt at a request. With None, the settings apply."""
+    return (None,) if forwarding.is_write(request) else (None, "IMMEDIATE")
+
+
+@contextmanager
+def _attempt(request: HttpRequest, mode: str | None) -> Iterator[list[LitefsError]]:
+    """Surrounds one attempt at a request, and yields the errors that the backend raises in it.
 
     A reading request takes no write lock, because with ATOMIC_REQUESTS the cluster would serve only one page at a time.
     """
-    if forwarding.is_write(request):
-        return (None,)
-    return ("DEFERRED", "IMMEDIATE")
+    with (
+        writes.watching() as written,
+        errors.watching() as raised,
+        transaction.mode(mode),
+        transaction.reading_until_written(written, not forwarding.is_write(request)),
+    ):
+        begin_attempt(request, written)
+        yield raised
 
 
-def _was_overtaken(request: HttpRequest, written: set[str]) -> bool:
+def _was_overtaken(request: HttpRequest) -> bool:
     """Returns whether a reading request lost a race for its first write, and can be retried with the write lock."""
-    overtaken = isinstance(request._litefs_error, SerializationFailure)
-    return overtaken and not written and not forwarding.has_body(request)
+    attempt = attempt_of(request)
+    overtaken = isinstance(attempt.error, SerializationFailure)
+    return overtaken and not attempt.written and not forwarding.has_body(request)
 
 
-def _step_after(request: HttpRequest, response: HttpResponse) -> Forward | Answer | None:
+def _step_after(request: HttpRequest, response: HttpResponseBase) -> Forward | Answer | None:
     """Returns what replaces the response of a request that committed nothing, or None."""
-    error = getattr(request, "_litefs_error", None)
+    error = attempt_of(request).error
     if error is None:
         return None
     step = forwarding.after(request, error)
-    # If the view handled the exception itself, its response stays unless the request can be forwarded.
-    return step if isinstance(step, Forward) or response.status_code in (400, 500) else None
+    if isinstance(step, Forward) or response.status_code in (400, 500):
+        return step
+    # The response of `process_exception` stays, with the headers that other middleware has added to it.
+    if response.status_code == step.status:
+        forwarding.log_refusal(request, step)
+    return None
 
 
 def _detect_session_failure(
-    request: HttpRequest, response: HttpResponse, raised: list[LitefsError]
+    request: HttpRequest, response: HttpResponseBase, raised: list[LitefsError]
 ) -> None:
     """Finds our error behind a 400. Django treats a failure to save the session as a concurrent logout (UpdateError)."""
     if response.status_code == 400 and raised and isinstance(raised[-1], SAFE_TO_REPEAT):
-        request._litefs_error = raised[-1]
+        attempt_of(request).error = raised[-1]
 
 
-def _fail_if_committed(request: HttpRequest, response: HttpResponse) -> None:
+def _fail_if_committed(request: HttpRequest, response: HttpResponseBase) -> None:
     """Turns a failure into an error page if the request has committed. Other middleware may do so after the view."""
-    error = request._litefs_error
+    error = attempt_of(request).error
     if error is not None and not _may_be_repeated(request, error):
-        request._litefs_error = None
+        attempt_of(request).error = None
         if response.status_code != 500:
             raise error
 
@@ -172,27 +185,32 @@ async def _wait_async(token: Token | None) -> None:
 
 def _token(request: HttpRequest) -> Token | None:
     settings = conf.litefs()
-    value = request.COOKIES.get(settings.cookie_name)
-    if not value or not settings.read_your_writes or not settings.enabled:
+    values = [
+        request.COOKIES.get(settings.cookie_name, ""),
+        request.META.get("HTTP_LITEFS_POSITION", ""),
+    ]
+    if not any(values) or not settings.read_your_writes or not settings.enabled:
         return None
-    token = cookie.read(value, conf.keys(), time.time())
+    token = cookie.read_all(values, conf.keys(), time.time())
     known = set(conf.database_names().values())
-    return Token({name: txid for name, txid in (token or {}).items() if name in known})
+    return Token({name: txid for name, txid in token.items() if name in known})
 
 
 def _answer(
-    request: HttpRequest, response: HttpResponse, token: Token | None, names: set[str]
-) -> HttpResponse:
+    request: HttpRequest, response: HttpResponseBase, token: Token | None
+) -> HttpResponseBase:
     settings = conf.litefs()
+    names = attempt_of(request).written
     if not names or not settings.read_your_writes or not settings.enabled:
         return response
     try:
         now = conf.mount().token(*names)
-    except NodeDown:
+    except LitefsError:
         # The write was committed, but its position is unknown.
         return response
     value = cookie.sign((token or Token()).joined(now), conf.keys()[0], time.time())
     if value:
+        response[cookie.HEADER] = value
         response.set_cookie(
             settings.cookie_name,
             value,
@@ -209,15 +227,14 @@ def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
     if match and getattr(match.func, "litefs_idempotent", False):
         return isinstance(error, (*SAFE_TO_REPEAT, CommitOutcomeUnknown))
     # The error describes only the last transaction of the request.
-    written = getattr(request, "_litefs_written", writes.Written())
-    return isinstance(error, SAFE_TO_REPEAT) and not written.committed
+    return isinstance(error, SAFE_TO_REPEAT) and not attempt_of(request).written.committed
 
 
 def _record_exception(sender: Any, request: HttpRequest | None = None, **_: Any) -> None:
     """Records an exception outside a view, such as from saving a session. Django has already turned it into a 500."""
     error = sys.exc_info()[1]
     if request is not None and _may_be_repeated(request, error):
-        request._litefs_error = error
+        attempt_of(request).error = error
 
 
 def _as_warning(record: logging.LogRecord) -> bool:
@@ -226,7 +243,10 @@ def _as_warning(record: logging.LogRecord) -> bool:
     Otherwise ADMINS would get one mail for each request while the daemon restarts.
     """
     request = getattr(record, "request", None)
-    if getattr(request, "_litefs_error", None) is not None and record.levelno > logging.WARNING:
+    if not isinstance(request, HttpRequest) or record.levelno <= logging.WARNING:
+        return True
+    attempt = attempt_of(request)
+    if attempt.error is not None or attempt.is_refused:
         record.levelno, record.levelname = logging.WARNING, logging.getLevelName(logging.WARNING)
     return True
 

@@ -43,3 +43,20 @@ def litefs(monkeypatch):
     yield change
     for changed in reversed(entered):
         changed.disable()
+
+
+@pytest.fixture
+def database(litefs, litefs_mount, monkeypatch):
+    """The default database, in a directory that looks like a mount. It has only the table `orders`."""
+    from django.db import connections
+
+    conf = litefs(MOUNT=litefs_mount.path)
+    monkeypatch.setattr(conf, "mount", lambda: litefs_mount)
+    before = connections["default"]
+    wrapper = type(before)({**before.settings_dict, "NAME": "shop/app.db"}, "default")
+    wrapper.inc_thread_sharing()
+    wrapper.cursor().execute("CREATE TABLE orders(x)")
+    connections["default"] = wrapper
+    yield wrapper
+    connections["default"] = before
+    wrapper.close()

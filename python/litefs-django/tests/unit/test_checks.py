@@ -1,7 +1,10 @@
 """The system checks: each has an id, and a hint that says what to do."""
 
+import sys
+
 import pytest
 from django.core.checks import run_checks
+from django.core.management import call_command
 from django.test.utils import override_settings
 
 ENGINE = "litefs_django.db.backends.litefs"
@@ -74,9 +77,84 @@ def test_missing_or_misplaced_middleware_is_reported(litefs):
 
 
 def test_the_node_is_checked_only_with_deploy(litefs, tmp_path):
-    litefs(MOUNT=str(tmp_path), API="http://127.0.0.1:1")
-    from django.core.checks import run_checks
-
+    litefs(MOUNT=str(tmp_path), API=f"unix:{tmp_path}/none.sock")
     found = run_checks(tags=["litefs"], include_deployment_checks=True)
     assert "litefs.W004" in [message.id for message in found]
     assert ids() == []
+
+
+def deployment_ids():
+    found = run_checks(tags=["litefs"], include_deployment_checks=True)
+    # No node answers here.
+    return [message.id for message in found if message.id != "litefs.W004"]
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+@pytest.mark.parametrize(
+    ("engine", "name", "media", "expected"),
+    [
+        (ENGINE, "site/app.db", "{}/mount/site/media", []),
+        (ENGINE, "app.db", "", []),
+        (ENGINE, "app.db", "{}/link/media", []),
+        (ENGINE, "app.db", "{}/mountain", ["litefs.W007"]),
+        (ENGINE, ":memory:", "", ["litefs.W006"]),
+        ("django.db.backends.sqlite3", "{}/mount/app.db", "", []),
+        ("django.db.backends.sqlite3", "app.db", "media", ["litefs.W006", "litefs.W007"]),
+    ],
+)
+def test_a_deployment_keeps_its_data_on_the_mount(litefs, tmp_path, engine, name, media, expected):
+    litefs(MOUNT=tmp_path / "mount")
+    (tmp_path / "link").symlink_to("mount")
+    databases = {"default": {"ENGINE": engine, "NAME": name.format(tmp_path)}}
+    with override_settings(DATABASES=databases, MEDIA_ROOT=media.format(tmp_path)):
+        assert deployment_ids() == expected
+        assert ids() == []
+
+
+def test_a_deployment_without_a_node_replicates_nothing():
+    assert deployment_ids() == ["litefs.W006"]
+
+
+def test_uploads_in_another_kind_of_storage_need_no_mount(litefs, tmp_path):
+    litefs(MOUNT=tmp_path)
+    storages = {"default": {"BACKEND": "django.core.files.storage.InMemoryStorage"}}
+    with override_settings(STORAGES=storages, MEDIA_ROOT="/elsewhere"):
+        assert deployment_ids() == []
+
+
+OTHER_MIGRATE = """
+from {}.management.commands import migrate
+
+class Command(migrate.Command):
+    def handle(self, *args, **options):
+        return "the other command ran"
+"""
+
+
+@pytest.mark.parametrize(
+    ("installed", "base", "expected"),
+    [
+        (["other", "litefs_django"], "django.core", ["litefs.W008"]),
+        (["other", "litefs_django"], "litefs_django", []),
+        (["litefs_django", "other"], "django.core", []),
+        (["litefs_django", "other"], "litefs_django", []),
+    ],
+)
+def test_another_application_has_a_migrate_command(
+    litefs, tmp_path, monkeypatch, installed, base, expected
+):
+    commands = tmp_path / "other/management/commands"
+    commands.mkdir(parents=True)
+    (commands / "migrate.py").write_text(OTHER_MIGRATE.format(base))
+    monkeypatch.syspath_prepend(tmp_path)
+    ours = "litefs_django.management.commands.migrate"
+    monkeypatch.delitem(sys.modules, ours)
+    monkeypatch.delattr(sys.modules[ours.rpartition(".")[0]], "migrate")
+    try:
+        with override_settings(INSTALLED_APPS=installed):
+            assert call_command("migrate") == "the other command ran"
+            litefs(MOUNT=tmp_path)
+            assert ids() == expected
+    finally:
+        for name in [name for name in sys.modules if name.split(".")[0] == "other" or name == ours]:
+            del sys.modules[name]

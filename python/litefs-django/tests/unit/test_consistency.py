@@ -1,6 +1,7 @@
 """Decorators and context managers, on a fake mount."""
 
 import asyncio
+import json
 
 import pytest
 from litefs_py import Token
@@ -71,3 +72,15 @@ def test_read_your_writes(mount):
 
     assert dict(asyncio.run(block())) == {"a.db": 8, "b.db": 8}
     assert mount.said == [("wait", {"a.db": 3}), ("wait", {"a.db": 3, "b.db": 8})]
+
+
+@pytest.mark.parametrize("form", [str, dict, lambda token: token], ids=["text", "dict", "token"])
+def test_a_token_passes_through_a_queue(mount, form):
+    from litefs_django.consistency import read_your_writes
+
+    with read_your_writes() as first:
+        writes.wrote("shop/a.db")
+    with read_your_writes(json.loads(json.dumps(form(first.token)))) as second:
+        writes.wrote("b.db")
+    assert mount.said[-1] == ("wait", {"shop/a.db": 8})
+    assert str(second.token) == "b.db:8&shop/a.db:8"

@@ -1,5 +1,6 @@
 """The engine without a node: plain SQLite with the same settings."""
 
+import io
 import os
 import sqlite3
 
@@ -206,3 +207,12 @@ def test_a_database_in_a_folder_is_named_by_its_path(litefs, monkeypatch, tmp_pa
     litefs(MOUNT=str(tmp_path))
     monkeypatch.setitem(connection.settings_dict, "NAME", f"{tmp_path}/{path}")
     assert connection.litefs_name == name
+
+
+def test_code_that_visits_every_model_works():
+    from django.apps import apps
+
+    for model in apps.get_app_config("litefs_django").get_models():
+        assert list(model._default_manager.all()) == list(model._base_manager.all()) == []
+    call_command("dumpdata", stdout=io.StringIO())
+    call_command("makemigrations", "litefs_django", "--check", "--dry-run", verbosity=0)

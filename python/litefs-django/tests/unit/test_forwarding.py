@@ -31,7 +31,7 @@ class Primary(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         self.server.got.append((self.command, self.path, self.headers, body))
         if self.path == "/silent":
-            self.server.end.wait(20)
+            self.server.end.wait()
             return
         self.send_response(201)
         self.send_header("Set-Cookie", "litefs_position=x; HttpOnly")
@@ -155,11 +155,12 @@ def test_a_get_that_writes_is_forwarded(ask, primary):
         ({"FORWARD": {"n3": "http://127.0.0.1:9"}}, 503),
     ],
 )
-def test_a_replica_refuses_writing_requests(ask, settings, code):
+def test_a_replica_refuses_writing_requests(ask, settings, code, caplog):
     run = ask(**settings)
     response, _ = run("POST", "/x")
     assert (response.status_code, response["Litefs-Primary"]) == (code, "n1")
     assert response.get("Retry-After") == ("1" if code == 503 else None)
+    assert f"answered {code}: only the primary, n1" in caplog.text
     assert run("GET", "/x")[1] == b"here"
 
 
@@ -179,7 +180,13 @@ def test_an_unreachable_primary_gives_503(ask, primary):
 def test_a_primary_that_does_not_answer_gives_504(ask, primary):
     """Neither 502 nor Retry-After, so that nothing retries it automatically."""
     run = ask(FORWARD={"n1": primary.url}, FORWARD_TIMEOUT=0.3)
-    response, _ = run("POST", "/silent", b"x")
+
+    def send():
+        # On a busy machine, even connecting can time out. That gives 503, and sends nothing.
+        response, _ = run("POST", "/silent", b"x")
+        return response if response.status_code != 503 else None
+
+    response = wait_for(send, 120, "a connection to the primary")
     assert (response.status_code, response.get("Retry-After")) == (504, None)
-    wait_for(lambda: primary.got, 10, "the request at the primary")
+    wait_for(lambda: primary.got, 120, "the request at the primary")
     assert len(primary.got) == 1

@@ -64,8 +64,8 @@ def respond(written=(), awaited=False):
 
     middleware = LitefsMiddleware(view_async if awaited else view)
 
-    def run(value=None):
-        request = RequestFactory().get("/")
+    def run(value=None, headers=None):
+        request = RequestFactory().get("/", headers=headers)
         if value is not None:
             request.COOKIES[NAME] = value
         response = middleware(request)
@@ -92,6 +92,16 @@ def test_a_write_sets_a_cookie_that_the_next_request_waits_for(play, awaited):
 
 
 @both
+def test_a_client_without_cookies_uses_a_header(play, awaited):
+    mount = PlayedMount({"app.db": 7})
+    play(mount)
+    value = respond(["app.db"], awaited)()["Litefs-Position"]
+    for sent in (value, value[:-4] + "AAAA", "app.db:9"):
+        assert respond(awaited=awaited)(headers={"Litefs-Position": sent}).status_code == 200
+    assert mount.waited == [({"app.db": 7}, 1.0)]
+
+
+@both
 def test_a_request_is_served_after_the_wait_times_out(play, awaited, caplog):
     conf = play(PlayedMount(error=WaitTimeout("late")))
     value = cookie.sign(Token({"app.db": 9}), conf.keys()[0], time.time())
@@ -111,11 +121,12 @@ def test_the_primary_does_not_wait_for_a_position(play, awaited):
 
 
 @both
-def test_a_node_that_is_down_gives_503(play, awaited):
+def test_a_node_that_is_down_gives_503(play, awaited, caplog):
     conf = play(PlayedMount(error=NodeDown("gone")), RETRY_AFTER=3)
     value = cookie.sign(Token({"app.db": 9}), conf.keys()[0], time.time())
     response = respond(awaited=awaited)(value)
     assert (response.status_code, response["Retry-After"]) == (503, "3")
+    assert "answered 503: NodeDown: gone" in caplog.text
 
 
 def test_cookies_that_are_not_ours_are_ignored(play):
@@ -168,8 +179,21 @@ def test_read_your_writes_can_be_disabled(play):
         ("CommitOutcomeUnknown", 500),
     ],
 )
-def test_errors_of_views(which, code):
+def test_errors_of_views(which, code, caplog):
     assert Client(raise_request_exception=False).get(f"/fail/{which}").status_code == code
+    assert caplog.text.count(f"answered 503: {which}: as a test has it") == (code == 503)
+
+
+def test_a_failed_health_check_logs_why_and_mails_nobody(litefs, tmp_path, caplog, monkeypatch):
+    from django.db import connection
+
+    litefs(MOUNT=tmp_path, API=f"unix:{tmp_path}/none.sock")
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    connection.close()
+    response = Client().get("/health/readiness")
+    assert (response.status_code, response.json()["state"]) == (503, "down")
+    assert "none.sock" in caplog.text
+    assert {record.levelname for record in caplog.records} == {"WARNING"}
 
 
 def test_an_unknown_outcome_of_a_view_that_may_run_twice(monkeypatch):
@@ -184,7 +208,7 @@ def test_an_unknown_outcome_of_a_view_that_may_run_twice(monkeypatch):
     assert client.get("/add-again/x").status_code == 503
 
 
-def test_errors_of_other_middleware(monkeypatch):
+def test_errors_of_other_middleware(monkeypatch, caplog):
     """A session is saved when the view is over."""
     import litefs_django.errors as errors
     from django.contrib.sessions.backends.db import SessionStore
@@ -194,6 +218,7 @@ def test_errors_of_other_middleware(monkeypatch):
 
     monkeypatch.setattr(SessionStore, "save", down)
     assert Client(raise_request_exception=False).get("/session").status_code == 503
+    assert "answered 503: NodeDown: gone" in caplog.text
 
 
 def test_a_session_that_cannot_be_saved(monkeypatch):
@@ -217,7 +242,7 @@ def test_requests_without_a_node():
     assert client.get("/session").content == b"2"
     assert NAME not in client.cookies
     assert client.get("/health/").json() == {"state": "no node", "role": "primary"}
-    assert client.get("/health/nothing").status_code in (200, 404)
+    assert client.get("/health/nothing").status_code == 404
 
 
 def test_asynchronous_requests():
@@ -230,34 +255,37 @@ def test_asynchronous_requests():
     asyncio.run(ask())
 
 
-def test_pages_that_read_take_no_write_lock():
-    """With ATOMIC_REQUESTS, too."""
-    from django.contrib.auth.models import User
+@pytest.mark.parametrize(
+    ("method", "configured", "modes"),
+    [
+        ("get", None, ["DEFERRED", "DEFERRED", "IMMEDIATE", "DEFERRED"]),
+        ("post", None, ["IMMEDIATE", "IMMEDIATE", "IMMEDIATE", "DEFERRED"]),
+        ("get", "immediate", ["IMMEDIATE", "IMMEDIATE", "IMMEDIATE", "DEFERRED"]),
+        ("post", "DEFERRED", ["DEFERRED"] * 4),
+    ],
+)
+def test_how_the_transactions_of_a_request_begin(monkeypatch, method, configured, modes):
+    """The second transaction writes, and the fourth asks for no lock."""
     from django.db import connection
-
-    connection.ensure_connection()
-    path = connection.connection.execute("PRAGMA database_list").fetchone()[2]
-    other = sqlite3.connect(path, timeout=0, isolation_level=None)
-    seen = []
+    from litefs_django.db.transaction import deferred
+    from litefs_django.middleware import LitefsMiddleware
+    from notes.models import Note
 
     def view(request):
-        with transaction.atomic():
-            User.objects.count()
-            try:
-                other.execute("BEGIN IMMEDIATE")
-            except sqlite3.OperationalError:
-                seen.append(False)
-            else:
-                other.execute("ROLLBACK")
-                seen.append(True)
-        return HttpResponse("x")
+        for work in (Note.objects.count, Note.objects.create, Note.objects.count):
+            with transaction.atomic():
+                work()
+        with deferred(), transaction.atomic():
+            return HttpResponse("x")
 
-    from litefs_django.middleware import LitefsMiddleware
-
-    for method in ("get", "post"):
-        LitefsMiddleware(view)(getattr(RequestFactory(), method)("/"))
-    assert seen == [True, False]
-    other.close()
+    statements = []
+    monkeypatch.setitem(connection.settings_dict, "OPTIONS", {"transaction_mode": configured})
+    connection.close()
+    connection.ensure_connection()
+    connection.connection.set_trace_callback(statements.append)
+    LitefsMiddleware(view)(getattr(RequestFactory(), method)("/"))
+    connection.close()
+    assert [one.split()[1] for one in statements if one.startswith("BEGIN")] == modes
 
 
 def test_a_get_that_reads_and_then_writes_is_retried():

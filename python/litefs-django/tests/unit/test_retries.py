@@ -6,7 +6,7 @@ from contextlib import suppress
 from types import ModuleType
 
 import pytest
-from django.db import connections, transaction
+from django.db import transaction
 from django.test import AsyncClient, Client
 from django.test.utils import override_settings
 from django.urls import path
@@ -14,20 +14,6 @@ from litefs_django import errors
 from litefs_django.consistency import idempotent, read_your_writes
 
 ORDER = "INSERT INTO orders VALUES (1)"
-
-
-@pytest.fixture
-def database(litefs, litefs_mount, monkeypatch):
-    conf = litefs(MOUNT=litefs_mount.path)
-    monkeypatch.setattr(conf, "mount", lambda: litefs_mount)
-    before = connections["default"]
-    wrapper = type(before)({**before.settings_dict, "NAME": "shop/app.db"}, "default")
-    wrapper.inc_thread_sharing()
-    wrapper.cursor().execute("CREATE TABLE orders(x)")
-    connections["default"] = wrapper
-    yield wrapper
-    connections["default"] = before
-    wrapper.close()
 
 
 def post(view, *middleware, awaited=False):

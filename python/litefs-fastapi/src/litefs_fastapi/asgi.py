@@ -1,7 +1,7 @@
 """Middleware for any ASGI application. It provides read-your-writes, and answers 503 while the node cannot serve.
 
 With `engine: litefs`, it forwards requests that write to the primary's application. Bodies pass through unchanged in
-both directions. Reading requests begin their transactions DEFERRED, and others IMMEDIATE (see
+both directions. Reading requests begin their transactions DEFERRED until they have written (see
 `litefs_fastapi.sqlalchemy`).
 """
 
@@ -20,7 +20,7 @@ from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
 from litefs_fastapi.cookies import Cookies
-from litefs_fastapi.mode import reading
+from litefs_fastapi.mode import reading_until_written
 
 log = logging.getLogger("litefs_fastapi")
 
@@ -56,15 +56,15 @@ class LitefsMiddleware:
             if step is not None:
                 await self._forward_or_answer(step, scope, receive, send)
                 return
-        token = self.cookies.read(_cookie(scope))
+        token = self.cookies.read(_header(scope, b"cookie"), _header(scope, b"litefs-position"))
         try:
             # If the primary lacks a position, it was lost with the previous primary and will never arrive.
             if token and not await asyncio.to_thread(mount.is_primary):
                 await mount.wait_async(token, self.litefs.settings.wait_timeout)
         except WaitTimeout as error:
             log.warning("%s: served without waiting any longer: %s", scope["path"], error)
-        except NodeDown:
-            await _answer(send, self.rules.unavailable())
+        except NodeDown as error:
+            await _answer(scope, send, self.rules.failed(error))
             return
         kept = dict(scope)
         if await self._serve(scope, receive, send, mount, token):
@@ -87,26 +87,31 @@ class LitefsMiddleware:
         begun = False
         write = again or self.rules.is_write(scope["method"], self._path(scope))
 
-        async def with_cookie(message: Message) -> None:
-            nonlocal begun
-            if message["type"] == "http.response.start":
-                begun = True
-                # Use a thread only if there are positions to read.
-                asked = names and self.cookies.on
-                if asked and (header := await self._header(mount, names, token, scope)):
-                    headers = [*message.get("headers", []), (b"set-cookie", header.encode())]
-                    message = {**message, "headers": headers}
-            await send(message)
+        failure: BaseException | None = None
 
-        with writes.watching() as names, reading(not write):
+        async def with_position(message: Message) -> None:
+            nonlocal begun, failure
+            if message["type"] == "http.response.start":
+                failure = failures.behind_error_page(message["status"], names)
+                begun = failure is None
+                # Use a thread only if there are positions to read.
+                if begun and names and self.cookies.on:
+                    position = await self._position(mount, names, token, scope)
+                    message = {**message, "headers": [*message.get("headers", []), *position]}
+            if failure is None:
+                await send(message)
+
+        with writes.watching() as names, reading_until_written(names, not write):
             try:
-                await self.app(scope, receive, with_cookie)
+                await self.app(scope, receive, with_position)
             except Exception as error:
                 failure = failures.safe_to_repeat(error)
                 if begun or failure is None or names.committed:
                     raise
-            else:
-                return True
+        if failure is None:
+            return True
+        if names.committed:
+            raise failure
         if failures.was_overtaken(failure, names, scope["headers"]) and not write:
             return False
         step = self.rules.after(scope["method"], self._path(scope), scope["headers"], failure)
@@ -124,11 +129,12 @@ class LitefsMiddleware:
                 return
         await self.app(scope, receive, send)
 
-    async def _header(
+    async def _position(
         self, mount: Mount, names: set[str], token: Token, scope: Message
-    ) -> str | None:
+    ) -> forwarding.Headers:
         secure = scope.get("scheme") == "https"
-        return await asyncio.to_thread(self.cookies.write, mount, set(names), token, secure)
+        headers = await asyncio.to_thread(self.cookies.write, mount, set(names), token, secure)
+        return [(name.lower().encode(), value.encode()) for name, value in headers]
 
     def _path(self, scope: Message) -> str:
         return self.rules.path_of(scope["path"], scope.get("root_path", ""))
@@ -139,7 +145,7 @@ class LitefsMiddleware:
         self, step: Forward | Answer, scope: Message, receive: Receive, send: Send
     ) -> None:
         if isinstance(step, Answer):
-            await _answer(send, step)
+            await _answer(scope, send, step)
         else:
             await self._forward(step.url, scope, receive if step.body else _nothing, send)
 
@@ -154,11 +160,10 @@ class LitefsMiddleware:
         try:
             answer = await forwarding.send_async(request, _body(first, receive))
         except forwarding.NotSent as error:
-            log.warning("%s: cannot reach the primary: %s", scope["path"], error)
-            await _answer(send, self.rules.unavailable())
+            await _answer(scope, send, self.rules.unavailable(f"cannot reach the primary: {error}"))
         except forwarding.NoAnswer as error:
             log.error("%s: no answer from the primary: %s", scope["path"], error)
-            await _answer(send, forwarding.no_answer())
+            await _answer(scope, send, forwarding.no_answer())
         except _ClientGone:
             log.info("%s: the client went away", scope["path"])
         else:
@@ -224,7 +229,9 @@ def _outward(scope: Message) -> forwarding.Headers:
     return forwarding.outward(scope["headers"], hop)
 
 
-async def _answer(send: Send, answer: Answer, protocol: str = "http") -> None:
+async def _answer(scope: Message, send: Send, answer: Answer, protocol: str = "http") -> None:
+    if answer.reason:
+        log.warning("%r: answered %d: %s", scope["path"], answer.status, answer.reason)
     start = {"type": f"{protocol}.response.start", "status": answer.status}
     await send({**start, "headers": answer.headers})
     await send({"type": f"{protocol}.response.body", "body": answer.text})
@@ -234,11 +241,11 @@ async def _refuse(scope: Message, receive: Receive, send: Send, answer: Answer) 
     """Refuses before the handshake, with an HTTP response if the server supports that. Other servers send 403."""
     await receive()
     if "websocket.http.response" in (scope.get("extensions") or {}):
-        await _answer(send, answer, "websocket.http")
+        await _answer(scope, send, answer, "websocket.http")
     else:
         await send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
 
 
-def _cookie(scope: Message) -> str:
-    found = [value for name, value in scope["headers"] if name == b"cookie"]
+def _header(scope: Message, wanted: bytes) -> str:
+    found = [value for name, value in scope["headers"] if name == wanted]
     return b"; ".join(found).decode("latin-1")

@@ -1,11 +1,11 @@
-"""Reads and writes the headers of the position cookie, for both ASGI and WSGI."""
+"""Reads and writes the position cookie and the header that stands in for it, for both ASGI and WSGI."""
 
 from __future__ import annotations
 
 import secrets
 import time
 
-from litefs_py import Mount, NodeDown, SettingsError, Token
+from litefs_py import LitefsError, Mount, SettingsError, Token
 from litefs_py.framework import AppSettings, cookie
 
 # A longer `Cookie` header is ignored.
@@ -28,28 +28,32 @@ class Cookies:
             )
         self._keys = [secret.encode()]
 
-    def read(self, header: str) -> Token:
-        """Returns the token in a `Cookie` header, which is empty if there is no valid cookie."""
-        if not self.on or len(header) > _LONGEST_HEADER:
+    def read(self, cookies: str, position: str = "") -> Token:
+        """Returns the token in the headers `Cookie` and `Litefs-Position`, which is empty if neither has a valid one."""
+        if not self.on:
             return Token()
-        for pair in header.split(";"):
+        values = [position]
+        for pair in cookies.split(";") if len(cookies) <= _LONGEST_HEADER else ():
             name, _, value = pair.strip().partition("=")
             if name == self.settings.cookie_name:
-                return cookie.read(value.strip('"'), self._keys, time.time()) or Token()
-        return Token()
+                values.append(value.strip('"'))
+        return cookie.read_all(values, self._keys, time.time())
 
-    def write(self, mount: Mount, names: set[str], before: Token, secure: bool) -> str | None:
-        """Returns a `Set-Cookie` header for the written databases, or None if there are none."""
+    def write(
+        self, mount: Mount, names: set[str], before: Token, secure: bool
+    ) -> list[tuple[str, str]]:
+        """Returns the response headers for the written databases."""
         if not self.on or not names:
-            return None
+            return []
         try:
             now = mount.token(*names)
-        except NodeDown:
+        except LitefsError:
             # The write was committed, but its position is unknown.
-            return None
+            return []
         value = cookie.sign(before.joined(now), self._keys[0], time.time())
         if not value:
-            return None
+            return []
         end = "; Secure" if secure else ""
         age = self.settings.cookie_max_age
-        return f"{self.settings.cookie_name}={value}; Max-Age={age}; Path=/; HttpOnly; SameSite=Lax{end}"
+        text = f"{self.settings.cookie_name}={value}; Max-Age={age}; Path=/; HttpOnly; SameSite=Lax{end}"
+        return [("Set-Cookie", text), (cookie.HEADER, value)]

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from litefs_py import NotPrimaryError, SerializationFailure
 from litefs_py.framework import SAFE_TO_REPEAT, forwarding
+from litefs_py.framework.writes import Written
 
 
 def safe_to_repeat(error: BaseException | None) -> BaseException | None:
@@ -14,6 +15,11 @@ def safe_to_repeat(error: BaseException | None) -> BaseException | None:
     # `NotPrimaryError` is preferred, because only it names the node to forward to.
     refused = (one for one in found if isinstance(one, NotPrimaryError))
     return next(refused, found[0] if found else None)
+
+
+def behind_error_page(status: int, written: Written) -> BaseException | None:
+    """Returns the error that a 500 stands for, if it allows a retry. Flask and others catch exceptions themselves."""
+    return safe_to_repeat(written.last_error) if status == 500 and not written.committed else None
 
 
 def was_overtaken(

@@ -8,10 +8,8 @@ from contextlib import asynccontextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from fastapi import APIRouter, Request
-from fastapi.responses import JSONResponse
-from litefs_py import AsyncClient, LitefsError, Mount, Token
-from litefs_py.framework import HEALTH_CHECKS, AppSettings
+from litefs_py import AsyncClient, Mount, Token
+from litefs_py.framework import AppSettings
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -21,6 +19,7 @@ from litefs_fastapi.cookies import Cookies
 from litefs_fastapi.options import LitefsEngineOptions, Settings
 
 if TYPE_CHECKING:
+    from fastapi import APIRouter
     from typing_extensions import Unpack
 
 
@@ -102,26 +101,10 @@ class Litefs:
     @cached_property
     def router(self) -> APIRouter:
         """Health checks for load balancers: 200 or 503, as the node's own."""
-        router = APIRouter(include_in_schema=False)
-        router.add_api_route("/{check}", self._health, methods=["GET", "HEAD"])
-        return router
+        # SQLAlchemy and WSGI applications do not have FastAPI.
+        from litefs_fastapi.health import health_router
 
-    async def _health(self, check: str, request: Request) -> JSONResponse:
-        if check not in HEALTH_CHECKS:
-            return JSONResponse({"detail": "Not Found"}, 404)
-        if not self.settings.enabled:
-            return JSONResponse({"state": "no node", "role": "primary"})
-        try:
-            found = await self.client.health(check, lag=request.query_params.get("lag"))
-        except LitefsError as error:
-            return JSONResponse({"state": "down", "reason": type(error).__name__}, 503)
-        body = {
-            "state": found.state,
-            "role": found.role,
-            "lag_ms": found.lag_ms,
-            "reason": found.reason,
-        }
-        return JSONResponse(body, 200 if found.ok else 503)
+        return health_router(lambda: self.client, self.settings.enabled)
 
     # Dependencies
 
@@ -131,5 +114,5 @@ class Litefs:
             await self.client.barrier()
 
     def token(self, *names: str) -> Token:
-        """Returns a token with this node's positions, for which another node can wait."""
+        """Returns a token with this node's positions, for which another node can wait with `mount.wait`."""
         return self.mount.token(*names)

@@ -1,15 +1,16 @@
 """SQLAlchemy 2 and SQLModel on a mount: engines, sync and async, with the settings that production needs.
 
-A transaction begins with the cluster's write lock, and releases it if it becomes idle after only reading (see
-`litefs_fastapi.transaction`). Under our middleware, GET, HEAD and OPTIONS requests begin without the lock. You can also
-choose the mode explicitly:
+With `isolation_level="READ COMMITTED"`, a transaction takes the cluster's write lock at its first write. By default, it
+begins with the lock, and releases it if it becomes idle after only reading (see `litefs_fastapi.transaction`). Under
+our middleware, GET, HEAD and OPTIONS requests begin without the lock until they have written. You can also choose the
+mode explicitly, at both levels:
 
     with engine.connect().execution_options(litefs_begin="DEFERRED") as connection: …
 
 With `isolation_level="AUTOCOMMIT"` there are no transactions. With `engine: litefs`, transactions on a
 replica begin DEFERRED and read-only: a write fails at the statement with `NotPrimaryError`.
 
-Exceptions of litefs_py are raised as they are, in place of `sqlalchemy.exc.OperationalError`.
+The cluster's errors are those of `litefs_fastapi.errors`, which are also `sqlalchemy.exc.OperationalError`.
 """
 
 from __future__ import annotations
@@ -25,22 +26,24 @@ from litefs_py.framework import writes
 from litefs_py.framework.sql import (
     ReopenReason,
     catch_up,
-    changes_rows,
     dropped_table,
+    first_word,
     into_wal,
-    is_read,
+    only_reads,
     reason_to_reopen,
     retain_if_inherited,
     sets_pragma,
 )
-from sqlalchemy import Engine, event, exc
+from sqlalchemy import URL, Engine, event, exc
 from sqlalchemy import create_engine as plain_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.ext.asyncio import create_async_engine as plain_async_engine
 
-from litefs_fastapi.mode import only_reads
+from litefs_fastapi import mode
+from litefs_fastapi.errors import of_sqlalchemy
 from litefs_fastapi.options import EngineOptions
-from litefs_fastapi.transaction import MODES, Transaction
+from litefs_fastapi.read_committed import IsolationLevels, ReadCommittedTransaction
+from litefs_fastapi.transaction import MODES, Transaction, is_in_transaction, plain_connection
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -58,7 +61,8 @@ def create_engine(
     """Creates an engine for a database on the mount."""
     name = mount.name_of(name)
     arguments = {"timeout": busy_timeout, **options.pop("connect_args", {})}
-    engine = plain_engine(f"sqlite:///{mount.file(name)}", connect_args=arguments, **options)
+    url = URL.create("sqlite", database=str(mount.file(name)))
+    engine = plain_engine(url, connect_args=arguments, **options)
     return instrument(engine, mount, name, synchronous, query_only)
 
 
@@ -71,10 +75,10 @@ def create_async_engine(
     query_only: bool = True,
     **options: Unpack[EngineOptions],
 ) -> AsyncEngine:
-    """Creates an asynchronous engine. It needs aiosqlite."""
+    """Creates an asynchronous engine. It needs the extra `litefs-fastapi[aiosqlite]`."""
     name = mount.name_of(name)
     arguments = {"timeout": busy_timeout, **options.pop("connect_args", {})}
-    url = f"sqlite+aiosqlite:///{mount.file(name)}"
+    url = URL.create("sqlite+aiosqlite", database=str(mount.file(name)))
     engine = plain_async_engine(url, connect_args=arguments, **options)
     instrument(engine.sync_engine, mount, name, synchronous, query_only)
     return engine
@@ -83,8 +87,11 @@ def create_async_engine(
 def instrument(
     engine: Engine, mount: Mount, name: str, synchronous: str = "NORMAL", query_only: bool = True
 ) -> Engine:
-    """Adds the behaviour of `create_engine` to your own engine. For an async one, pass `engine.sync_engine`."""
-    hooks = _Hooks(mount, mount.name_of(name), synchronous, query_only)
+    """Adds the behaviour of `create_engine` to your own engine, before its first connection.
+
+    For an async one, pass `engine.sync_engine`.
+    """
+    hooks = _Hooks(engine, mount, mount.name_of(name), synchronous, query_only)
     event.listen(engine, "do_connect", hooks.before_connect)
     event.listen(engine, "connect", hooks.connect)
     event.listen(engine, "checkout", hooks.checkout)
@@ -97,30 +104,42 @@ def instrument(
     event.listen(engine, "after_cursor_execute", hooks.after_execute)
     event.listen(engine, "commit", hooks.before_commit)
     event.listen(engine, "rollback", hooks.end)
-    event.listen(engine, "handle_error", hooks.failed)
+    event.listen(engine, "handle_error", hooks.failed, retval=True)
     return engine
 
 
 class _Hooks:
     """The event handlers of one engine."""
 
-    def __init__(self, mount: Mount, name: str, synchronous: str, query_only: bool) -> None:
+    def __init__(
+        self, engine: Engine, mount: Mount, name: str, synchronous: str, query_only: bool
+    ) -> None:
         self.mount, self.name, self.synchronous = mount, name, synchronous
         self.query_only = query_only
-        self.device = 0
+        # The mount's device number at the last successful connection, and at the last attempt.
+        self.device = self.newest_device = 0
+        self.levels = IsolationLevels(engine)
+        self.hides_parameters = engine.hide_parameters
 
     def before_connect(self, dialect: Any, record: Any, arguments: Any, options: Any) -> None:
-        device = self.mount.before_connecting()
+        device = self.newest_device = self.mount.before_connecting()
         self.mount.require_database(self.name)
+        self.mount.make_directory(self.name)
         record.info["litefs"] = (device, os.getpid())
 
     def connect(self, connection: Any, record: Any) -> None:
         cursor = connection.cursor()
+        # With `autocommit=False`, the driver keeps a transaction open at all times, and these pragmas fail in one.
+        was_open = is_in_transaction(connection)
+        if was_open:
+            cursor.execute("COMMIT")
         # Switching to WAL mode is a write.
         if not self.mount.is_replica():
             into_wal(cursor.execute)
         cursor.execute(f"PRAGMA synchronous = {self.synchronous}")
         cursor.execute("PRAGMA foreign_keys = ON")
+        if was_open:
+            cursor.execute("BEGIN")
         cursor.close()
         device = record.info["litefs"][0]
         previous_device, self.device = self.device, device
@@ -150,19 +169,25 @@ class _Hooks:
         info["litefs_transaction"] = None
         info["litefs_commits"] = writes.Commits()
         raw = connection.connection.dbapi_connection
-        if raw.isolation_level is None:
+        if raw.isolation_level is None or getattr(plain_connection(raw), "autocommit", 0) is True:
             # AUTOCOMMIT: each statement is a transaction of its own.
             self._follow_role(connection)
             return
         asked = connection.get_execution_options().get("litefs_begin")
         if asked is not None and asked not in MODES:
             raise ValueError(f"litefs_begin must be one of {', '.join(MODES)}, not {asked!r}")
-        # On a replica the write lock is useless, and holding it stops replication.
-        without = self._follow_role(connection) or only_reads()
-        mode = asked or ("DEFERRED" if without else "IMMEDIATE")
-        info["litefs_transaction"] = Transaction(raw, mode, firm=asked is not None)
+        is_replica = self._follow_role(connection)
         if asked:
-            connection.exec_driver_sql(f"BEGIN {mode}")
+            info["litefs_transaction"] = Transaction(raw, asked, firm=True)
+            connection.exec_driver_sql(f"BEGIN {asked}")
+        elif self.levels.is_read_committed(raw):
+            info["litefs_transaction"] = ReadCommittedTransaction(raw)
+        else:
+            # On a replica the write lock is useless, and holding it stops replication.
+            is_deferred = is_replica or mode.only_reads()
+            info["litefs_transaction"] = Transaction(
+                raw, "DEFERRED" if is_deferred else "IMMEDIATE"
+            )
 
     def end(self, connection: Any) -> None:
         if connection.closed or connection.invalidated:
@@ -222,7 +247,7 @@ class _Hooks:
             info.setdefault("litefs_foreign_keys", cursor.fetchone()[0])
         elif (table := dropped_table(statement)) is not None:
             _require_no_rebuild(cursor, table)
-        transaction: Transaction | None = info.get("litefs_transaction")
+        transaction = info.get("litefs_transaction")
         if transaction is None:
             attempt()
         else:
@@ -240,7 +265,11 @@ class _Hooks:
     ) -> None:
         info = connection.info
         info["litefs_began"] = time.time()
-        in_transaction = info.get("litefs_transaction") is not None
+        transaction = info.get("litefs_transaction")
+        if transaction is None:
+            in_transaction = is_in_transaction(connection.connection.dbapi_connection)
+        else:
+            in_transaction = transaction.includes(statement)
         info["litefs_committing"] = _commits(info).before(statement, in_transaction, many)
 
     def after_execute(
@@ -253,7 +282,7 @@ class _Hooks:
         many: bool,
     ) -> None:
         _commits(connection.info).settle()
-        if changes_rows(statement) or not is_read(statement):
+        if not only_reads(statement) and first_word(statement) != "BEGIN":
             writes.wrote(self.name)
 
     def before_commit(self, connection: Any) -> None:
@@ -262,33 +291,37 @@ class _Hooks:
         connection.info["litefs_committing"] = True
         _commits(connection.info).before("COMMIT", in_transaction=True)
 
-    def failed(self, context: Any) -> None:
+    def failed(self, context: Any) -> BaseException | None:
+        """Returns the exception to raise in place of SQLAlchemy's, or None."""
         error = context.original_exception
-        if isinstance(error, LitefsError):
-            context.is_disconnect = isinstance(error, NodeDown)
-            raise error
+        said = str(error)
+        better = error if isinstance(error, LitefsError) else self._explain(context)
+        writes.raised(better or error)
+        if better is not None:
+            context.is_disconnect = isinstance(better, NodeDown)
+            return of_sqlalchemy(better, context.statement, context.parameters)
+        if str(error) == said:
+            return None
+        # The cause was added to the error after SQLAlchemy had built its message.
+        return exc.OperationalError(
+            context.statement, context.parameters, error, self.hides_parameters
+        )
+
+    def _explain(self, context: Any) -> LitefsError | None:
+        error = context.original_exception
         if not isinstance(error, sqlite3.OperationalError):
-            return
+            return None
         info = context.connection.info if context.connection is not None else {}
-        device = info.get("litefs", (self.device, 0))[0]
+        device = info.get("litefs", (self.newest_device, 0))[0]
         began = info.get("litefs_began", time.time())
         committing = bool(info.get("litefs_committing"))
-        if context.statement is not None:
-            # Without a transaction around it, a statement ends with a COMMIT of its own.
-            alone = "litefs_transaction" in info and info["litefs_transaction"] is None
-            committing |= alone and not is_read(context.statement)
-        replica, said = bool(info.get("litefs_replica")), str(error)
+        replica = bool(info.get("litefs_replica"))
         better = self.mount.explain(error, self.name, device, began, committing, replica)
         # Fetching the rows of an earlier query can fail after a COMMIT has succeeded.
         is_fetch = context.statement is None and context.execution_context is not None
         if not is_fetch:
             _commits(info).failed(better or error)
-        if better is not None:
-            context.is_disconnect = isinstance(better, NodeDown)
-            raise better from error
-        if str(error) != said:
-            # The holder of the write lock was added to the error after SQLAlchemy had built its message.
-            raise exc.OperationalError(context.statement, context.parameters, error) from error
+        return better
 
 
 def _commits(info: dict[str, Any]) -> writes.Commits:

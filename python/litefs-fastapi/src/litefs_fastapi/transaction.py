@@ -1,4 +1,4 @@
-"""Decides when an SQLAlchemy transaction takes the cluster's write lock, and when it releases it.
+"""Decides when a transaction at the default isolation level takes the cluster's write lock, and when it releases it.
 
 SQLAlchemy begins a transaction for every statement. Here, SQLite's transaction begins only with the first statement
 that needs one, so that `PRAGMA foreign_keys = OFF` and VACUUM work before it. It takes the write lock at once, so code
@@ -54,6 +54,12 @@ class Transaction:
         self._under_way = 0
         self._turn = threading.Lock()
         self.last = 0.0
+        # The connection's count of changed rows when the transaction began.
+        self._changes = 0
+
+    def includes(self, statement: str) -> bool:
+        """Returns whether the statement is part of the transaction, rather than one of its own."""
+        return self._begun or not belongs_outside(statement)
 
     def execute(self, statement: str, parameters: Any, attempt: Callable[[], T]) -> T:
         """Executes the statement by calling `attempt`, and returns its result."""
@@ -98,6 +104,11 @@ class Transaction:
     def _begin(self, reads: bool) -> None:
         # With asyncio, another statement may arrive before BEGIN has finished. It runs after BEGIN.
         self._begun = True
+        if is_in_transaction(self._connection):
+            # The application has used the driver directly.
+            self._firm = True
+            return
+        self._changes = plain_connection(self._connection).total_changes
         try:
             self._run(f"BEGIN {self._mode}", ())
         except sqlite3.OperationalError as error:
@@ -139,6 +150,9 @@ class Transaction:
             if self._under_way or time.monotonic() - self.last < IDLE:
                 return False
             raw = plain_connection(self._connection)
+            if raw.total_changes != self._changes:
+                # The application has written through the driver, and that must not be committed here.
+                return True
             # While a statement is reading, COMMIT releases only the write lock and keeps the snapshot
             # (btreeEndTransaction in SQLite's btree.c).
             reader = raw.execute("SELECT 1 UNION ALL SELECT count(*) FROM sqlite_master")
@@ -165,6 +179,15 @@ def plain_connection(connection: Any) -> sqlite3.Connection:
     return plain
 
 
+def is_in_transaction(connection: Any) -> bool:
+    """Returns whether SQLite has a transaction open on a DB-API connection of SQLAlchemy."""
+    try:
+        return plain_connection(connection).in_transaction
+    except (sqlite3.Error, ValueError):
+        # The connection is closed, which the next statement reports.
+        return False
+
+
 @lru_cache(maxsize=1)
 def _threads_may_share() -> bool:
     """Whether SQLite was built so that two threads may use one connection, as it is by default."""
@@ -183,9 +206,11 @@ class Held:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
-        os.register_at_fork(
-            before=self._pause, after_in_parent=self._resume, after_in_child=self._forget
-        )
+        # Windows does not fork.
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(
+                before=self._pause, after_in_parent=self._resume, after_in_child=self._forget
+            )
 
     def add(self, transaction: Transaction) -> None:
         """Starts watching a transaction."""

@@ -14,7 +14,7 @@ from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
 from litefs_fastapi.cookies import Cookies
-from litefs_fastapi.mode import reading
+from litefs_fastapi.mode import reading_until_written
 
 log = logging.getLogger("litefs_fastapi")
 
@@ -37,7 +37,9 @@ class LitefsWsgiMiddleware:
             step = self.rules.before(forwarding.of_environ(environ), mount.primary())
             if step is not None:
                 return self._forward_or_answer(step, environ, start_response)
-        token = self.cookies.read(environ.get("HTTP_COOKIE", ""))
+        token = self.cookies.read(
+            environ.get("HTTP_COOKIE", ""), environ.get("HTTP_LITEFS_POSITION", "")
+        )
         try:
             # If the primary lacks a position, it was lost with the previous primary and will never arrive.
             if token and not mount.is_primary():
@@ -46,8 +48,8 @@ class LitefsWsgiMiddleware:
             log.warning(
                 "%s: served without waiting any longer: %s", environ.get("PATH_INFO"), error
             )
-        except NodeDown:
-            return _answer(start_response, self.rules.unavailable())
+        except NodeDown as error:
+            return _answer(environ, start_response, self.rules.failed(error))
         kept = dict(environ)
         answer = self._serve(environ, start_response, token)
         if answer is None:
@@ -64,24 +66,35 @@ class LitefsWsgiMiddleware:
         mount = self.litefs.mount
         method, path = environ["REQUEST_METHOD"], self._path(environ)
         write = again or self.rules.is_write(method, path)
-        begun = False
+        begun = returned = False
+        failure: BaseException | None = None
 
-        def with_cookie(status: str, headers: list[tuple[str, str]], *rest: Any) -> Any:
-            nonlocal begun
+        def with_position(status: str, headers: list[tuple[str, str]], *rest: Any) -> Any:
+            nonlocal begun, failure
+            if not begun and not returned:
+                failure = failures.behind_error_page(int(status[:3]), names)
+                if failure is not None:
+                    return lambda _: None
             begun = True
             secure = environ.get("wsgi.url_scheme") == "https"
-            header = self.cookies.write(mount, names, token, secure)
-            return start_response(
-                status, [*headers, *([("Set-Cookie", header)] if header else [])], *rest
-            )
+            position = self.cookies.write(mount, names, token, secure)
+            return start_response(status, [*headers, *position], *rest)
 
-        with writes.watching() as names, reading(not write):
+        with writes.watching() as names, reading_until_written(names, not write):
             try:
-                return self.app(environ, with_cookie)
+                body = self.app(environ, with_position)
             except Exception as error:
                 failure = failures.safe_to_repeat(error)
                 if begun or failure is None or names.committed:
                     raise
+            else:
+                returned = True
+                if failure is None:
+                    return body
+                # PEP 3333 requires this for the error page that is left out.
+                getattr(body, "close", lambda: None)()
+                if names.committed:
+                    raise failure
         headers = forwarding.of_environ(environ)
         if failures.was_overtaken(failure, names, headers) and not write:
             return None
@@ -96,7 +109,7 @@ class LitefsWsgiMiddleware:
         self, step: Forward | Answer, environ: dict[str, Any], start_response: Start
     ) -> Iterable[bytes]:
         if isinstance(step, Answer):
-            return _answer(start_response, step)
+            return _answer(environ, start_response, step)
         headers = forwarding.of_environ(environ)
         endless = bool(environ.get("wsgi.input_terminated"))
         length = forwarding.announced(headers, endless) if step.body else 0
@@ -110,11 +123,11 @@ class LitefsWsgiMiddleware:
         try:
             answer = forwarding.send(request, forwarding.pieces(environ["wsgi.input"], length))
         except forwarding.NotSent as error:
-            log.warning("%s: cannot reach the primary: %s", environ.get("PATH_INFO"), error)
-            return _answer(start_response, self.rules.unavailable())
+            refusal = self.rules.unavailable(f"cannot reach the primary: {error}")
+            return _answer(environ, start_response, refusal)
         except forwarding.NoAnswer as error:
             log.error("%s: no answer from the primary: %s", environ.get("PATH_INFO"), error)
-            return _answer(start_response, forwarding.no_answer())
+            return _answer(environ, start_response, forwarding.no_answer())
         start_response(_status(answer.status), _text(answer.headers))
         return answer
 
@@ -124,7 +137,9 @@ def _decoded(path: str) -> str:
     return path.encode("latin-1", "replace").decode("utf-8", "replace")
 
 
-def _answer(start_response: Start, answer: Answer) -> list[bytes]:
+def _answer(environ: dict[str, Any], start_response: Start, answer: Answer) -> list[bytes]:
+    if answer.reason:
+        log.warning("%r: answered %d: %s", environ.get("PATH_INFO"), answer.status, answer.reason)
     start_response(_status(answer.status), _text(answer.headers))
     return [answer.text]
 

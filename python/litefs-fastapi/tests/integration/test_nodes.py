@@ -10,7 +10,7 @@ from fastapi import Depends, FastAPI, HTTPException
 from litefs_fastapi import Litefs
 from litefs_py import CommitOutcomeUnknown, NodeDown, QuorumLost, Token
 from litefs_py.domain import cookie
-from sqlalchemy import text
+from sqlalchemy import exc, text
 
 from harness.processes import TIMEOUT_FACTOR, wait_for
 
@@ -155,10 +155,12 @@ def test_writes_fail_without_a_quorum(litefs_cluster, table):
     engine = litefs.create_engine(table)
     isolate(litefs_cluster, alone)
     wait_for(lambda: not alone.client.node_status().can_write, 10, "the majority is missed")
-    with pytest.raises(QuorumLost), engine.begin() as connection:
+    with pytest.raises(QuorumLost) as raised, engine.begin() as connection:
         connection.execute(text("INSERT INTO note(text) VALUES ('x')"))
-    with engine.execution_options(litefs_begin="DEFERRED").connect() as connection:
-        assert connection.execute(text("SELECT count(*) FROM note")).scalar() == 0
+    assert isinstance(raised.value, exc.OperationalError)
+    for options in ({"litefs_begin": "DEFERRED"}, {"isolation_level": "READ COMMITTED"}):
+        with engine.execution_options(**options).connect() as connection:
+            assert connection.execute(text("SELECT count(*) FROM note")).scalar() == 0
     litefs_cluster.heal()
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO note(text) VALUES ('x')"))

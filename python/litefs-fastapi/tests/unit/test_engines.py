@@ -2,18 +2,21 @@
 
 import asyncio
 import os
+import pickle
 import sqlite3
 
+import litefs_py
 import pytest
 import sqlmodel
 from litefs_fastapi import Litefs
 from litefs_fastapi.mode import reading
 from litefs_fastapi.options import Settings
+from litefs_fastapi.sqlalchemy import create_engine
 from litefs_py import NodeDown, SettingsError
 from litefs_py.adapters.config.app import AppSettings
 from litefs_py.usecases import writes
 from sqlalchemy import text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, OperationalError
 
 
 class Note(sqlmodel.SQLModel, table=True):
@@ -126,7 +129,7 @@ def test_a_forked_child_opens_its_own_connection(engine):
     os.close(writer)
 
 
-@pytest.mark.parametrize("name", ["/tmp/x.db", "../x.db", "sub/x.db", "sqlite:///x.db"])
+@pytest.mark.parametrize("name", ["/tmp/x.db", "../x.db", "sub/../../x.db", "sqlite:///x.db"])
 def test_a_database_outside_the_mount_is_refused(tmp_path, name):
     litefs = Litefs(mount=tmp_path, secret="s")
     for create in (litefs.create_engine, litefs.create_async_engine):
@@ -147,9 +150,10 @@ def test_git_ignores_the_development_directory(tmp_path):
 
 
 def test_no_database_is_created_while_nothing_is_mounted(tmp_path):
-    engine = Litefs(mount=tmp_path, secret="s").create_engine("app.db")
-    with pytest.raises(NodeDown, match="nothing is mounted"):
+    engine = Litefs(mount=tmp_path, secret="s").create_engine("notes/app.db")
+    with pytest.raises(NodeDown, match="nothing is mounted") as raised:
         engine.connect()
+    assert isinstance(raised.value, OperationalError)
     assert not list(tmp_path.iterdir())
 
 
@@ -165,3 +169,33 @@ def test_settings_are_read_from_the_environment(monkeypatch, tmp_path):
         Litefs.from_environment()
     with pytest.raises(SettingsError, match="did you mean mount?"):
         Litefs(muont="/x")
+
+
+def test_a_missing_directory_is_created(litefs_mount):
+    engine = create_engine(litefs_mount, "notes/100%?/app.db")
+    engine.connect().close()
+    engine.dispose()
+    assert litefs_mount.file("notes/100%?/app.db").is_file()
+
+
+@pytest.mark.parametrize(
+    ("kind", "failing"),
+    [
+        (litefs_py.QuorumLost, "INSERT"),
+        (litefs_py.NodeDown, "INSERT"),
+        (lambda text: litefs_py.NotPrimaryError(text, "n2"), "INSERT"),
+        (lambda text: litefs_py.CommitOutcomeUnknown(text, ("1-2-3",)), "COMMIT"),
+    ],
+)
+def test_the_clusters_errors_are_also_sqlalchemys(engine, refuse, kind, failing):
+    ours = kind("there is no leader")
+    with pytest.raises(OperationalError) as raised, engine.begin() as connection:
+        refuse(connection.connection.dbapi_connection, failing, kind)
+        connection.execute(text("INSERT INTO note(text) VALUES ('x')"))
+    # A task queue pickles the exception of a job.
+    for error in (raised.value, pickle.loads(pickle.dumps(raised.value))):
+        assert isinstance(error, type(ours))
+        assert isinstance(error.orig, type(ours))
+        assert str(error) == str(ours)
+        assert vars(ours).items() <= vars(error).items()
+        assert error.connection_invalidated == isinstance(ours, NodeDown)

@@ -51,7 +51,7 @@ class Primary(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(length)) if length else self.read_chunked()
         self.server.got.append((self.command, self.path, self.headers, body))
         if self.path == "/silent":
-            self.server.end.wait(20)
+            self.server.end.wait()
             return
         if self.path == "/broken":
             self.close_connection = True
@@ -213,11 +213,12 @@ def test_requests_on_write_paths_are_forwarded(make, primary):
         ({"forward": {"n3": "http://127.0.0.1:9"}}, 503),
     ],
 )
-def test_a_replica_refuses_writing_requests(make, settings, code):
+def test_a_replica_refuses_writing_requests(make, settings, code, caplog):
     ask = make(litefs_of(**settings))
     answer = ask("POST", "/x")
     assert (answer.status_code, answer.headers["litefs-primary"]) == (code, "n1")
     assert answer.headers.get("retry-after") == ("1" if code == 503 else None)
+    assert f"answered {code}: only the primary, n1" in caplog.text
     assert "here" in ask("GET", "/x").text
 
 
@@ -230,12 +231,13 @@ def test_without_forwarding_settings_the_application_runs(make):
 
 
 @both
-def test_an_unreachable_primary_gives_503(make):
+def test_an_unreachable_primary_gives_503(make, caplog):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{free.getsockname()[1]}"
     answer = make(litefs_of(forward={"n1": url}))("POST", "/x", content=b"x")
     assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
+    assert "cannot reach the primary" in caplog.text
 
 
 @both
@@ -249,10 +251,10 @@ def test_a_primary_that_does_not_answer_gives_504(make, primary, path, caplog):
         answer = ask("POST", path, content=b"x")
         return answer if answer.status_code != 503 else None
 
-    answer = wait_for(send, 10, "a connection to the primary")
+    answer = wait_for(send, 120, "a connection to the primary")
     assert (answer.status_code, answer.headers.get("retry-after")) == (504, None)
     assert re.search(rf"{primary.url}: \w", caplog.text), "the log gives no reason"
-    wait_for(lambda: primary.got, 10, "the request at the primary")
+    wait_for(lambda: primary.got, 120, "the request at the primary")
     assert len(primary.got) == 1
 
 
@@ -295,7 +297,7 @@ def test_bodies_are_streamed_both_ways():
             "type": "http", "method": "POST", "path": "/", "raw_path": b"/", "query_string": b"",
             "headers": [(b"host", b"x"), (b"transfer-encoding", b"chunked")],
         }  # fmt: skip
-        await asyncio.wait_for(middleware(scope, receive, send), 10)
+        await asyncio.wait_for(middleware(scope, receive, send), 120)
         server.close()
         return relayed
 

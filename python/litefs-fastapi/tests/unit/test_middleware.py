@@ -8,7 +8,7 @@ import flask
 import httpx
 import pytest
 from fastapi import FastAPI
-from fastapi.responses import StreamingResponse
+from fastapi.responses import Response, StreamingResponse
 from litefs_fastapi import Litefs, LitefsMiddleware, LitefsWsgiMiddleware
 from litefs_fastapi.mode import only_reads
 from litefs_py import NodeDown, QuorumLost, SettingsError, Token, WaitTimeout
@@ -46,8 +46,10 @@ def litefs():
     return made
 
 
-def asgi(litefs, hit=None):
+def asgi(litefs, hit=None, has_error_page=False):
     app = FastAPI()
+    if has_error_page:
+        app.add_exception_handler(sqlite3.Error, lambda *_: Response("sorry", 500))
     app.add_middleware(LitefsMiddleware, litefs=litefs)
     app.get("/hit")(hit or (lambda: None))
 
@@ -64,19 +66,19 @@ def asgi(litefs, hit=None):
     async def fail():
         raise QuorumLost("nobody leads")
 
-    async def ask(method, path, value):
+    async def ask(method, path, value, more):
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-        headers = {"cookie": f"other=1; {NAME}={value}"} if value is not None else {}
+        headers = {"cookie": f"other=1; {NAME}={value}"} if value is not None else more
         async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
             return await client.request(method, path, headers=headers)
 
-    return lambda method, path, value=None: asyncio.run(ask(method, path, value))
+    return lambda method, path, value=None, more=None: asyncio.run(ask(method, path, value, more))
 
 
-def wsgi(litefs, hit=None):
+def wsgi(litefs, hit=None, has_error_page=False):
     app = flask.Flask("app")
     app.wsgi_app = LitefsWsgiMiddleware(app.wsgi_app, litefs)
-    app.config["PROPAGATE_EXCEPTIONS"] = True
+    app.config["PROPAGATE_EXCEPTIONS"] = not has_error_page
     app.get("/hit")(lambda: hit() or "x")
 
     @app.post("/write")
@@ -94,8 +96,8 @@ def wsgi(litefs, hit=None):
     def fail():
         raise QuorumLost("nobody leads")
 
-    def ask(method, path, value=None):
-        headers = {"cookie": f"other=1; {NAME}={value}"} if value is not None else {}
+    def ask(method, path, value=None, more=None):
+        headers = {"cookie": f"other=1; {NAME}={value}"} if value is not None else more
         with httpx.Client(transport=httpx.WSGITransport(app), base_url="http://x") as client:
             return client.request(method, path, headers=headers)
 
@@ -124,19 +126,59 @@ def test_a_write_sets_a_cookie_that_the_next_request_waits_for(make, litefs):
 
 
 @both
-def test_a_lagging_node_serves_and_a_dead_node_does_not(make, litefs):
+def test_a_client_without_cookies_uses_a_header(make, litefs):
+    ask = make(litefs)
+    value = ask("POST", "/write").headers["litefs-position"]
+    for sent in (value, value[:-4] + "AAAA", "app.db:9"):
+        assert ask("GET", "/read", more={"Litefs-Position": sent}).status_code == 200
+    assert litefs.mount.waited == [{"app.db": 7}]
+
+
+@both
+def test_a_lagging_node_serves_and_a_dead_node_does_not(make, litefs, caplog):
     ask = make(litefs)
     litefs.mount.error = WaitTimeout("late")
     assert ask("GET", "/read", signed()).status_code == 200
     litefs.mount.error = NodeDown("gone")
     answer = ask("GET", "/read", signed())
     assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
+    assert "answered 503: NodeDown: gone" in caplog.text
 
 
 @both
-def test_a_failure_that_committed_nothing(make, litefs):
+def test_a_failure_that_committed_nothing(make, litefs, caplog):
     answer = make(litefs)("GET", "/fail")
     assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
+    assert "answered 503: QuorumLost: nobody leads" in caplog.text
+
+
+def test_a_failed_health_check_logs_why(tmp_path, caplog):
+    litefs = Litefs(secret=SECRET, mount=tmp_path, api=f"unix:{tmp_path}/none.sock")
+    app = FastAPI()
+    litefs.install(app)
+
+    async def ask():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+            return await client.get("http://x/health/readiness")
+
+    assert asyncio.run(ask()).status_code == 503
+    assert "none.sock" in caplog.text
+
+
+@both
+def test_a_get_that_has_written_begins_with_the_lock(make, litefs, tmp_path):
+    engine = Litefs(enabled=False, folder=tmp_path).create_engine("app.db")
+    modes = []
+
+    def hit():
+        for statement in ("WITH a AS (SELECT 1) SELECT * FROM a", "CREATE TABLE t(a)", "SELECT 1"):
+            modes.append(only_reads())
+            with engine.begin() as connection:
+                connection.execute(text(statement))
+
+    assert make(litefs, hit)("GET", "/hit").status_code == 200
+    assert modes == [True, True, False]
+    engine.dispose()
 
 
 @both
@@ -191,7 +233,8 @@ def test_a_missing_secret_is_an_error():
 
 
 @both
-def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path):
+@pytest.mark.parametrize("has_error_page", [False, True])
+def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has_error_page):
     """Another writer is faster each time. The retry takes the write lock from the start, so it waits instead."""
     plain = Litefs(enabled=False, folder=tmp_path)
     engine = plain.create_engine("app.db")
@@ -212,7 +255,7 @@ def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path):
             connection.execute(text(f"UPDATE hits SET n = {n + 1}"))
             connection.commit()
 
-    assert make(litefs, hit)("GET", "/hit").status_code == 200
+    assert make(litefs, hit, has_error_page)("GET", "/hit").status_code == 200
     assert modes == [True, False]
     with engine.connect() as connection:
         assert connection.execute(text("SELECT n FROM hits")).scalar() == 101
@@ -222,11 +265,17 @@ def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path):
 @both
 @pytest.mark.parametrize("commits", [0, 1])
 @pytest.mark.parametrize(
-    ("isolation", "failing"),
-    [("SERIALIZABLE", "INSERT"), ("SERIALIZABLE", "COMMIT"), ("AUTOCOMMIT", "INSERT")],
+    ("isolation", "failing", "has_error_page"),
+    [
+        ("SERIALIZABLE", "INSERT", False),
+        ("SERIALIZABLE", "COMMIT", True),
+        ("READ COMMITTED", "INSERT", True),
+        ("READ COMMITTED", "COMMIT", False),
+        ("AUTOCOMMIT", "INSERT", False),
+    ],
 )
 def test_a_retry_is_invited_only_without_a_commit(
-    make, litefs, tmp_path, refuse, commits, isolation, failing
+    make, litefs, tmp_path, refuse, commits, isolation, failing, has_error_page
 ):
     plain = Litefs(enabled=False, folder=tmp_path)
     engine = plain.create_engine("app.db", isolation_level=isolation)
@@ -241,7 +290,7 @@ def test_a_retry_is_invited_only_without_a_commit(
             connection.execute(text("INSERT INTO orders VALUES (2)"))
 
     try:
-        status = make(litefs, hit)("GET", "/hit").status_code
+        status = make(litefs, hit, has_error_page)("GET", "/hit").status_code
     except QuorumLost:
         # Under WSGI, the server makes the error page.
         status = 500

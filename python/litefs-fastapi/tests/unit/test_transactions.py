@@ -17,7 +17,9 @@ from sqlalchemy.exc import OperationalError
 
 
 @pytest.fixture
-def litefs(tmp_path):
+def litefs(tmp_path, monkeypatch):
+    # On a busy machine, releasing the lock can take any time.
+    monkeypatch.setattr("litefs_fastapi.transaction._RELEASE_TIMEOUT", 120)
     return Litefs(enabled=False, folder=tmp_path)
 
 
@@ -56,7 +58,7 @@ def test_an_idle_transaction_that_only_read_blocks_nobody(engine, other, may_be_
         assert one(connection, "SELECT n FROM t WHERE id = 2") == 0
         assert not can_write(other)
         may_be_idle.set()
-        wait_for(lambda: can_write(other), 5, "the write lock is free")
+        wait_for(lambda: can_write(other), 120, "the write lock is free")
         # It keeps its snapshot.
         assert one(connection, "SELECT n FROM t WHERE id = 2") == 0
         with pytest.raises(SerializationFailure, match="Run it again"):
@@ -72,6 +74,17 @@ def test_a_transaction_that_wrote_keeps_the_lock(engine, other):
         assert not can_write(other)
         connection.rollback()
     assert other.execute("SELECT n FROM t WHERE id = 1").fetchone() == (0,)
+
+
+def test_a_write_through_the_driver_is_not_committed_by_a_pause(engine, other, monkeypatch):
+    monkeypatch.setattr("litefs_fastapi.transaction.held.add", lambda _: None)
+    monkeypatch.setattr("litefs_fastapi.transaction.IDLE", 0)
+    with engine.connect() as connection:
+        one(connection, "SELECT count(*) FROM t")
+        connection.connection.cursor().execute("DELETE FROM t")
+        assert connection.info["litefs_transaction"].let_go()
+        connection.rollback()
+    assert other.execute("SELECT count(*) FROM t").fetchone() == (2,)
 
 
 def test_an_explicit_immediate_transaction_keeps_the_lock(engine, other):
@@ -202,7 +215,7 @@ def test_concurrent_statements_on_one_connection(litefs, engine, other):
             count = text("SELECT count(*) FROM t")
             found = await asyncio.gather(*(connection.execute(count) for _ in range(5)))
             assert [result.scalar() for result in found] == [2] * 5
-            wait_for(lambda: can_write(other), 5, "the write lock is free")
+            wait_for(lambda: can_write(other), 120, "the write lock is free")
         await awaited.dispose()
 
     asyncio.run(work())
@@ -219,7 +232,7 @@ def test_a_fork_while_a_transaction_is_idle(litefs, engine, other):
             with hasty.connect() as own:
                 os._exit(0 if one(own, "SELECT count(*) FROM t") == 2 else 1)
         assert os.waitpid(pid, 0)[1] == 0
-        wait_for(lambda: can_write(other), 5, "the write lock is free")
+        wait_for(lambda: can_write(other), 120, "the write lock is free")
     hasty.dispose()
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from litefs_py.domain.errors import (
+    AccessDenied,
     ApiError,
     BinaryNotFound,
     CommitOutcomeUnknown,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 __version__ = "0.4.0"
 
 __all__ = [
+    "AccessDenied",
     "ApiError",
     "AsyncClient",
     "BinaryNotFound",
@@ -76,6 +78,11 @@ __all__ = [
     "restore",
     "run_in_transaction",
 ]
+
+# Tracebacks then show the names under which users import the exceptions.
+for _name in __all__:
+    if isinstance(_kind := globals().get(_name), type) and issubclass(_kind, LitefsError):
+        _kind.__module__ = __name__
 
 # These names are imported on first use, because httpx and pydantic take most of the import time.
 _LAZY_IMPORTS = {

@@ -32,9 +32,11 @@ Engine = Literal["embedded", "litefs"]
 
 def why_not(engine: Engine = "embedded") -> str | None:
     """Returns why no cluster can run on this machine, or None if one can."""
-    from litefs_py.adapters.binary import find_litefs, find_program
+    from litefs_py.adapters.binary import find_litefs, find_program, unsupported_system
     from litefs_py.domain.errors import BinaryNotFound
 
+    if reason := unsupported_system():
+        return reason
     if not os.access("/dev/fuse", os.R_OK | os.W_OK):
         return "no /dev/fuse that this user may open"
     try:

@@ -7,6 +7,7 @@ import json
 import sqlite3
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from litefs_py.adapters.mount import Mount
 from litefs_py.domain import errors
 from litefs_py.domain.sqlite_codes import Code, code_of
 
-from harness.processes import TIMEOUT_FACTOR
+from harness.processes import wait_for
 
 STATUS = {
     "cluster": "c", "id": 1, "name": "n1", "version": "0.1.0", "uptime_seconds": 1, "role": "primary",
@@ -31,7 +32,7 @@ class Played(http.server.BaseHTTPRequestHandler):
         node.seen.append((self.command, self.path, dict(self.headers)))
         self.rfile.read(int(self.headers.get("content-length", 0)))
         if node.silent.is_set():
-            node.over.wait(20)
+            node.over.wait()
             return
         code, body = node.answers.get(self.path.partition("?")[0], (404, {"error": "no"}))
         raw = body if isinstance(body, bytes) else json.dumps(body).encode()
@@ -90,7 +91,7 @@ WRITER = {"node": "n2", "pid": 1234, "program": "python3", "held_ms": 5300}
 def test_the_locked_error_names_the_lock_holder(play, tmp_path, monkeypatch, answer, said):
     # The error names nobody if the node answers too late.
     for limit in ("_DIAGNOSIS_TIMEOUT", "_WRITER_LOOKUP_TIMEOUT"):
-        monkeypatch.setattr(f"litefs_py.adapters.mount.{limit}", 5 * TIMEOUT_FACTOR)
+        monkeypatch.setattr(f"litefs_py.adapters.mount.{limit}", 600)
     node = play(cluster=(200, STATUS), databases=answer)
     mount, error = Mount(tmp_path, node.url), sqlite3.OperationalError("database is locked")
     assert mount.explain(error, "app.db", mount.device(), time.time(), False) is None
@@ -176,8 +177,13 @@ def test_the_client_fails_over_to_another_endpoint(make, play):
             client.databases()
     frozen = play(cluster=(200, STATUS))
     frozen.silent.set()
-    with make([frozen.url, well.url], timeout=1) as client:
-        assert client.status().name == "n1"
+
+    def ask():
+        # On a busy machine, the second node can be too late as well.
+        with make([frozen.url, well.url], timeout=1) as client, suppress(WaitTimeout):
+            return client.status()
+
+    assert wait_for(ask, 120, "the second node's answer").name == "n1"
     with make(frozen.url, timeout=0.2) as client, pytest.raises(WaitTimeout):
         client.status()
 

@@ -1,9 +1,11 @@
 """`connect` on plain files, as with `enabled=False`."""
 
 import gc
+import itertools
 import os
 import sqlite3
 import threading
+from contextlib import closing
 
 import pytest
 from litefs_py import NodeDown, SerializationFailure, SettingsError, connect
@@ -127,6 +129,73 @@ def test_a_deferred_transaction_that_writes(connection, path):
     other.close()
 
 
+@pytest.mark.parametrize(
+    ("reads", "said"),
+    [
+        (["SELECT count(*) FROM other"], "another transaction changed what this one had read"),
+        (["SELECT 1 FROM t"] * 101, "cannot be checked, because they exceed 100 statements"),
+        (
+            ["SELECT * FROM t a, t b, t c, t d, t e"],
+            "cannot be checked, because they exceed .* 10,000 rows",
+        ),
+        (["SELECT random() FROM t"], "cannot be checked, because .* depends on chance"),
+        (["SELECT counter() FROM t"], "cannot be checked, because .* depends on chance"),
+    ],
+    ids=["changed", "statements", "rows", "random", "function"],
+)
+def test_a_serialization_failure_names_its_cause(connection, path, reads, said):
+    connection.executescript(
+        "CREATE TABLE other(a); INSERT INTO t VALUES (1), (2), (3), (4), (5), (6), (7)"
+    )
+    connection.create_function("counter", 0, itertools.count().__next__)
+    connection.begin("DEFERRED")
+    for statement in reads:
+        connection.execute(statement).fetchall()
+    with closing(sqlite3.connect(path)) as other, other:
+        other.execute("INSERT INTO other VALUES (1)")
+    with pytest.raises(SerializationFailure, match=said):
+        connection.execute("DELETE FROM t")
+
+
+def test_a_missing_directory_is_created(litefs_mount):
+    with closing(connect("shop/eu/app.db", mount=litefs_mount)) as connection:
+        assert connection.name == "shop/eu/app.db"
+    assert (litefs_mount.path / "shop/eu/app.db").is_file()
+
+
+@pytest.mark.parametrize(
+    ("path", "mode", "said"),
+    [("shop/app.db", 0o444, "write"), ("shop", 0o555, "create files in"), ("shop", 0o600, "enter")],
+)
+def test_a_missing_permission_is_named(foreign_folder, litefs_mount, path, mode, said):
+    """It is neither a node that is down nor one that must not write, although no node answers here."""
+    folder, as_ordinary_user = foreign_folder
+    mount = type(litefs_mount)(folder)
+    connect("shop/app.db", mount=mount).close()
+    (folder / "shop").chmod(0o777)
+    (folder / "shop/app.db").chmod(0o666)
+    (folder / path).chmod(mode)
+
+    def write():
+        with closing(connect("shop/app.db", mount=mount)) as connection:
+            connection.execute("CREATE TABLE t(a)")
+
+    with as_ordinary_user(), pytest.raises(sqlite3.OperationalError) as raised:
+        write()
+    assert type(raised.value) is sqlite3.OperationalError
+    assert f"may not {said} {folder / path}, which belongs to user {os.getuid()}" in str(
+        raised.value
+    )
+
+
+def test_a_mount_that_this_user_may_not_enter_is_not_a_node_that_is_down(foreign_folder):
+    folder, as_ordinary_user = foreign_folder
+    (folder / "closed").mkdir(0o600)
+    with as_ordinary_user(), pytest.raises(sqlite3.OperationalError, match="mount.group") as raised:
+        connect("app.db", mount=Mount(folder / "closed/mount"))
+    assert not isinstance(raised.value, NodeDown)
+
+
 def test_a_closed_connection_raises(connection):
     connection.close()
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
@@ -181,7 +250,7 @@ def test_writes_are_reported_to_watchers(connection):
 
 
 @pytest.mark.parametrize(
-    "name", ["{}/other/x.db", "../x.db", "sub/x.db", "sqlite:///x.db", "..", ":memory:"]
+    "name", ["{}/other/x.db", "../x.db", "sub/../../x.db", "sqlite:///x.db", "..", ":memory:"]
 )
 def test_a_database_outside_the_mount_is_refused(tmp_path, name):
     """No other node would have it."""

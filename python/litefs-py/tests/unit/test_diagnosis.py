@@ -5,8 +5,15 @@ import sqlite3
 
 import pytest
 from litefs_py.domain.errors import CommitOutcomeUnknown, NodeDown, NotPrimaryError, QuorumLost
-from litefs_py.domain.status import Indeterminate, Member, Quorum, Status
-from litefs_py.usecases.diagnosis import Failure, diagnose, needs_status
+from litefs_py.domain.status import (
+    Application,
+    ApplicationOptions,
+    Indeterminate,
+    Member,
+    Quorum,
+    Status,
+)
+from litefs_py.usecases.diagnosis import Failure, diagnose
 
 WELL = Status(
     cluster="c", id=1, name="n1", version="0", uptime_seconds=9, role="replica", raft_role="follower",
@@ -50,7 +57,9 @@ def listed(outcome, database="app.db", answered=1000.0):
         (IOERR, True, listed("refused"), False, None),
         (IOERR, True, listed("open", database="other.db"), False, None),
         (IOERR, True, listed("open", answered=900), False, None),
-        (READONLY, False, None, False, NotPrimaryError),
+        (READONLY, False, dataclasses.replace(WELL, raft_role="learner"), False, NotPrimaryError),
+        (READONLY, False, WELL, False, None),
+        (READONLY, False, None, False, None),
         ("no such table: t", False, None, True, None),
     ],
 )
@@ -60,6 +69,22 @@ def test_diagnosis(message, committing, status, stale, expected):
     assert (type(found) if found else None) is expected
     if expected is CommitOutcomeUnknown and status is not None and not stale:
         assert found.transactions == ("1-2-3",)
+
+
+@pytest.mark.parametrize(
+    ("database", "active", "expected"),
+    [
+        ("web/app.db", "n2", NotPrimaryError),
+        ("web/app.db", "n1", None),
+        ("webs/app.db", "n2", None),
+    ],
+)
+def test_only_a_standby_is_refused_the_database_of_an_application(database, active, expected):
+    options = ApplicationOptions("web", None, None, 1000, False, False)
+    application = Application("web", "running", active, 1, 1, [], [], None, None, options, 1)
+    status = dataclasses.replace(WELL, applications=[application])
+    found = diagnose(Failure(sqlite3.OperationalError(READONLY), database, False, 0), status, False)
+    assert (type(found) if found else None) is expected
 
 
 # LiteFS as the engine
@@ -94,6 +119,8 @@ def failed(message, extended=None, **more):
         (failed(IOERR, SYNC, committing=True), REPLICA, CommitOutcomeUnknown),
         (failed(IOERR, SYNC, committing=True), NOBODY, CommitOutcomeUnknown),
         (failed(IOERR, WRITE, committing=True), None, CommitOutcomeUnknown),
+        # A connection that the application has made read-only.
+        (failed(READONLY, committing=False), PRIMARY, None),
         # A disk that is broken.
         (failed(IOERR, WRITE, committing=True), PRIMARY, None),
         (failed(IOERR, SYNC, committing=True), PRIMARY, None),
@@ -121,9 +148,3 @@ def test_a_node_that_became_primary_may_retry(status):
 def test_without_an_answer_the_mount_says_who_is_primary():
     found = diagnose(failed(READONLY, committing=False, primary="n3"), None, False)
     assert (found.primary, found.passed) == ("n3", False)
-
-
-def test_a_readonly_error_needs_the_status_only_with_litefs():
-    error = sqlite3.OperationalError(READONLY)
-    assert needs_status(error, one_writer=True)
-    assert not needs_status(error)

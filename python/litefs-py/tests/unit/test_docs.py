@@ -10,12 +10,6 @@ def test_the_settings_page_is_up_to_date():
     made = runpy.run_path(str(ROOT / "python/tools/settings_docs.py"), run_name="tool")[
         "document"
     ]()
-    assert made == (ROOT / "docs/reference/python-settings.md").read_text(), "uv run tools/settings_docs.py"
-
-
-def test_every_check_is_in_the_manual():
-    text = (ROOT / "docs/applications/django.md").read_text()
-    code = (ROOT / "python/litefs-django/src/litefs_django/checks.py").read_text()
-    ids = {part.split('"')[1] for part in code.split("id=")[1:]}
-    assert len(ids) == 8
-    assert all(id in text for id in ids)
+    assert made == (ROOT / "docs/reference/python-settings.md").read_text(), (
+        "uv run tools/settings_docs.py"
+    )

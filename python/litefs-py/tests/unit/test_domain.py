@@ -136,3 +136,31 @@ def test_our_errors_are_sqlite_errors():
         assert issubclass(kind, errors.LitefsError)
     assert issubclass(errors.CommitOutcomeUnknown, sqlite3.OperationalError)
     assert issubclass(errors.WaitTimeout, TimeoutError)
+
+
+@given(st.dictionaries(st.text(min_size=1), st.integers(0, 2**64 - 1)).map(Token))
+def test_a_token_passes_through_json_and_text(token):
+    assert Token(str(token)) == token
+    assert Token(json.loads(json.dumps(token))) == token
+
+
+@pytest.mark.parametrize(
+    "wrong", ["app.db", "app.db:", "app.db:x", ":1", "a:1&", {"a": "1"}, {"a": -1}]
+)
+def test_what_is_not_a_token_is_refused(wrong):
+    with pytest.raises(ValueError, match="not a token"):
+        Token(wrong)
+
+
+@pytest.mark.parametrize(
+    ("statement", "reads"),
+    [
+        ("/* report */ -- monthly\n SELECT*FROM t", True),
+        ("WITH a AS (SELECT replace(x, 'update', '') FROM \"delete\") SELECT * FROM a", True),
+        ("WITH a AS (SELECT 'x') REPLACE INTO t SELECT * FROM a", False),
+        ("/* SELECT */ DELETE FROM t", False),
+        ("-- x\nPRAGMA user_version = 3", False),
+    ],
+)
+def test_comments_and_strings_do_not_decide_whether_a_statement_writes(statement, reads):
+    assert sqlite_codes.only_reads(statement) is reads

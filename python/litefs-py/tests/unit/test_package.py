@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import litefs_py
@@ -14,6 +15,10 @@ def test_an_import_loads_little():
     code = "import litefs_py, sys; print([m for m in ('httpx', 'pydantic', 'yaml') if m in sys.modules])"
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert said.stdout.strip() == "[]"
+
+
+def test_tracebacks_show_the_public_name_of_an_exception():
+    assert traceback.format_exception_only(litefs_py.NodeDown("x")) == ["litefs_py.NodeDown: x\n"]
 
 
 def test_every_exported_name_exists():

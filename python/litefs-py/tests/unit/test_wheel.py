@@ -79,6 +79,15 @@ def build(tmp_path, monkeypatch):
     return built
 
 
+@pytest.mark.parametrize("system", ["darwin", "win32"])
+def test_a_build_on_another_system_has_no_program(build, monkeypatch, system):
+    monkeypatch.delenv("LITEFS_PY_BINARY")
+    monkeypatch.setattr(sys, "platform", system)
+    files = build()
+    assert "scripts/litefs-py" not in files
+    assert b"Tag: py3-none-any" in files["WHEEL"]
+
+
 def test_without_go_the_wheel_is_built_and_says_what_it_lacks(build, capsys):
     files = build()
     assert "scripts/litefs-py" in files

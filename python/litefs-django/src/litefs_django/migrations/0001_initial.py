@@ -18,6 +18,7 @@ class Migration(migrations.Migration):
                 "verbose_name": "cluster",
                 "verbose_name_plural": "cluster",
                 "managed": False,
+                "base_manager_name": "objects",
                 "default_permissions": ("view",),
             },
         ),

@@ -20,8 +20,20 @@ LITEFS_VARIABLE = "LITEFS_PY_TEST_LITEFS"
 BUNDLED_LITEFS = "lib/litefs-py/litefs"
 
 
+def unsupported_system() -> str | None:
+    """Returns why this operating system cannot have a node, or None on Linux."""
+    if sys.platform.startswith("linux"):
+        return None
+    return (
+        f"a node needs Linux with FUSE, and this is {sys.platform}. For plain SQLite, set "
+        'LITEFS = {"ENABLED": False} in Django, and enabled=False or LITEFS_ENABLED=false elsewhere'
+    )
+
+
 def find_program() -> Path:
     """Returns the program's path, or raises `BinaryNotFound` with the places that were searched."""
+    if reason := unsupported_system():
+        raise BinaryNotFound(f"there is no {NAME} program here: {reason}")
     named = os.environ.get(VARIABLE)
     if named:
         if not _is_program(Path(named)):

@@ -20,7 +20,7 @@ from litefs_py.adapters.binary import find_litefs, find_program
 from litefs_py.adapters.connection import Connection, connect
 from litefs_py.adapters.http.client import Client
 from litefs_py.adapters.mount import Mount
-from litefs_py.adapters.processes import spawn, stop
+from litefs_py.adapters.processes import spawn, start_time, stop
 from litefs_py.domain.errors import ApiError, LitefsError, NodeDown, WaitTimeout
 
 if TYPE_CHECKING:
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _STEP = 0.02
+# pytest imports this module on Windows too, which has no SIGKILL.
+_SIGKILL = getattr(signal, "SIGKILL", signal.SIGTERM)
 
 
 def wait_for(condition: Callable[[], T], timeout: float, what: str) -> T:
@@ -73,11 +75,7 @@ class ClusterNode:
 
     def is_alive(self) -> bool:
         """Whether its process runs, or is paused."""
-        try:
-            stat = Path(f"/proc/{self.pid}/stat").read_text()
-        except OSError:
-            return False
-        return stat.rpartition(")")[2].split()[0] not in "ZX"
+        return start_time(self.pid) is not None
 
     def check(self, which: str) -> bool:
         """Returns whether a health check such as `primary` or `readiness` passes."""
@@ -168,7 +166,7 @@ class Cluster:
 
     # Faults
 
-    def kill(self, node: ClusterNode, how: int = signal.SIGKILL) -> None:
+    def kill(self, node: ClusterNode, how: int = _SIGKILL) -> None:
         """Sends a signal to the node, and waits until its process is gone."""
         os.kill(node.pid, how)
         wait_for(lambda: not node.is_alive(), 30, f"the end of {node.name}")

@@ -419,6 +419,7 @@ class Connection:
         busy_timeout, synchronous, check_same_thread = self._options
         device = self.mount.before_connecting()
         self.mount.require_database(self.name)
+        self.mount.make_directory(self.name)
         began = time.time()
         raw = None
         self._tracks_role = self._query_only and self.mount.has_one_writer()
@@ -464,6 +465,7 @@ class Connection:
                 error, self.name, self._device, began, committing, self._replica
             )
             self._commits.failed(better or error)
+            writes.raised(better or error)
             if code_of(error) in (Code.IOERR, Code.CANTOPEN) and not self.in_transaction:
                 self._drop()
             if better is None:

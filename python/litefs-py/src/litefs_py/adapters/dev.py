@@ -1,11 +1,20 @@
-"""A single-node cluster for development, which all processes of a project share."""
+"""A single-node cluster for development, which all processes of a project share.
+
+The node is the child of a keeper, which is this module run as a program. Each process that uses the node leaves a file
+in a directory of users, and the keeper stops the node when all of those processes have ended. A server's reloader
+counts as a user, so the node outlives a reload.
+"""
 
 from __future__ import annotations
 
-import fcntl
 import json
+import multiprocessing
 import os
-import threading
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Literal
 
@@ -14,32 +23,78 @@ from litefs_py.adapters.cluster import Cluster, wait_for
 from litefs_py.adapters.folder import hide_from_git, make_folder
 from litefs_py.adapters.http.client import Client
 from litefs_py.adapters.mount import Mount
+from litefs_py.adapters.processes import start_time
 from litefs_py.domain.errors import ApiError, LitefsError, NodeDown, WaitTimeout
 
 _START_TIMEOUT = 60.0
+_POLL_SECONDS = 0.2
+# The reloaders of Django and of Flask set these variables for the server that they start.
+_RELOADER_VARIABLES = ("RUN_MAIN", "WERKZEUG_RUN_MAIN")
 
 Engine = Literal["embedded", "litefs"]
 
 
 def one_node(folder: str | os.PathLike[str], engine: Engine = "embedded") -> Mount:
     """Returns the mount of the node in this directory, and starts the node if it is not running."""
+    # This fails with the reason on a system that cannot have a node.
+    find_program()
     folder = Path(folder).absolute()
     make_folder(folder)
     # One engine cannot read the other's data.
     cluster = folder / ("cluster" if engine == "embedded" else f"cluster-{engine}")
-    with open(folder / ".lock", "w") as lock:
-        # If two processes start at once, the second one finds the node of the first.
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        mount = _running(cluster)
-        if mount is not None:
-            return mount
-        (cluster / "ready.json").unlink(missing_ok=True)
-        _start(cluster, engine)
-        mount = _running(cluster)
-    if mount is None:
-        raise NodeDown(f"the node in {folder} does not answer")
-    hide_from_git(cluster)
+    # If two processes start at once, the second one finds the node of the first.
+    with _locked(cluster):
+        users = _Processes(cluster, "users")
+        users.add(os.getpid())
+        if _is_reloaded():
+            users.add(os.getppid())
+        if not _Processes(cluster, "keeper").is_any_alive() and _running(cluster) is None:
+            _start_keeper(cluster, engine)
+    mount = wait_for(lambda: _running(cluster), _START_TIMEOUT, f"the node in {cluster}")
+    assert mount is not None
     return mount
+
+
+def _is_reloaded() -> bool:
+    """Returns whether the parent replaces this process when the code changes. uvicorn does that with multiprocessing."""
+    is_marked = any(os.environ.get(name) == "true" for name in _RELOADER_VARIABLES)
+    return (is_marked or multiprocessing.parent_process() is not None) and os.getppid() != 1
+
+
+@contextmanager
+def _locked(cluster: Path) -> Iterator[None]:
+    """Keeps other processes from starting or stopping the node."""
+    # Windows lacks this module.
+    import fcntl
+
+    with open(cluster.parent / ".lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+class _Processes:
+    """A set of processes, as files in a directory beside the cluster. Each name has a process's ID and start time."""
+
+    def __init__(self, cluster: Path, role: str) -> None:
+        self._directory = cluster.with_name(f"{cluster.name}.{role}")
+
+    def add(self, pid: int) -> None:
+        make_folder(self._directory)
+        (self._directory / f"{pid}-{start_time(pid)}").touch()
+
+    def remove(self, pid: int) -> None:
+        for file in self._directory.glob(f"{pid}-*"):
+            file.unlink(missing_ok=True)
+
+    def is_any_alive(self) -> bool:
+        is_found = False
+        for file in self._directory.glob("[0-9]*-*"):
+            pid, _, started = file.name.partition("-")
+            if start_time(int(pid)) == started:
+                is_found = True
+            else:
+                file.unlink(missing_ok=True)
+        return is_found
 
 
 def _running(cluster: Path) -> Mount | None:
@@ -56,24 +111,47 @@ def _running(cluster: Path) -> Mount | None:
     return Mount(told["mount"], api) if well else None
 
 
-def _start(folder: Path, engine: Engine) -> None:
-    """Starts the node from a thread that lives as long as this process, because the node exits with that thread."""
-    cluster = Cluster(folder, 1, program=find_program(), engine=engine, timeout=_START_TIMEOUT)
-    started, problem = threading.Event(), []
+def _start_keeper(cluster: Path, engine: Engine) -> None:
+    """Returns when the keeper has closed its output, which says why if the node failed to start."""
+    (cluster / "ready.json").unlink(missing_ok=True)
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore", "-m", __name__, cluster, engine],
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+        start_new_session=True,
+    )
+    if not _Processes(cluster, "keeper").is_any_alive():
+        raise LitefsError(f"the node in {cluster} did not start: {done.stdout.strip()}")
 
-    def run() -> None:
-        try:
-            cluster.start()
-        except LitefsError as error:
-            problem.append(error)
-            return
-        finally:
-            started.set()
-        dev = cluster._dev
-        if dev is not None:
-            dev.wait()
 
-    threading.Thread(target=run, name="litefs-py dev", daemon=True).start()
-    wait_for(started.is_set, _START_TIMEOUT + 5, "the development node")
-    if problem:
-        raise problem[0]
+def _keep(folder: Path, engine: Engine) -> None:
+    """Runs the node for as long as it has users, and restarts it if it dies."""
+    cluster = Cluster(folder, 1, engine=engine, timeout=_START_TIMEOUT)
+    try:
+        cluster.start()
+    except LitefsError as error:
+        sys.exit(str(error))
+    hide_from_git(folder)
+    users, keeper = _Processes(folder, "users"), _Processes(folder, "keeper")
+    keeper.add(os.getpid())
+    with open(os.devnull, "w") as nowhere:
+        for output in (sys.stdout, sys.stderr):
+            os.dup2(nowhere.fileno(), output.fileno())
+    while True:
+        time.sleep(_POLL_SECONDS)
+        with _locked(folder):
+            if not users.is_any_alive():
+                cluster.stop()
+                keeper.remove(os.getpid())
+                return
+        if not cluster.nodes[0].is_alive():
+            cluster.restart(cluster.nodes[0])
+
+
+# The keeper forks, so that it is not a child of the application, which would have to wait for it.
+if __name__ == "__main__" and os.fork() == 0:
+    _keep(Path(sys.argv[1]), "litefs" if sys.argv[2] == "litefs" else "embedded")

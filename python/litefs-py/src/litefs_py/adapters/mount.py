@@ -15,9 +15,12 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from litefs_py.adapters.binary import unsupported_system
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT, Client
 from litefs_py.adapters.native import use_native_library
+from litefs_py.adapters.permissions import missing_permission
 from litefs_py.domain.errors import (
+    AccessDenied,
     ApiError,
     LitefsError,
     NodeDown,
@@ -89,8 +92,9 @@ class Mount:
         if path.name and path.parent != Path(".") and self._is_folder(path.parent):
             return path.name
         folder, top = (Path(os.path.realpath(one)) for one in (self.path / path.parent, self.path))
-        if top in folder.parents and path.name != ".." and os.path.isdir(folder):
-            return str(folder.relative_to(top) / path.name)
+        is_url = str(path).partition("/")[0].endswith(":")
+        if top in folder.parents and path.name != ".." and not is_url:
+            return (folder.relative_to(top) / path.name).as_posix()
         raise SettingsError(
             f"{database}: not a database on the mount {self.path}, so no other node would have it; "
             f'use a name such as "app.db", or a path inside the mount'
@@ -110,25 +114,45 @@ class Mount:
         try:
             return os.stat(self.path).st_dev
         except OSError as error:
-            raise NodeDown(f"{self.path}: {error.strerror}; is the node running?") from error
+            raise _unusable(self.path, error) from error
 
     def require(self) -> int:
-        """Returns the device number, or raises `NodeDown` if no node is mounted.
+        """Returns the device number, or raises `NodeDown` if no node is mounted, or `AccessDenied`.
 
         Without this check, SQLite would create a database in the directory underneath the mount point.
         """
+        if not self.enabled:
+            return self.device()
+        if reason := unsupported_system():
+            raise NodeDown(reason)
         device = self.device()
         try:
             os.statvfs(self.path)
-        except OSError as error:
-            raise NodeDown(f"{self.path}: {error.strerror}") from error
-        if self.enabled and os.stat(self.path.parent).st_dev == device:
-            raise NodeDown(f"{self.path}: nothing is mounted; is the node running?")
-        if self.enabled and not os.path.exists(self.path / ".lag"):
+            if os.stat(self.path.parent).st_dev == device:
+                raise NodeDown(f"{self.path}: nothing is mounted; is the node running?")
+            os.stat(self.path / ".lag")
+        except FileNotFoundError:
             raise NodeDown(
                 f"{self.path}: another file system is mounted there instead of a node's mount"
-            )
+            ) from None
+        except OSError as error:
+            raise _unusable(self.path, error) from error
         return device
+
+    def make_directory(self, name: str) -> None:
+        """Creates the directory of a database such as "site/app.db". Call `require` first."""
+        directory = self.file(name).parent
+        try:
+            if not os.path.isdir(directory):
+                directory.mkdir(parents=True, exist_ok=True)
+        except PermissionError as error:
+            raise AccessDenied(
+                f"cannot create {directory}: {error.strerror}. Create it as root, and give it to this user. A flat "
+                "mount has no directories"
+            ) from error
+        except OSError:
+            # Opening the database fails next, and the node is then asked for the cause.
+            pass
 
     def before_connecting(self) -> int:
         """Like `require`, and also loads the native library."""
@@ -193,6 +217,8 @@ class Mount:
             return Position.parse(_read(f"{self.file(name)}-pos"))
         except FileNotFoundError:
             return None
+        except PermissionError as error:
+            raise _unusable(self.file(name), error) from error
         except (OSError, ValueError) as error:
             raise NodeDown(f"{name}-pos: {error}") from error
 
@@ -203,7 +229,7 @@ class Mount:
         found = {name: self.position(name) for name in names}
         return Token({name: p.txid for name, p in found.items() if p is not None})
 
-    def wait(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
+    def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until a new reader on this node has reached the token, or raises `WaitTimeout`."""
         if not self.enabled or not token:
             return
@@ -217,7 +243,7 @@ class Mount:
             except StopIteration:
                 return
 
-    async def wait_async(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
+    async def wait_async(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Like `wait`, for asyncio. It reads the mount in a thread, in case the daemon hangs."""
         if not self.enabled or not token:
             return
@@ -262,6 +288,8 @@ class Mount:
                 os.statvfs(self.path)
                 self._last_liveness_check = now
             return self.device() != device
+        except (AccessDenied, PermissionError):
+            return False
         except (NodeDown, OSError):
             return True
 
@@ -284,12 +312,31 @@ class Mount:
         failure = Failure(error, database, committing, began)
         if self.has_one_writer():
             failure = replace(failure, one_writer=True, replica=replica, primary=self.primary())
-        if not needs_status(error, failure.one_writer):
+        if not needs_status(error):
             return diagnose(failure, None, False)
-        better = diagnose(failure, self.status(), self.stale(device))
+        if self._name_missing_permission(failure, device):
+            return None
+        try:
+            status = self.client.node_status()
+        except (NodeDown, WaitTimeout, ApiError) as silence:
+            status = None
+            failure = replace(failure, silence=f"{failure.silence} ({silence})")
+        better = diagnose(failure, status, self.stale(device))
         if better is None and code_of(error) is Code.BUSY:
             self._name_writer(error, database)
         return better
+
+    def _name_missing_permission(self, failure: Failure, device: int) -> bool:
+        """Appends the cause to SQLite's error if that is a file permission, and returns whether it is."""
+        if code_of(failure.error) not in (Code.READONLY, Code.CANTOPEN) or self.stale(device):
+            return False
+        # On a replica, LiteFS takes the write permission away from every database.
+        if failure.replica or self.is_replica():
+            return False
+        missing = missing_permission(self.file(failure.database))
+        if missing is not None:
+            failure.error.args = (f"{failure.error}: {missing}",)
+        return missing is not None
 
     def _name_writer(self, error: sqlite3.Error, database: str) -> None:
         """Appends the holder of the write lock to "database is locked", if the node knows it."""
@@ -301,6 +348,16 @@ class Mount:
             if found and (found.writer or found.write_lock):
                 writer = found.writer or f"the write lock is on {found.write_lock}"
                 error.args = (f"{error}: {writer}",)
+
+
+def _unusable(path: Path, error: OSError) -> LitefsError:
+    """Returns the exception for a failed access to the mount."""
+    if isinstance(error, PermissionError):
+        return AccessDenied(
+            f"{path}: {error.strerror}. This user needs to be in the group that the node's mount.group names, "
+            "and to have access to each directory of that path"
+        )
+    return NodeDown(f"{path}: {error.strerror}; is the node running?")
 
 
 def _read(path: str | os.PathLike[str]) -> str:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import IO
 
 _PR_SET_PDEATHSIG = 1
-_libc = ctypes.CDLL(None)
 
 # The service manager sets these variables for its direct child only.
 _PRIVATE = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
@@ -27,6 +26,8 @@ def spawn(
     environment = {key: value for key, value in os.environ.items() if key not in _PRIVATE}
     if path is not None:
         environment["PATH"] = f"{path}:{environment.get('PATH', os.defpath)}"
+    # The function is looked up before the fork, because the child must not wait for the dynamic loader's lock.
+    prctl = ctypes.CDLL(None).prctl
     return subprocess.Popen(
         [str(part) for part in command],
         stdin=subprocess.DEVNULL,
@@ -34,12 +35,19 @@ def spawn(
         stderr=output,
         env=environment,
         start_new_session=True,
-        preexec_fn=_with_parent,
+        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),
     )
 
 
-def _with_parent() -> None:
-    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+def start_time(pid: int) -> str | None:
+    """Returns when a process began, which tells it from a later one with the same ID, or None if it has ended."""
+    try:
+        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+    except OSError:
+        return None
+    # After the name come the fields 3 (state) to 22 (starttime) of proc_pid_stat(5).
+    fields = text.rpartition(")")[2].split()
+    return None if fields[0] in "ZX" else fields[19]
 
 
 def stop(process: subprocess.Popen[bytes], grace: float) -> int:

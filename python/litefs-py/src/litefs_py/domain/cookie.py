@@ -1,4 +1,4 @@
-"""Encodes a token as a signed, short-lived cookie of bounded size. A forged, expired or oversized one is ignored.
+"""Encodes a token as a signed, short-lived cookie or header of bounded size. A forged, expired or oversized one is ignored.
 
 The format is `1.<Unix time>.<database>:<hex transaction number>&….<signature>`. The signature prevents users from
 making a node wait for transactions that will never exist. The age and size limits keep a stale cookie cheap.
@@ -9,11 +9,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
 from litefs_py.domain.position import Token
 
 VERSION = "1"
+# Clients without cookies get the same value in this header, and send it back in it.
+HEADER = "Litefs-Position"
 # Browsers store up to 4096 bytes per cookie. Databases beyond these limits are left out.
 LONGEST = 1024
 MOST_DATABASES = 8
@@ -53,6 +56,14 @@ def read(value: str, keys: list[bytes], now: float) -> Token | None:
     except ValueError:
         return None
     return token if -CLOCK_SKEW <= now - made <= MAX_AGE + CLOCK_SKEW else None
+
+
+def read_all(values: Iterable[str], keys: list[bytes], now: float) -> Token:
+    """Returns a token that covers all valid values, such as those of a request's cookie and header."""
+    token = Token()
+    for value in values:
+        token = token.joined(read(value, keys, now) or {})
+    return token
 
 
 def _signature(text: str, key: bytes) -> str:

@@ -50,10 +50,14 @@ class NotPrimaryError(LitefsError, sqlite3.OperationalError):
         self.primary, self.address, self.passed = primary, address, passed
 
 
-class SerializationFailure(LitefsError, sqlite3.OperationalError):
-    """Another transaction changed what this one had read, before its first write. Nothing was committed.
+class AccessDenied(LitefsError, sqlite3.OperationalError):
+    """This process lacks the permission to use the mount or a directory in it. A retry does not help."""
 
-    Retry the transaction. Beginning it with BEGIN IMMEDIATE avoids this error.
+
+class SerializationFailure(LitefsError, sqlite3.OperationalError):
+    """Another transaction got ahead of this one's first write, and what this one had read may be outdated.
+
+    Nothing was committed. Retry the transaction. Beginning it with BEGIN IMMEDIATE avoids this error.
     """
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
+from urllib.parse import quote, unquote
 
 _WRITTEN = re.compile(r"([0-9a-f]{16})/([0-9a-f]{16})\n?")
+_TOKEN_PART = re.compile(r"([^:&]+):([0-9a-f]{1,16})")
 
 
 @dataclass(frozen=True)
@@ -28,29 +30,38 @@ class Position:
         return f"{self.txid:016x}/{self.checksum:016x}"
 
 
-class Token(Mapping[str, int]):
+class Token(dict[str, int]):
     """Maps database names to the last transaction number that a client has seen.
 
     Transaction numbers never decrease during a database's life, so a node satisfies a token once it has reached or
-    passed each number.
+    passed each number. `str(token)` is its text form, such as `app.db:1f`. JSON also takes the token itself, as an
+    object. Whatever accepts a token accepts both forms.
     """
 
-    def __init__(self, positions: Mapping[str, int] | None = None) -> None:
-        self._positions = dict(positions or {})
+    def __init__(self, positions: Mapping[str, int] | str | None = None) -> None:
+        """Raises `ValueError` for text or a mapping that is not a token."""
+        super().__init__(_parse_token(positions) if isinstance(positions, str) else positions or {})
+        for name, txid in self.items():
+            if not isinstance(name, str) or not isinstance(txid, int) or txid < 0:
+                raise ValueError(f"not a token: {name!r} has the transaction number {txid!r}")
 
-    def __getitem__(self, name: str) -> int:
-        return self._positions[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._positions)
-
-    def __len__(self) -> int:
-        return len(self._positions)
+    def __str__(self) -> str:
+        return "&".join(f"{quote(name)}:{txid:x}" for name, txid in sorted(self.items()))
 
     def __repr__(self) -> str:
-        return f"Token({self._positions!r})"
+        return f"Token({dict(self)!r})"
 
     def joined(self, other: Mapping[str, int]) -> Token:
         """Returns a token with the higher transaction number of the two for each database."""
-        both = self._positions | dict(other)
+        both = {**self, **other}
         return Token({name: max(txid, self.get(name, 0)) for name, txid in both.items()})
+
+
+def _parse_token(text: str) -> dict[str, int]:
+    positions = {}
+    for part in text.split("&") if text else ():
+        found = _TOKEN_PART.fullmatch(part)
+        if not found:
+            raise ValueError(f"not a token: {text[:60]!r}")
+        positions[unquote(found[1])] = int(found[2], 16)
+    return positions

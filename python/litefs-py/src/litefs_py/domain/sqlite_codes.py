@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
+import sys
 from enum import IntEnum
 
 
@@ -52,9 +53,9 @@ def could_not_write(error: BaseException) -> bool:
 
 
 def first_word(statement: str) -> str:
-    """Returns the statement's first word in upper case."""
-    words = statement.lstrip().split(None, 1)
-    return words[0].upper().rstrip(";") if words else ""
+    """Returns the statement's first word in upper case. Comments do not count."""
+    found = _WORD.match(_after_comments(statement))
+    return found[0].upper() if found else ""
 
 
 def is_read(statement: str) -> bool:
@@ -67,7 +68,17 @@ def changes_rows(statement: str) -> bool:
 
     `total_changes` cannot be used instead, because with RETURNING it increases only after the last row was fetched.
     """
-    return first_word(statement) in _WRITES
+    # Before Python 3.11, `sqlite3` does not look past a comment (gh-79579).
+    is_seen = sys.version_info >= (3, 11) or statement.lstrip()[:1].isalpha()
+    return is_seen and first_word(statement) in _WRITES
+
+
+def writes_rows(statement: str) -> bool:
+    """Returns whether the statement inserts, updates or deletes, also after a WITH clause."""
+    word = first_word(statement)
+    if word == "WITH":
+        return _CHANGES.search(_QUOTED.sub(" ", statement)) is not None
+    return word in _WRITES
 
 
 def may_write(statement: str) -> bool:
@@ -79,20 +90,21 @@ def only_reads(statement: str) -> bool:
     """Returns whether the statement needs no write lock inside a transaction. In doubt, it returns false."""
     word = first_word(statement)
     if word == "WITH":
-        return _CHANGES.search(statement) is None
+        return not writes_rows(statement)
     return word in _WITHOUT_LOCK and not _pragma_writes(statement)
 
 
 def sets_pragma(statement: str) -> str | None:
     """Returns the lower-case name of the PRAGMA that the statement sets, or None."""
-    found = _PRAGMA.match(statement)
+    found = _PRAGMA.match(_after_comments(statement))
     return found[1].lower() if found and found[2] is not None else None
 
 
 def ends_transaction(statement: str) -> bool:
     """Returns whether the statement is COMMIT or ROLLBACK, other than ROLLBACK TO a savepoint."""
-    words = statement.upper().replace(";", " ").split()
-    return bool(words) and words[0] in ("COMMIT", "END", "ROLLBACK") and "TO" not in words
+    if first_word(statement) not in ("COMMIT", "END", "ROLLBACK"):
+        return False
+    return "TO" not in _QUOTED.sub(" ", statement).upper().split()
 
 
 def belongs_outside(statement: str) -> bool:
@@ -100,13 +112,13 @@ def belongs_outside(statement: str) -> bool:
     word = first_word(statement)
     if word != "PRAGMA":
         return word in ("VACUUM", "ATTACH", "DETACH")
-    found = _PRAGMA.match(statement)
+    found = _PRAGMA.match(_after_comments(statement))
     return found is not None and found[1].lower() in _PRAGMAS_OUTSIDE
 
 
 def dropped_table(statement: str) -> str | None:
     """Returns the name of the table that the statement drops, or None."""
-    found = _DROP_TABLE.match(statement)
+    found = _DROP_TABLE.match(_after_comments(statement))
     if found is None:
         return None
     name = found[1]
@@ -116,9 +128,14 @@ def dropped_table(statement: str) -> str | None:
     return name
 
 
+def _after_comments(statement: str) -> str:
+    found = _LEADING_COMMENTS.match(statement)
+    return statement[found.end() :] if found else statement
+
+
 def _pragma_writes(statement: str) -> bool:
     """Whether it is a PRAGMA that changes the file, and not only the connection."""
-    found = _PRAGMA.match(statement)
+    found = _PRAGMA.match(_after_comments(statement))
     if found is None:
         return False
     name, value = found[1].lower(), found[2]
@@ -133,7 +150,13 @@ _WITHOUT_LOCK = {
 _PRAGMAS_OUTSIDE = {
     "foreign_keys", "journal_mode", "synchronous", "temp_store", "wal_checkpoint",
 }  # fmt: skip
-_CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
+_WORD = re.compile(r"[A-Za-z]+")
+_COMMENT = r"--[^\n]*|/\*.*?\*/"
+_LEADING_COMMENTS = re.compile(rf"(?:\s+|{_COMMENT})+", re.DOTALL)
+# Strings, quoted names and comments, whose words are not keywords.
+_QUOTED = re.compile(rf"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*\]|{_COMMENT}""", re.DOTALL)
+# REPLACE alone is also a function.
+_CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE|REPLACE\s+INTO)\b", re.IGNORECASE)
 _DROP_TABLE = re.compile(
     r"""\s*DROP\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:\w+\s*\.\s*)?"""
     r"""("(?:[^"]|"")+"|`(?:[^`]|``)+`|'(?:[^']|'')+'|\[[^]]+\]|\w+)""",

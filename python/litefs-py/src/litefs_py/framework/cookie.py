@@ -1,5 +1,5 @@
-"""Signs and verifies the cookie that carries a `Token` to the next request."""
+"""Signs and verifies the cookie, or the header, that carries a `Token` to the next request."""
 
-from litefs_py.domain.cookie import read, sign
+from litefs_py.domain.cookie import HEADER, read, read_all, sign
 
-__all__ = ["read", "sign"]
+__all__ = ["HEADER", "read", "read_all", "sign"]

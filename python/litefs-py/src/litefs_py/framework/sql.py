@@ -19,6 +19,7 @@ from litefs_py.domain.sqlite_codes import (
     may_write,
     only_reads,
     sets_pragma,
+    writes_rows,
 )
 from litefs_py.usecases.first_write import Reads
 
@@ -41,4 +42,5 @@ __all__ = [
     "reason_to_reopen",
     "retain_if_inherited",
     "sets_pragma",
+    "writes_rows",
 ]

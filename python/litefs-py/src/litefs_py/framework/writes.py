@@ -3,6 +3,6 @@
 A backend reports with `wrote` and `Commits`, and a middleware collects with `watching`.
 """
 
-from litefs_py.usecases.writes import Commits, Written, committed, watching, wrote
+from litefs_py.usecases.writes import Commits, Written, committed, raised, watching, wrote
 
-__all__ = ["Commits", "Written", "committed", "watching", "wrote"]
+__all__ = ["Commits", "Written", "committed", "raised", "watching", "wrote"]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sqlite3
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 
 from litefs_py.domain.errors import (
     CommitOutcomeUnknown,
@@ -32,7 +33,7 @@ class Failure:
     """A statement that failed. `began` is its start time by the wall clock.
 
     `one_writer` says that only the primary may write. `replica` says that this node was a replica when the transaction
-    began. `primary` is the primary's name according to the mount.
+    began. `primary` is the primary's name according to the mount. `silence` says why the node gave no status.
     """
 
     error: sqlite3.Error
@@ -42,12 +43,13 @@ class Failure:
     one_writer: bool = False
     replica: bool = False
     primary: str | None = None
+    silence: str = "the node's daemon does not answer"
 
 
-def needs_status(error: BaseException, one_writer: bool = False) -> bool:
+def needs_status(error: BaseException) -> bool:
     """Whether asking the node tells more than the error itself."""
     code = code_of(error)
-    return code in _AMBIGUOUS_CODES or (one_writer and code is Code.READONLY)
+    return code in _AMBIGUOUS_CODES or code is Code.READONLY
 
 
 def diagnose(failure: Failure, status: Status | None, stale: bool) -> LitefsError | None:
@@ -59,19 +61,36 @@ def diagnose(failure: Failure, status: Status | None, stale: bool) -> LitefsErro
     if failure.one_writer and _was_refused(failure):
         return _not_primary(failure, status)
     if code is Code.READONLY:
-        return NotPrimaryError(f"{failure.error}: this node must not write {failure.database}")
+        return None if status is None else _diagnose_read_only(failure, status)
     if code not in _AMBIGUOUS_CODES:
         return None
     if failure.committing and code is Code.IOERR:
         return _diagnose_commit(failure, status, stale)
-    if status is None or not status.serving:
-        return NodeDown(f"{failure.error}: the node's daemon does not answer")
+    if status is None:
+        return NodeDown(f"{failure.error}: {failure.silence}")
+    if not status.serving:
+        return NodeDown(
+            f"{failure.error}: the node's daemon does not serve its mount at the moment"
+        )
     if stale:
         return NodeDown(
             f"{failure.error}: the daemon was restarted after this connection was opened"
         )
     if code in (Code.BUSY, Code.IOERR) and not status.can_write:
         return QuorumLost(f"{failure.error}: there is no leader with a quorum")
+    return None
+
+
+def _diagnose_read_only(failure: Failure, status: Status) -> LitefsError | None:
+    """Returns None if the node may write the database. The connection itself is then read-only, as with `mode=ro`."""
+    refusal = f"{failure.error}: this node must not write {failure.database}"
+    if status.raft_role == "learner":
+        return NotPrimaryError(f"{refusal}, because it is a learner")
+    for application in status.applications:
+        owns = PurePosixPath(failure.database).is_relative_to(application.options.directory)
+        if owns and application.node != status.name:
+            reason = f"it is not the active machine of the application {application.name}"
+            return NotPrimaryError(f"{refusal}, because {reason}")
     return None
 
 
@@ -119,10 +138,11 @@ def _not_primary(failure: Failure, status: Status | None) -> LitefsError | None:
     if status is None:
         return _without_status(failure)
     if status.role == "primary" or status.leader == status.name:
-        if code_of(failure.error) is Code.READONLY or failure.replica:
+        is_promoting = code_of(failure.error) is Code.READONLY and status.role != "primary"
+        if is_promoting or failure.replica:
             message = f"{failure.error}: {status.name} became the primary only after the transaction began"
             return NotPrimaryError(message, status.name, passed=True)
-        # The disk is full or broken, and SQLite's error says so.
+        # The disk is full or broken, or the connection is read-only, and SQLite's error says so.
         return None
     if status.leader is None:
         return QuorumLost(f"{failure.error}: there is no primary at the moment")
@@ -142,4 +162,4 @@ def _without_status(failure: Failure) -> LitefsError:
         return CommitOutcomeUnknown(
             f"{failure.error}: the daemon ended during a commit to {failure.database}"
         )
-    return NodeDown(f"{failure.error}: the node's daemon does not answer")
+    return NodeDown(f"{failure.error}: {failure.silence}")

@@ -9,6 +9,7 @@ return the same rows, it continues. Otherwise it fails with `SerializationFailur
 from __future__ import annotations
 
 import hashlib
+import re
 import sqlite3
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -26,10 +27,21 @@ Run = Callable[[str, Any], Iterable[Any]]
 _MAX_STATEMENTS = 100
 _MAX_ROWS = 10_000
 
-_CHANGED = (
-    "database is locked: another transaction changed what this one had read, before its first write. "
-    "Nothing was written. Run it again, or begin it with the write lock (IMMEDIATE)"
+# Stands for the digest of reads that exceed these limits.
+_TOO_LARGE = b""
+# What makes a query's result vary, among SQLite's own functions.
+_VOLATILE = re.compile(
+    r"\b(random|randomblob)\s*\(|\bcurrent_(time|date|timestamp)\b|'now'"
+    r"|\b(date|time|datetime|julianday|unixepoch)\s*\(\s*\)",
+    re.IGNORECASE,
 )
+
+_CHANGED = "another transaction changed what this one had read, before its first write"
+_OVERTAKEN = (
+    "this transaction could not get the write lock at once, and its reads cannot be checked"
+)
+_UNREPEATABLE = f"{_OVERTAKEN}, because a query's result depends on chance or on the time"
+_UNCHECKED = f"{_OVERTAKEN}, because they exceed {_MAX_STATEMENTS} statements or {_MAX_ROWS:,} rows"
 
 
 class Reads:
@@ -68,12 +80,15 @@ class Reads:
         return attempt()
 
     def _begin_again(self) -> None:
-        before = self._before or self._digest()
+        before = self._digest() if self._before is None else self._before
         self._run("ROLLBACK", ())
         try:
             self._run("BEGIN IMMEDIATE", ())
-            if self._digest() != before:
-                raise SerializationFailure(_CHANGED)
+            if reason := self._reason_to_refuse(before):
+                raise SerializationFailure(
+                    f"database is locked: {reason}. Nothing was written. Run it again, or begin it with the "
+                    "write lock (IMMEDIATE)"
+                )
         except BaseException:
             # A caller that ignores the error stays in a transaction, and its next write is checked against the original
             # reads.
@@ -84,9 +99,20 @@ class Reads:
             raise
         self._before = None
 
+    def _reason_to_refuse(self, before: bytes) -> str | None:
+        """Repeats the reads under the write lock, and returns why the transaction cannot continue, or None."""
+        if before == _TOO_LARGE:
+            return _UNCHECKED
+        now = self._digest()
+        if now == before:
+            return None
+        is_volatile = any(_VOLATILE.search(statement) for statement, _ in self._statements)
+        # Nobody can commit now, so a second result differs only if a function of the application varies.
+        return _UNREPEATABLE if is_volatile or self._digest() != now else _CHANGED
+
     def _digest(self) -> bytes:
         if len(self._statements) > _MAX_STATEMENTS:
-            raise SerializationFailure(_CHANGED)
+            return _TOO_LARGE
         digest, rows = hashlib.sha256(), 0
         for statement, parameters in self._statements:
             digest.update(b"\0")
@@ -95,5 +121,5 @@ class Reads:
                 digest.update(repr(plain).encode("utf-8", "surrogateescape"))
                 rows += 1
                 if rows > _MAX_ROWS:
-                    raise SerializationFailure(_CHANGED)
+                    return _TOO_LARGE
         return digest.digest()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote
 
@@ -40,11 +40,12 @@ _TARGET = "/?:@!$&'()*+,;=-._~%[]"
 
 @dataclass(frozen=True)
 class Answer:
-    """A response that the middleware sends instead of the application."""
+    """A response that the middleware sends instead of the application. `reason` is for the log, not for the client."""
 
     status: int
     headers: Headers
     text: bytes
+    reason: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -129,24 +130,24 @@ class Rules:
     def failed(self, error: BaseException) -> Answer:
         """Returns the response for such an error if the request is not forwarded."""
         if isinstance(error, NotPrimaryError):
-            return self.not_here(error.primary)
-        return self.unavailable()
+            return self.not_here(error.primary, _describe(error))
+        return self.unavailable(_describe(error))
 
     # Responses
 
-    def unavailable(self) -> Answer:
+    def unavailable(self, reason: str = "") -> Answer:
         """Returns 503: nothing was committed, and the request may be retried on another node."""
-        return _answer(
-            503, b"The database is not available at this moment.\n", self._retry_after_header()
-        )
+        text = b"The database is not available at this moment.\n"
+        return _answer(503, text, self._retry_after_header(), reason)
 
-    def not_here(self, primary: str | None) -> Answer:
+    def not_here(self, primary: str | None, reason: str = "") -> Answer:
         """Returns the refusal of a write, with the primary's name in a header."""
         more = self._retry_after_header() if self.not_primary_status == 503 else []
         # The name comes from the mount, so it is validated before it goes into a header.
         if primary is not None and primary.isprintable():
             more.append((PRIMARY.lower().encode(), primary.encode("latin-1", "replace")))
-        return _answer(self.not_primary_status, b"This node must not write.\n", more)
+        reason = reason or f"only the primary, {primary}, may write"
+        return _answer(self.not_primary_status, b"This node must not write.\n", more, reason)
 
     def _retry_after_header(self) -> Headers:
         return [(b"retry-after", str(self.retry_after).encode())]
@@ -170,14 +171,18 @@ def no_answer() -> Answer:
     )
 
 
-def _answer(status: int, text: bytes, more: Headers) -> Answer:
+def _describe(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _answer(status: int, text: bytes, more: Headers, reason: str = "") -> Answer:
     headers = [
         (b"content-type", b"text/plain"),
         (b"content-length", str(len(text)).encode()),
         *more,
         (b"cache-control", b"no-store"),
     ]
-    return Answer(status, headers, text)
+    return Answer(status, headers, text, reason)
 
 
 def _beneath(path: str, places: Iterable[str]) -> bool:

@@ -13,11 +13,11 @@ LONGEST_PAUSE = 0.02
 
 
 def wait_plan(
-    token: Mapping[str, int], seconds: float, clock: Callable[[], float]
+    token: Mapping[str, int] | str, seconds: float, clock: Callable[[], float]
 ) -> Generator[tuple[list[str], float], Mapping[str, Position], None]:
     """Yields the databases to check and the time to sleep first, and receives their positions."""
     end = clock() + seconds
-    missing = dict(token)
+    missing: dict[str, int] = Token(token)
     pause = 0.0
     while True:
         positions = yield list(missing), pause

@@ -21,6 +21,8 @@ class Written(set[str]):
         super().__init__()
         # One entry for each commit that is not known to have failed. Unlike a counter, a list needs no lock.
         self._commits: list[None] = []
+        # The last error that a backend has reported with `raised`.
+        self.last_error: BaseException | None = None
 
     @property
     def committed(self) -> bool:
@@ -60,6 +62,12 @@ def committed() -> None:
     """Reports an effect that must not happen twice, such as a payment or a commit to another kind of database."""
     for written in _watchers.get():
         written._commits.append(None)
+
+
+def raised(error: BaseException) -> None:
+    """Reports a statement's error, so that a middleware sees it even if the framework turns it into an error page."""
+    for written in _watchers.get():
+        written.last_error = error
 
 
 class Commits:

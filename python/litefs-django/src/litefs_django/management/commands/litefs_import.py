@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import connections
 from litefs_py import Conflict, LitefsError
 from litefs_py.framework import import_file
 
@@ -42,7 +41,7 @@ class Command(BaseCommand):
         try:
             if "/" in name:
                 conf.mount().require()
-                connections[options["database"]].make_directory()
+                conf.mount().make_directory(name)
             made = import_file(conf.admin_mount().client, options["file"], name, progress)
         except Conflict as error:
             raise CommandError(

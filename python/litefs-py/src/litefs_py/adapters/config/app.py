@@ -44,8 +44,8 @@ class AppSettings(BaseModel):
     )
     dev: bool = Field(
         default=False,
-        description="Starts a cluster of one node in `folder` when the first database is opened. It ends with the "
-        "process that started it. Needs FUSE.",
+        description="Starts a cluster of one node in `folder` when the first database is opened. It runs for as "
+        "long as a process uses it, also across reloads of a server. Needs Linux with FUSE.",
     )
     dev_engine: Literal["embedded", "litefs"] = Field(
         default="embedded",
@@ -77,7 +77,8 @@ class AppSettings(BaseModel):
     )
     read_your_writes: bool = Field(
         default=True,
-        description="Whether a cookie makes the next request wait until the node has what its browser wrote.",
+        description="Whether a cookie, or the header `Litefs-Position`, makes the next request wait until the node has "
+        "what its client wrote.",
     )
     wait_timeout: Seconds = Field(
         default=1.0,

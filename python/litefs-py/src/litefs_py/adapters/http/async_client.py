@@ -100,7 +100,7 @@ class AsyncClient:
             }
         )
 
-    async def wait(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
+    async def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until this node has reached the token, or raises `WaitTimeout`."""
         plan = wait_plan(token, timeout, time.monotonic)
         look = next(plan)

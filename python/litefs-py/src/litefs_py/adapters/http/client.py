@@ -97,7 +97,7 @@ class Client:
             {d.name: d.position.txid for d in self.databases() if not names or d.name in names}
         )
 
-    def wait(self, token: Mapping[str, int], timeout: float = 10.0) -> None:
+    def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until this node has reached the token, or raises `WaitTimeout`."""
         plan = wait_plan(token, timeout, time.monotonic)
         look = next(plan)

@@ -22,7 +22,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.sqlite3 import base
 from django.db.utils import DatabaseError, DatabaseErrorWrapper
 from django.utils.functional import cached_property
-from litefs_py import LitefsError
+from litefs_py import AccessDenied, LitefsError
 from litefs_py.framework import make_folder
 from litefs_py.framework.sql import catch_up, prepare, reason_to_reopen, retain_if_inherited
 
@@ -30,7 +30,7 @@ from litefs_django import conf
 from litefs_django.db.backends.litefs.client import DatabaseClient
 from litefs_django.db.backends.litefs.connection import Connection, Cursor
 from litefs_django.db.backends.litefs.creation import DatabaseCreation
-from litefs_django.db.transaction import mode_of_this_context
+from litefs_django.db.transaction import mode_to_begin
 from litefs_django.errors import of_django, raised
 
 
@@ -40,6 +40,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     client_class = DatabaseClient
     creation_class = DatabaseCreation
     _previous_device = 0
+    _has_own_mode = False
 
     # Names and paths
 
@@ -66,21 +67,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def make_directory(self) -> None:
         """Creates the directory of a NAME such as "site/db.sqlite3". The caller has checked that the node is mounted."""
-        name = conf.relative_name(str(self.settings_dict["NAME"]))
+        name = self.litefs_name or conf.relative_name(str(self.settings_dict["NAME"]))
         if name is None or "/" not in name:
             return
-        directory = (self._folder() / name).parent
         try:
-            if not directory.is_dir():
-                directory.mkdir(parents=True, exist_ok=True)
-        except PermissionError as error:
-            raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]: cannot create {directory}: {error.strerror}. Create it as root, and give "
-                "it to this user. A flat mount has no directories."
-            ) from error
-        except OSError:
-            # Opening the database fails next, and the node is then asked for the cause.
-            pass
+            conf.mount().make_directory(name)
+        except AccessDenied as error:
+            raise ImproperlyConfigured(f"DATABASES[{self.alias!r}]: {error}.") from error
 
     # Opening and closing
 
@@ -88,7 +81,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """Returns Django's parameters, with the file on the mount."""
         params = super().get_connection_params()
         # Django before 5.1 passes these options to sqlite3, which rejects them.
-        mode = params.pop("transaction_mode", None) or getattr(self, "transaction_mode", None)
+        params.pop("transaction_mode", None)
+        mode = self.settings_dict["OPTIONS"].get("transaction_mode")
+        self._has_own_mode = bool(mode)
         self.transaction_mode = (mode or "IMMEDIATE").upper()
         # Django 5.1 and later would run these commands before our pragmas, and older versions not at all.
         init = params.pop("init_command", None) or ";".join(getattr(self, "init_commands", []))
@@ -167,7 +162,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self.ensure_connection()
             if self.autocommit != autocommit:
                 self.set_autocommit(autocommit)
-        return super()._cursor(name)
+        # The type stubs leave out the private methods that a backend overrides.
+        return super()._cursor(name)  # type: ignore[misc]
 
     def _in_transaction(self, raw: Connection) -> bool:
         """Includes transactions after `set_autocommit(False)`, but not those that a parent process began."""
@@ -207,7 +203,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return self.connection.cursor(factory=Cursor)
 
     def _start_transaction_under_autocommit(self) -> None:
-        mode = mode_of_this_context() or self.transaction_mode
+        mode = mode_to_begin(self.transaction_mode if self._has_own_mode else None)
         raw = self.connection
         if raw is not None and raw.is_replica is not None and raw.is_replica():
             # On a replica the write lock is useless, and holding it stops replication.
@@ -221,11 +217,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _commit(self) -> Any:
         if self.connection is not None:
             self.connection.before_commit()
-        return super()._commit()
+        return super()._commit()  # type: ignore[misc]
 
     def _rollback(self) -> Any:
         try:
-            return super()._rollback()
+            return super()._rollback()  # type: ignore[misc]
         except DatabaseError:
             raw = self.connection
             if not raw.device or not conf.mount().stale(raw.device):
@@ -242,6 +238,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
 class ErrorWrapper(DatabaseErrorWrapper):
     """Asks the node for the cause of an error before Django translates it."""
+
+    wrapper: DatabaseWrapper
 
     def __exit__(self, exc_type: Any, exc_value: Any, traceback: Any) -> None:
         """Raises the translated exception."""

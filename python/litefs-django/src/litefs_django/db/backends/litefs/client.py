@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError
 from django.db.backends.sqlite3 import client
@@ -11,9 +11,14 @@ from litefs_py import LitefsError
 
 from litefs_django import conf
 
+if TYPE_CHECKING:
+    from litefs_django.db.backends.litefs.base import DatabaseWrapper
+
 
 class DatabaseClient(client.DatabaseClient):
     """The `sqlite3` program."""
+
+    connection: DatabaseWrapper
 
     def runshell(self, parameters: Any) -> None:
         """Runs the shell on the file that NAME refers to, and sets a busy timeout, because it has none by default."""

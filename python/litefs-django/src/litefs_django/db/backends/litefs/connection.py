@@ -13,11 +13,12 @@ from litefs_py.framework import writes
 from litefs_py.framework.sql import (
     Reads,
     changes_rows,
-    first_word,
     is_read,
     may_write,
-    only_reads,
+    writes_rows,
 )
+
+from litefs_django.db.migration_lock import require_lock_if_migrating
 
 
 class Connection(sqlite3.Connection):
@@ -62,6 +63,8 @@ class Connection(sqlite3.Connection):
         begins = self.isolation_level is not None and changes_rows(statement)
         commits = self.commits.before(statement, self.in_transaction or begins, many)
         self.committing = commits or (not self.in_transaction and not is_read(statement))
+        if commits:
+            require_lock_if_migrating()
 
     def follow_role(self, replica: bool) -> None:
         """Makes a write on a replica fail at the statement rather than at COMMIT."""
@@ -81,7 +84,8 @@ class Connection(sqlite3.Connection):
 
     def commit(self) -> None:
         """Commits, and reports that to the middleware."""
-        self.commits.before("COMMIT", self.in_transaction)
+        if self.commits.before("COMMIT", self.in_transaction) and self.in_transaction:
+            require_lock_if_migrating()
         super().commit()
         self.commits.settle()
 
@@ -98,10 +102,7 @@ class Connection(sqlite3.Connection):
 
     def after(self, statement: str) -> None:
         """Reports a write after a statement has run."""
-        changes = changes_rows(statement) or (
-            first_word(statement) == "WITH" and not only_reads(statement)
-        )
-        if changes or self.total_changes != self._changes:
+        if writes_rows(statement) or self.total_changes != self._changes:
             writes.wrote(self.name)
 
 
@@ -133,6 +134,7 @@ class Cursor(SQLiteCursorWrapper):
 
     def executescript(self, script: str) -> Any:
         """Executes a script, which counts as committed even if it fails halfway."""
+        require_lock_if_migrating()
         writes.committed()
         return super().executescript(script)
 

@@ -5,23 +5,29 @@ from __future__ import annotations
 import os
 import sqlite3
 from contextlib import closing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import creation
+
+if TYPE_CHECKING:
+    from litefs_django.db.backends.litefs.base import DatabaseWrapper
 
 
 class DatabaseCreation(creation.DatabaseCreation):
     """Test databases are in memory, as usual in Django, unless a TEST NAME puts them on the mount."""
 
+    connection: DatabaseWrapper
+
     def _get_test_db_name(self) -> Any:
-        return self.connection.file_of(super()._get_test_db_name())
+        # The type stubs leave out the private methods that a backend overrides.
+        return self.connection.file_of(super()._get_test_db_name())  # type: ignore[misc]
 
     def _clone_test_db(self, suffix: Any, verbosity: int, keepdb: bool = False) -> None:
         """Clones the database for a process of the parallel runner, with SQLite's backup API instead of a file copy."""
         source = self.connection.settings_dict["NAME"]
         target = self.get_test_db_clone_settings(suffix)["NAME"]
         if self.is_in_memory_db(source):
-            super()._clone_test_db(suffix, verbosity, keepdb)
+            super()._clone_test_db(suffix, verbosity, keepdb)  # type: ignore[misc]
             return
         if os.access(target, os.F_OK):
             if keepdb:
