@@ -11,9 +11,8 @@ use super::witness::Dial;
 use litefs_py_base::NodeId;
 use litefs_py_witness::Client;
 
-/// openraft's timers are longer than the configured ones by these times ([`super::group::elections`]). They limit how late
-/// an answer may be, and hold an election if that module fails to.
-const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
+/// openraft's election timers are longer than the configured ones by this time ([`super::group::elections`]). They limit how
+/// late an answer may be, and hold an election if that module fails to.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -87,8 +86,7 @@ impl RaftConfig {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = openraft::Config {
             cluster_name: "litefs-py".into(),
-            heartbeat_interval: millis(self.heartbeat + HEARTBEAT_PATIENCE),
-            enable_heartbeat: false,
+            heartbeat_interval: millis(self.heartbeat),
             election_timeout_min: millis(self.election.0 + ELECTION_PATIENCE),
             election_timeout_max: millis(self.election.1 + ELECTION_PATIENCE),
             enable_pre_vote: Some(true),
@@ -102,7 +100,7 @@ impl RaftConfig {
             enable_leader_restore: Some(false),
             // A follower that was wiped, or restored from a copy, lacks entries that it has acknowledged. The leader then
             // has to search its log again. One permission for each wipe is not enough, because outdated conflicts can arrive
-            // after the repair (`remote_matched` in `replication/mod.rs`, 0.10.0-alpha.37).
+            // after the repair (`remote_matched` in `replication/mod.rs`, 0.10.2).
             allow_log_reversion: Some(true),
             // `state::compaction` decides when the log is purged.
             snapshot_policy: openraft::SnapshotPolicy::Never,

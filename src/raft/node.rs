@@ -164,7 +164,7 @@ impl RaftNode {
                 .map_err(stopped)?;
         // Cannot fail: it is set only here.
         let _ = services.raft.set(raft.clone());
-        let mut tasks = Vec::from(services.elections.start(&raft));
+        let mut tasks = vec![services.elections.start(&raft)];
         if !joining.is_member() {
             let joiner = Joiner {
                 joining,

@@ -30,7 +30,7 @@ pub type Vote = openraft::type_config::alias::VoteOf<Types>;
 pub type Membership = openraft::Membership<u64, Member>;
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
-pub type Payload = openraft::EntryPayload<Proposal, u64, Member>;
+pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 
 /// A member of the Raft group, as every node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -78,7 +78,7 @@ pub struct WireAppend {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum WireAppended {
     Success,
-    /// Only the entries up to this one were appended.
+    /// No version sends this. It keeps the numbers of the variants after it.
     Partial(Option<EntryId>),
     Conflict,
     HigherVote(WireVote),

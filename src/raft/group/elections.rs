@@ -1,10 +1,8 @@
-//! Sends the heartbeats, and starts an election when they stop. Rule 79: late answers still count.
+//! Starts an election when the heartbeats stop. Rule 79: late answers still count.
 //!
-//! openraft uses each of its timers for several things: the heartbeat interval is also the time that an answer may take,
-//! and the election timeout is also the timeout of a vote and the lease without which a leader refuses writes
-//! (`core/heartbeat/worker.rs`, and `spawn_parallel_vote_requests` and `ensure_writable_leader_handler` in
-//! `core/raft_core.rs`, 0.10.0-alpha.37). Times that suit a LAN therefore discard the answers of a distant node. So openraft
-//! gets long timers, and this module acts on the short ones ([`Timers`]).
+//! openraft's election timeout is also the lease without which a leader refuses writes (`ensure_writable_leader_handler` in
+//! `core/raft_core.rs`, 0.10.2), and it is fixed at the start. A time that suits a LAN would therefore stop a leader whose
+//! quorum is far away. So openraft gets long election timers, and this module acts on the short ones ([`Timers`]).
 //!
 //! When the leader's process is known to be dead, nobody waits for its lease. The requests for votes are then marked as a
 //! transfer of leadership (Raft dissertation §4.2.3). If the leader was not dead after all, that costs an election.
@@ -99,12 +97,9 @@ impl Elections {
         })
     }
 
-    /// The tasks run until Raft stops.
-    pub fn start(self: &Arc<Self>, raft: &Raft) -> [JoinHandle<()>; 2] {
-        [
-            tokio::spawn(panics::watch_task(Arc::clone(self).send_heartbeats(raft.clone()))),
-            tokio::spawn(panics::watch_task(Arc::clone(self).watch_leader(raft.clone()))),
-        ]
+    /// The task runs until Raft stops.
+    pub fn start(self: &Arc<Self>, raft: &Raft) -> JoinHandle<()> {
+        tokio::spawn(panics::watch_task(Arc::clone(self).watch_leader(raft.clone())))
     }
 
     pub fn release(&self) {
@@ -121,15 +116,6 @@ impl Elections {
         let (leader, at) = (*self.dead_leader.borrow())?;
         let is_back = at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
         (view.follows(leader) && !is_back).then(|| at.elapsed())
-    }
-
-    async fn send_heartbeats(self: Arc<Self>, raft: Raft) {
-        let mut server = raft.server_metrics();
-        while server.wait_until(|now| now.state == ServerState::Leader).await.is_ok()
-            && raft.trigger().heartbeat().await.is_ok()
-        {
-            sleep(self.timers.heartbeat).await;
-        }
     }
 
     async fn watch_leader(self: Arc<Self>, raft: Raft) {

@@ -4,9 +4,9 @@
 //! Rule 72: the leader asks a quorum whether it still leads, and counts only answers to heartbeats that it has sent after
 //! the read began. That needs no clock.
 //!
-//! openraft's `ReadPolicy::ReadIndex` is not enough. It credits the answer to an append request with the time of the last
-//! queued request that ends at the same entry (`drain_acked` in `replication/inflight_append_queue.rs`, 0.10.0-alpha.37),
-//! and the follower may never have seen that request.
+//! openraft's `ReadPolicy::ReadIndex` is not enough. It takes each answer to an append request for the answer to a heartbeat
+//! (`handle_response_stream` in `replication/mod.rs`, 0.10.2), and the leader answers some of those requests itself, from
+//! what the follower has said earlier (`network/shortcut.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

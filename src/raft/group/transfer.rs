@@ -55,9 +55,9 @@ pub async fn transfer_leadership(
 
 /// Asks `to` to campaign, and stops leading after `patience` at the latest, so that this node can be elected again.
 ///
-/// openraft never gives up a transfer. Its leader takes no writes, sends no heartbeats and does not campaign until it learns
-/// of a newer term (`transfer_to` in `proposer/leader.rs`, 0.10.0-alpha.37). If `to` dies, a cluster with a witness has no
-/// other node that could begin that term.
+/// openraft gives up a transfer only after its long election timeout (`transfer_leader` in
+/// `engine/handler/leader_handler/mod.rs`, 0.10.2). Until then its leader takes no writes and renews no grant, which can end
+/// the applications' leases. If `to` dies, a cluster with a witness has no other node that could begin a new term sooner.
 async fn resign(raft: Raft, to: NodeId, patience: Duration) {
     let is_asked = raft.trigger().transfer_leader(to.0).await.is_ok();
     let Some(view) = View::of(&raft).await.ok().filter(|view| is_asked && view.is_leader) else {
@@ -70,5 +70,5 @@ async fn resign(raft: Raft, to: NodeId, patience: Duration) {
     let vote = WireVote { term, node: to.0, committed: false };
     let request = WireVoteRequest { vote, last: Some(EntryId { term, index: 0 }), transfer: true };
     // An error means that Raft has stopped.
-    let _ = raft.vote(request.request()).await;
+    let _ = raft.vote(request.request(view.vote)).await;
 }

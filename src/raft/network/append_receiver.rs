@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendResult;
 use tokio::time::interval;
 
 use super::append_sender::{AppendReply, REQUESTS_IN_FLIGHT_MAX};
@@ -47,9 +47,9 @@ impl AppendReceiver<'_> {
             tokio::select! {
                 biased;
                 Some((quiet, appended)) = appends.next(), if !appends.is_empty() => {
-                    let appended: Result<AppendEntriesResponse<Types>, _> = appended;
+                    let appended: Result<AppendResult<Types>, _> = appended;
                     let appended = appended.map_err(|error| text(&error))?;
-                    match (quiet, appended.is_success()) {
+                    match (quiet, appended.is_ok()) {
                         (false, _) => {
                             let reply = AppendReply::Appended(WireAppended::of(&appended));
                             send(&mut stream, &reply).await?;

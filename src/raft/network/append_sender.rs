@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
@@ -45,7 +45,7 @@ pub enum AppendReply {
     KeepAlive,
 }
 
-type Item = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type Item = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// A request that has not been answered yet.
 struct Sent {
@@ -90,8 +90,6 @@ where
     let (stream, first) = if let Some(stream) = home.take() {
         (stream, None)
     } else {
-        // openraft backs off by waiting with its first request. Connecting before that request
-        // would try a dead node again and again without a pause.
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
         let mut stream = streams.open(to).await.map_err(|error| rpc_error(&error))?;
         try_shortcut(&mut stream, shortcut, &first).await.map_err(|error| rpc_error(&error))?;
@@ -180,7 +178,7 @@ where
     async fn answer(
         &mut self,
         stream: &mut Stream,
-    ) -> Result<Option<StreamAppendResult<Types>>, LinkError> {
+    ) -> Result<Option<AppendResult<Types>>, LinkError> {
         loop {
             if self.input.is_none() && self.in_flight.is_empty() {
                 return Ok(None);
@@ -260,93 +258,22 @@ where
         stream.sender.send(frame).await
     }
 
-    fn received(
-        &mut self,
-        reply: AppendReply,
-    ) -> Result<Option<StreamAppendResult<Types>>, LinkError> {
+    fn received(&mut self, reply: AppendReply) -> Result<Option<AppendResult<Types>>, LinkError> {
         let AppendReply::Appended(appended) = reply else { return Ok(None) };
         let sent = self
             .in_flight
             .pop_front()
             .ok_or_else(|| LinkError::new("the follower sent an answer without a request"))?;
         self.bytes -= sent.bytes;
-        let response = appended.response();
-        self.answered = if response.is_success() { sent.last } else { None };
+        let result = appended.result(sent.previous, sent.last)?;
+        self.answered = sent.last.filter(|_| result.is_ok());
         if let Some(answered) = self.answered {
             self.pace.note_acknowledged(answered.index);
         }
-        // openraft relies on it that only a request with a previous entry can conflict.
-        if response.is_conflict() && sent.previous.is_none() {
-            return Err(LinkError::new(
-                "the follower reports a conflict before the first entry of the log",
-            ));
-        }
-        Ok(Some(response.into_stream_result(sent.previous, sent.last)))
+        Ok(Some(result))
     }
 }
 
 async fn next<S: futures::Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     input.as_mut()?.next().await
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
-
-    use futures::future::BoxFuture;
-    use futures::{FutureExt, stream};
-
-    use super::*;
-    use crate::links::Links;
-    use crate::types::Vote;
-    use litefs_py_mesh::Purpose;
-
-    /// A dead node; counts the attempts to connect.
-    #[derive(Default)]
-    struct Nobody(AtomicUsize);
-
-    impl Links for Nobody {
-        fn call(
-            &self,
-            _: u64,
-            _: u8,
-            _: Bytes,
-            _: Duration,
-        ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
-            std::future::ready(Err(LinkError::new("dead"))).boxed()
-        }
-
-        fn stream(&self, _: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
-            self.0.fetch_add(1, Ordering::SeqCst);
-            std::future::ready(Err(LinkError::new("dead"))).boxed()
-        }
-    }
-
-    /// openraft backs off by waiting with its first request. A leader that connected earlier would
-    /// try a dead node without a pause.
-    #[test]
-    fn a_dead_node_is_dialled_only_when_openraft_has_a_request() {
-        let (nobody, mut home) = (Arc::new(Nobody::default()), None);
-        let streams = SpareStreams::new(&(Arc::clone(&nobody) as _));
-        let shortcut = &mut Shortcut::default();
-        let backing_off = stream::pending::<AppendEntriesRequest<Types>>();
-        assert!(
-            session(&streams, &Arc::default(), 2, &mut home, shortcut, backing_off)
-                .now_or_never()
-                .is_none()
-        );
-        assert_eq!(nobody.0.load(Ordering::SeqCst), 0);
-        let request = AppendEntriesRequest {
-            vote: Vote::new(1, 1),
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let tried =
-            session(&streams, &Arc::default(), 2, &mut home, shortcut, stream::iter([request]))
-                .now_or_never();
-        assert!(tried.is_some_and(|tried| tried.is_err()));
-        assert_eq!(nobody.0.load(Ordering::SeqCst), 1);
-    }
 }

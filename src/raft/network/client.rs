@@ -17,8 +17,8 @@ use openraft::network::{
     Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 
@@ -36,8 +36,7 @@ use crate::state::pins::Pins;
 use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
-    WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
-    WireVoteResponse,
+    WireAppend, WireTransfer, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
 };
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
@@ -51,6 +50,9 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(50),
     Duration::from_millis(100),
 ];
+
+/// Rule 79: the answer to a heartbeat may come this long after the next one was due.
+const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Limits how often the warning is logged: a node whose disk is full refuses every snapshot.
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
@@ -130,13 +132,16 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let last = request.last_log_id();
         if let Some(proxy) = &self.proxy {
-            return proxy.check(self.to).map(|()| AppendEntriesResponse::Success);
+            return proxy.check(self.to).map(|()| Ok(last));
         }
-        let request = WireAppend::of(&request);
-        let answer = AppendCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
-        answer.await.map(WireAppended::response).map_err(|error| rpc_error(&error))
+        let heartbeat = WireAppend::of(&request);
+        let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
+        let answer = AppendCall::call(&*self.links, NodeId(self.to), &heartbeat, timeout).await;
+        let result = answer.and_then(|answer| answer.result(request.prev_log_id, last));
+        result.map_err(|error| rpc_error(&error))
     }
 
     fn stream_append<S>(
@@ -145,7 +150,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> BoxFuture<
         '_,
-        Result<BoxStream<'_, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
+        Result<BoxStream<'_, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
     >
     where
         S: futures::Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,

@@ -2,12 +2,12 @@
 
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
 
 use crate::links::LinkError;
-use crate::types::{Types, entry_id, log_id};
+use crate::types::{LogId, Types, entry_id, log_id};
 use crate::wire::{
     WireAppend, WireAppended, WireEntry, WireError, WireTransferred, WireVote, WireVoteRequest,
     WireVoteResponse,
@@ -39,23 +39,31 @@ impl WireAppend {
 }
 
 impl WireAppended {
-    pub fn of(response: &AppendEntriesResponse<Types>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(upto) => {
-                Self::Partial(upto.as_ref().map(entry_id))
-            }
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(WireVote::of(vote)),
+    pub fn of(result: &AppendResult<Types>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(WireVote::of(vote)),
         }
     }
 
-    pub fn response(self) -> AppendEntriesResponse<Types> {
-        match self {
-            Self::Success => AppendEntriesResponse::Success,
-            Self::Partial(upto) => AppendEntriesResponse::PartialSuccess(upto.map(log_id)),
-            Self::Conflict => AppendEntriesResponse::Conflict,
-            Self::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.vote()),
+    /// The result of a request that continues the log after `previous`, up to `last`.
+    pub fn result(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Result<AppendResult<Types>, LinkError> {
+        match (self, previous) {
+            (Self::Success, _) => Ok(Ok(last)),
+            (Self::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote.vote()))),
+            (Self::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            // openraft relies on it that only a request with a previous entry can conflict.
+            (Self::Conflict, None) => Err(LinkError::new(
+                "the follower reports a conflict before the first entry of the log",
+            )),
+            (Self::Partial(_), _) => {
+                Err(LinkError::new("the follower has taken only a part of the entries"))
+            }
         }
     }
 }
@@ -65,15 +73,16 @@ impl WireVoteRequest {
         Self {
             vote: WireVote::of(&request.vote),
             last: request.last_log_id.as_ref().map(entry_id),
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
         }
     }
 
-    pub fn request(self) -> VoteRequest<Types> {
+    /// A transfer ends the lease of `own`, which is the vote of the node that is asked.
+    pub fn request(self, own: WireVote) -> VoteRequest<Types> {
         VoteRequest {
             vote: self.vote.vote(),
             last_log_id: self.last.map(log_id),
-            leadership_transfer: self.transfer,
+            leadership_transfer_from: self.transfer.then(|| own.vote()),
         }
     }
 }

@@ -29,18 +29,13 @@ use crate::snapshot::{database, receive as snapshots};
 use crate::staged_name::StagedName;
 use crate::state::machine::Raft;
 use crate::types::{SnapshotMeta, Types, Vote, log_id};
-use crate::wire::{
-    WireAppend, WireAppended, WireMeta, WireTransferred, WireVote, WireVoteResponse,
-};
+use crate::wire::{WireAppended, WireMeta, WireTransferred, WireVote, WireVoteResponse};
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
 
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// An answer to a heartbeat that takes longer is probably waiting for the disk.
-const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// Limits a log line: a node with a bad connection breaks off one transfer after the other.
 static FAILED_TRANSFERS: LogThrottle = LogThrottle::new();
@@ -114,7 +109,9 @@ impl Services {
                     ));
                 }
                 let (vote, arrived) = (append.vote, tokio::time::Instant::now());
-                let answer = answer_heartbeat(raft, append).await?;
+                let request = append.request().map_err(HandlerError::failed)?;
+                let result = raft.append_entries(request).await.map_err(HandlerError::failed)?;
+                let answer = WireAppended::of(&result);
                 // The silence of a leader that has been replaced says nothing about its successor.
                 if !matches!(answer, WireAppended::HigherVote(_)) {
                     self.elections.timers.note_heartbeat(vote, arrived);
@@ -127,7 +124,8 @@ impl Services {
                 // openraft's lease is longer than this node's, and only a transfer passes it.
                 let view = View::of(raft).await.map_err(HandlerError::failed)?;
                 request.transfer |= self.elections.has_no_leader(raft, &view);
-                let response = raft.vote(request.request()).await.map_err(HandlerError::failed)?;
+                let response =
+                    raft.vote(request.request(view.vote)).await.map_err(HandlerError::failed)?;
                 VoteCall::write_answer(&WireVoteResponse::of(&response))
             }
             PreVoteCall::NUMBER => {
@@ -232,25 +230,6 @@ impl Services {
         let installed = self.raft()?.install_full_snapshot(vote.vote(), snapshot).await;
         Ok(installed.map_err(|error| text(&error))?.vote)
     }
-}
-
-/// openraft answers only when all earlier entries are on the disk (`handle_append_entries` in `engine/engine_impl.rs`). But
-/// the answer to a heartbeat acknowledges no entry. It says that this node has voted for no later leader (Rule 72).
-async fn answer_heartbeat(
-    raft: &Raft,
-    heartbeat: WireAppend,
-) -> Result<WireAppended, HandlerError> {
-    let vote = heartbeat.vote;
-    let request = heartbeat.request().map_err(HandlerError::failed)?;
-    let mut response = std::pin::pin!(raft.append_entries(request));
-    let response = match tokio::time::timeout(DISK_WAIT_MAX, &mut response).await {
-        Ok(response) => response,
-        Err(_) if View::of(raft).await.is_ok_and(|view| view.vote == vote) => {
-            return Ok(WireAppended::Success);
-        }
-        Err(_) => response.await,
-    };
-    Ok(WireAppended::of(&response.map_err(HandlerError::failed)?))
 }
 
 /// Raft's handlers for the mesh.

@@ -1,7 +1,7 @@
 //! Finds out in one round trip how much of the leader's log a follower has.
 //!
 //! A new leader searches for that by bisection from the start of its log, with up to a megabyte of entries in each probe
-//! (`next_send` in openraft's `progress/entry/mod.rs`, 0.10.0-alpha.37). It commits nothing meanwhile, which takes seconds
+//! (`next_send` in openraft's `progress/entry/mod.rs`, 0.10.2). It commits nothing meanwhile, which takes seconds
 //! if the follower is far away. But a follower usually lacks only the last entries. So the leader first asks for some of
 //! those at once, and leaves out of its probes whatever the follower has acknowledged.
 

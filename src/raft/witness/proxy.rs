@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, unfold};
 use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult, VoteRequest, VoteResponse};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -16,7 +16,7 @@ use crate::types::{LogId, Types};
 use litefs_py_base::NodeId;
 
 /// Rule 100: a stopped proxy fails after this time. openraft retries at once, and purges no entry that is in flight
-/// (`try_purge_log` in `engine/handler/replication_handler/mod.rs`, 0.10.0-alpha.37).
+/// (`try_purge_log` in `engine/handler/replication_handler/mod.rs`, 0.10.2).
 const STOPPED_PAUSE: Duration = Duration::from_millis(250);
 
 pub struct Proxy {
@@ -79,7 +79,7 @@ impl Proxy {
         self: Arc<Self>,
         voter: u64,
         requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
-    ) -> BoxStream<'static, Result<StreamAppendResult<Types>, RPCError<Types>>> {
+    ) -> BoxStream<'static, Result<AppendResult<Types>, RPCError<Types>>> {
         let next = move |state: Option<(Arc<Self>, _)>| async move {
             let (proxy, mut requests) = state?;
             // Asking for a request makes openraft read the log, so a stopped proxy does not ask.

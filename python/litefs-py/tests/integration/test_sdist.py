@@ -63,7 +63,7 @@ def test_cargo_resolves_all_dependencies_in_the_sdist(unpacked):
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert str(unpacked / "rust/src/stand-in/base2histogram/Cargo.toml") in done.stdout
+    assert str(unpacked / "rust/src/raft/Cargo.toml") in done.stdout
     assert str(REPOSITORY) not in done.stdout
 
 
