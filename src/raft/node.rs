@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
@@ -59,6 +60,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// This node of the Raft group. Clones are the same node.
+///
+/// Its futures are boxed. The body of an `async fn` is compiled in each crate that awaits it, and with it all the generic code
+/// of openraft that it reaches.
 #[derive(Clone)]
 pub struct RaftNode {
     pub(crate) inner: Arc<Inner>,
@@ -98,20 +102,29 @@ impl RaftNode {
     ///
     /// # Errors
     /// The directory cannot be used, or its content is damaged.
-    pub async fn start(
+    pub fn start(
         config: RaftConfig,
         mesh: Mesh,
         replica: Arc<dyn Replica>,
         staged: Arc<dyn StagedFiles>,
-    ) -> Result<RaftNode, RaftError> {
-        Self::start_with(config, Arc::new(mesh), replica, staged).await
+    ) -> BoxFuture<'static, Result<RaftNode, RaftError>> {
+        Self::start_with(config, Arc::new(mesh), replica, staged)
     }
 
     /// Like [`RaftNode::start`], but over any network.
     ///
     /// # Errors
     /// The directory cannot be used, or its content is damaged.
-    pub async fn start_with(
+    pub fn start_with(
+        config: RaftConfig,
+        links: Arc<dyn Links>,
+        replica: Arc<dyn Replica>,
+        staged: Arc<dyn StagedFiles>,
+    ) -> BoxFuture<'static, Result<RaftNode, RaftError>> {
+        Box::pin(Self::assemble(config, links, replica, staged))
+    }
+
+    async fn assemble(
         mut config: RaftConfig,
         links: Arc<dyn Links>,
         replica: Arc<dyn Replica>,
@@ -221,11 +234,13 @@ impl RaftNode {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn is_alone(&self) -> Result<bool, RaftError> {
-        let voters = View::of(&self.inner.raft).await?.quorum(None).voters();
-        let first = self.inner.first_members.lock();
-        let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
-        Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
+    pub fn is_alone(&self) -> BoxFuture<'_, Result<bool, RaftError>> {
+        Box::pin(async move {
+            let voters = View::of(&self.inner.raft).await?.quorum(None).voters();
+            let first = self.inner.first_members.lock();
+            let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
+            Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
+        })
     }
 
     /// Lets a node continue that was started with [`RaftConfig::waits`]: it may found its group,
@@ -233,25 +248,27 @@ impl RaftNode {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn begin(&self) -> Result<(), RaftError> {
-        // A node that still has to catch up continues by itself.
-        if !self.inner.services.joining.is_member() {
-            return Ok(());
-        }
-        let raft = &self.inner.raft;
-        let is_alone = self.is_alone().await?;
-        let first = self.inner.first_members.lock().take();
-        let founds = first.is_some();
-        if let Some(members) = first {
-            bootstrap(raft, members).await?;
-        }
-        raft.runtime_config().elect(true);
-        self.inner.services.elections.release();
-        if is_alone && !founds {
-            // No other node can have a lease, so there is no need to wait.
-            raft.trigger().elect(false).await.map_err(stopped)?;
-        }
-        Ok(())
+    pub fn begin(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            // A node that still has to catch up continues by itself.
+            if !self.inner.services.joining.is_member() {
+                return Ok(());
+            }
+            let raft = &self.inner.raft;
+            let is_alone = self.is_alone().await?;
+            let first = self.inner.first_members.lock().take();
+            let founds = first.is_some();
+            if let Some(members) = first {
+                bootstrap(raft, members).await?;
+            }
+            raft.runtime_config().elect(true);
+            self.inner.services.elections.release();
+            if is_alone && !founds {
+                // No other node can have a lease, so there is no need to wait.
+                raft.trigger().elect(false).await.map_err(stopped)?;
+            }
+            Ok(())
+        })
     }
 
     /// False while this node recovers from the loss of its log.
@@ -293,15 +310,17 @@ impl RaftNode {
     ///
     /// # Errors
     /// The command was not taken.
-    pub async fn submit(
+    pub fn submit(
         &self,
         leader: NodeId,
         term: u64,
         command: Command,
-    ) -> Result<(), ProposeError> {
-        self.check_proposal(leader, &command)?;
-        self.hurry(command.id().node);
-        self.submit_in_term(term, Proposal::Command(command)).await
+    ) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            self.check_proposal(leader, &command)?;
+            self.hurry(command.id().node);
+            self.submit_in_term(term, Proposal::Command(command)).await
+        })
     }
 
     /// A program on that node waits for the log. If this node leads, it sends what it has held back for a batch.
@@ -313,8 +332,12 @@ impl RaftNode {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn submit_change(&self, term: u64, change: Change) -> Result<(), ProposeError> {
-        self.submit_in_term(term, Proposal::Change(change)).await
+    pub fn submit_change(
+        &self,
+        term: u64,
+        change: Change,
+    ) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(self.submit_in_term(term, Proposal::Change(change)))
     }
 
     async fn submit_in_term(&self, term: u64, proposal: Proposal) -> Result<(), ProposeError> {
@@ -346,34 +369,39 @@ impl RaftNode {
     ///
     /// # Errors
     /// There is no leader or no quorum, or the answer took too long.
-    pub async fn read_index(&self, within: Duration) -> Result<EntryId, RaftError> {
-        let deadline = Instant::now() + within;
-        let ask = async {
-            if self.inner.leadership.borrow().me_leading {
-                let Services { read_index, proxy, .. } = &*self.inner.services;
-                return read_index.read(&self.inner.raft, proxy).await;
-            }
-            let leader = self.leader().ok_or(RaftError::NoLeader)?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let answer = ReadIndexCall::call(&*self.inner.links, leader, &(), left).await;
-            answer.map_err(|error| RaftError::Peer { node: leader, why: error.to_string() })
-        };
-        timeout(within, ask).await.map_err(|_| RaftError::Timeout(within))?
+    pub fn read_index(&self, within: Duration) -> BoxFuture<'_, Result<EntryId, RaftError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + within;
+            let ask = async {
+                if self.inner.leadership.borrow().me_leading {
+                    let Services { read_index, proxy, .. } = &*self.inner.services;
+                    return read_index.read(&self.inner.raft, proxy).await;
+                }
+                let leader = self.leader().ok_or(RaftError::NoLeader)?;
+                let left = deadline.saturating_duration_since(Instant::now());
+                let answer = ReadIndexCall::call(&*self.inner.links, leader, &(), left).await;
+                answer.map_err(|error| RaftError::Peer { node: leader, why: error.to_string() })
+            };
+            timeout(within, ask).await.map_err(|_| RaftError::Timeout(within))?
+        })
     }
 
     /// Waits until this node has applied everything that was committed when this was called,
     /// however long that takes. Returns the index of that.
-    pub async fn catch_up(&self) -> u64 {
-        let committed = loop {
-            match self.read_index(CATCH_UP_TIMEOUT).await {
-                Ok(entry) => break entry.index,
-                Err(_) => tokio::time::sleep(CATCH_UP_RETRY_DELAY).await,
-            }
-        };
-        let mut applied = self.inner.machine.applied();
-        // Fails only when the node stops.
-        let _ = applied.wait_for(|entry| entry.is_some_and(|entry| entry.index >= committed)).await;
-        committed
+    pub fn catch_up(&self) -> BoxFuture<'_, u64> {
+        Box::pin(async move {
+            let committed = loop {
+                match self.read_index(CATCH_UP_TIMEOUT).await {
+                    Ok(entry) => break entry.index,
+                    Err(_) => tokio::time::sleep(CATCH_UP_RETRY_DELAY).await,
+                }
+            };
+            let mut applied = self.inner.machine.applied();
+            // Fails only when the node stops.
+            let _ =
+                applied.wait_for(|entry| entry.is_some_and(|entry| entry.index >= committed)).await;
+            committed
+        })
     }
 
     /// Hands leadership over to another voter. Waits until that voter has all entries, and then
@@ -382,15 +410,17 @@ impl RaftNode {
     /// # Errors
     /// This node does not lead, or the other one does not catch up or take over in time. Then this
     /// node continues to lead, or campaigns again.
-    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
-        if !self.inner.leadership.borrow().me_leading {
-            return Err(RaftError::NotLeader);
-        }
-        if to == self.inner.id {
-            return Ok(());
-        }
-        let timers = &self.inner.services.elections.timers;
-        transfer::transfer_leadership(&self.inner.raft, timers, self.inner.id, to).await
+    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            if !self.inner.leadership.borrow().me_leading {
+                return Err(RaftError::NotLeader);
+            }
+            if to == self.inner.id {
+                return Ok(());
+            }
+            let timers = &self.inner.services.elections.timers;
+            transfer::transfer_leadership(&self.inner.raft, timers, self.inner.id, to).await
+        })
     }
 
     /// The process of a node is known to be dead. If it was the leader, this node campaigns at
@@ -418,20 +448,24 @@ impl RaftNode {
     ///
     /// # Errors
     /// See [`ProposeError`] for those after which the change may still happen.
-    pub async fn change_registry(
+    pub fn change_registry(
         &self,
         change: Change,
-    ) -> Result<Result<(), Refused>, ProposeError> {
-        members::change_registry(&self.inner.raft, change).await
+    ) -> BoxFuture<'_, Result<Result<(), Refused>, ProposeError>> {
+        Box::pin(members::change_registry(&self.inner.raft, change))
     }
 
     /// Adds a node that replicates and does not vote; on the leader.
     ///
     /// # Errors
     /// This node does not lead, or another change of the members is not finished.
-    pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), RaftError> {
+    pub fn add_learner(
+        &self,
+        node: NodeId,
+        member: Member,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node.0, member)]));
-        members::change_membership(&self.inner.raft, change, true).await
+        members::change_membership(&self.inner.raft, change, true)
     }
 
     /// Makes exactly these members the voters; on the leader. `keep_others`: former voters stay as
@@ -439,32 +473,35 @@ impl RaftNode {
     ///
     /// # Errors
     /// This node does not lead, one of them is not a member, or another change is not finished.
-    pub async fn set_voters(
+    pub fn set_voters(
         &self,
         voters: impl IntoIterator<Item = NodeId>,
         keep_others: bool,
-    ) -> Result<(), RaftError> {
-        let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
-        let change = ChangeMembers::ReplaceAllVoters(voters);
-        members::change_membership(&self.inner.raft, change, keep_others).await
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
+        let voters = voters.into_iter().map(|node| node.0).collect();
+        members::change_membership(
+            &self.inner.raft,
+            ChangeMembers::ReplaceAllVoters(voters),
+            keep_others,
+        )
     }
 
     /// Changes the name or address of a member; on the leader.
     ///
     /// # Errors
     /// This node does not lead, or another change of the members is not finished.
-    pub async fn set_member(&self, node: NodeId, member: Member) -> Result<(), RaftError> {
+    pub fn set_member(&self, node: NodeId, member: Member) -> BoxFuture<'_, Result<(), RaftError>> {
         let change = ChangeMembers::SetNodes(BTreeMap::from([(node.0, member)]));
-        members::change_membership(&self.inner.raft, change, true).await
+        members::change_membership(&self.inner.raft, change, true)
     }
 
     /// Removes a learner; on the leader.
     ///
     /// # Errors
     /// This node does not lead, the other one votes, or another change is not finished.
-    pub async fn remove_learner(&self, node: NodeId) -> Result<(), RaftError> {
+    pub fn remove_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-        members::change_membership(&self.inner.raft, change, true).await
+        members::change_membership(&self.inner.raft, change, true)
     }
 
     /// Rule 10: returns when the committed mark of the log is durable, at least up to the entries
@@ -482,8 +519,8 @@ impl RaftNode {
     ///
     /// # Errors
     /// The disk failed; the node stops.
-    pub async fn compact(&self) -> Result<(), RaftError> {
-        self.inner.compactor.compact().await
+    pub fn compact(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(self.inner.compactor.compact())
     }
 
     /// Changes the limits of the log from now on.
@@ -496,12 +533,18 @@ impl RaftNode {
     ///
     /// # Errors
     /// The other node cannot be reached or does not have the file, or the disk is full.
-    pub async fn fetch_staged(&self, from: NodeId, name: StagedName) -> Result<(), RaftError> {
-        if self.inner.staged.has(name.sha256, name.len) {
-            return Ok(());
-        }
-        let fetched = self.inner.services.staged.fetch(from.0, vec![name]).await;
-        fetched.map_err(|error| RaftError::Peer { node: from, why: error.to_string() })
+    pub fn fetch_staged(
+        &self,
+        from: NodeId,
+        name: StagedName,
+    ) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            if self.inner.staged.has(name.sha256, name.len) {
+                return Ok(());
+            }
+            let fetched = self.inner.services.staged.fetch(from.0, vec![name]).await;
+            fetched.map_err(|error| RaftError::Peer { node: from, why: error.to_string() })
+        })
     }
 
     /// Fetches this incarnation of a database from another node, as of the entry `at_least` or a
@@ -509,17 +552,19 @@ impl RaftNode {
     ///
     /// # Errors
     /// The other node cannot be reached, or cannot send the database.
-    pub async fn fetch_database(
+    pub fn fetch_database(
         &self,
         from: NodeId,
         name: DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> Result<IncomingDatabase, RaftError> {
-        let wanted = DatabaseHeader { name, incarnation, index: at_least };
-        let inbox = &self.inner.services.inbox;
-        let fetched = database::fetch(&*self.inner.links, inbox, from.0, wanted).await;
-        fetched.map_err(|error| RaftError::Peer { node: from, why: error.to_string() })
+    ) -> BoxFuture<'_, Result<IncomingDatabase, RaftError>> {
+        Box::pin(async move {
+            let wanted = DatabaseHeader { name, incarnation, index: at_least };
+            let inbox = &self.inner.services.inbox;
+            let fetched = database::fetch(&*self.inner.links, inbox, from.0, wanted).await;
+            fetched.map_err(|error| RaftError::Peer { node: from, why: error.to_string() })
+        })
     }
 
     /// The databases that are being sent to this node, or by it.
@@ -555,17 +600,19 @@ impl RaftNode {
 
     /// Stops the node. Everything that was acknowledged is on the disk then, and nothing more is
     /// answered.
-    pub async fn stop(&self) {
-        self.inner.stopping.store(true, Ordering::SeqCst);
-        if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not stop cleanly");
-        }
-        let log = self.inner.log.clone();
-        // Waits for the writer thread.
-        let closed = tokio::task::spawn_blocking(move || log.close()).await;
-        if let Err(error) = closed {
-            tracing::warn!(%error, "the Raft log did not stop cleanly");
-        }
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.inner.stopping.store(true, Ordering::SeqCst);
+            if let Err(error) = self.inner.raft.shutdown().await {
+                tracing::warn!(%error, "Raft did not stop cleanly");
+            }
+            let log = self.inner.log.clone();
+            // Waits for the writer thread.
+            let closed = tokio::task::spawn_blocking(move || log.close()).await;
+            if let Err(error) = closed {
+                tracing::warn!(%error, "the Raft log did not stop cleanly");
+            }
+        })
     }
 
     fn leader(&self) -> Option<NodeId> {

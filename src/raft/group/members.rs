@@ -1,5 +1,6 @@
 //! Changes of the members: Raft's own membership, and the registry in the replicated state.
 
+use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError as OpenraftError};
 
@@ -25,17 +26,19 @@ pub async fn change_registry(
 }
 
 /// Changes Raft's membership. `retain`: voters that are removed stay as learners.
-pub async fn change_membership(
+pub fn change_membership(
     raft: &Raft,
     change: ChangeMembers<u64, Member>,
     retain: bool,
-) -> Result<(), RaftError> {
-    match raft.change_membership(change, retain).await {
-        Ok(_) => Ok(()),
-        Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-            Err(RaftError::NotLeader)
+) -> BoxFuture<'_, Result<(), RaftError>> {
+    Box::pin(async move {
+        match raft.change_membership(change, retain).await {
+            Ok(_) => Ok(()),
+            Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(RaftError::NotLeader)
+            }
+            Err(OpenraftError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
+            Err(OpenraftError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
         }
-        Err(OpenraftError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
-        Err(OpenraftError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
-    }
+    })
 }

@@ -240,16 +240,14 @@ pub struct RaftHandlers {
 
 impl RaftHandlers {
     /// Serves a stream that another node opened, over any network, until it ends.
-    pub async fn serve(&self, from: NodeId, purpose: Purpose, stream: Stream) {
+    pub fn serve(&self, from: NodeId, purpose: Purpose, stream: Stream) -> BoxFuture<'_, ()> {
         match purpose {
-            Purpose::Raft => self.services.serve_appends(from.0, stream).await,
+            Purpose::Raft => Box::pin(self.services.serve_appends(from.0, stream)),
             Purpose::Bulk
             | Purpose::Rpc
             | Purpose::Litefs
             | Purpose::Application
-            | Purpose::Blocks => {
-                self.services.serve_transfer(from.0, stream).await;
-            }
+            | Purpose::Blocks => Box::pin(self.services.serve_transfer(from.0, stream)),
         }
     }
 

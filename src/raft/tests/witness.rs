@@ -46,7 +46,7 @@ async fn a_leader_whose_successor_dies_in_a_switchover_is_elected_again() {
     cluster.stop(successor).await;
     // The successor has all entries, so the first poll begins the transfer. Then the caller gives up.
     let (raft, term) = (cluster.raft(leader).clone(), cluster.raft(leader).status().term);
-    assert!(poll!(Box::pin(raft.transfer_leadership(NodeId(successor)))).is_pending());
+    assert!(poll!(raft.transfer_leadership(NodeId(successor))).is_pending());
     cluster.allow_loan(leader);
     until("a newer term", || raft.status().term > term).await;
     assert!(cluster.commit().await.term > term);

@@ -1,5 +1,6 @@
 //! Borrows the witness's vote when the partner is lost, and returns it when the partner has caught up.
 
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -12,6 +13,8 @@ use crate::types::entry_id;
 use crate::{Membership, RaftNode};
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_witness::{NoLoan, Record};
+
+type Share<'a> = dyn Fn() -> BoxFuture<'a, bool> + Sync + 'a;
 
 #[derive(Debug, thiserror::Error)]
 enum BorrowError {
@@ -48,7 +51,19 @@ impl Trio {
 impl RaftNode {
     /// Runs until it is dropped. `share` gives the partner what a quorum keeps outside the log, and returns whether that
     /// has succeeded (Rules 97 and 99).
-    pub async fn manage_loan<F: Future<Output = bool>>(&self, share: impl Fn() -> F) {
+    pub async fn manage_loan<F>(&self, share: impl Fn() -> F + Sync)
+    where
+        F: Future<Output = bool> + Send,
+    {
+        self.boxed_loans(&|| Box::pin(share())).await;
+    }
+
+    /// This is not generic, so only this crate compiles what follows.
+    fn boxed_loans<'a>(&'a self, share: &'a Share<'_>) -> BoxFuture<'a, ()> {
+        Box::pin(self.run_loans(share))
+    }
+
+    async fn run_loans(&self, share: &Share<'_>) {
         let (node, mut membership) = (&*self.inner, self.membership());
         let loans = async {
             loop {
@@ -62,7 +77,7 @@ impl RaftNode {
                     let loan = Loan { node, link: &node.services.witness, trio, contact };
                     tokio::select! {
                         () = contact::measure(node, trio.partner, contact) => {}
-                        () = loan.run(&share) => {}
+                        () = loan.run(share) => {}
                     }
                 };
                 let is_running = tokio::select! {
@@ -96,7 +111,7 @@ struct Loan<'a> {
 }
 
 impl Loan<'_> {
-    async fn run<F: Future<Output = bool>>(&self, share: &impl Fn() -> F) {
+    async fn run(&self, share: &Share<'_>) {
         let mut logged = String::new();
         loop {
             tokio::select! {
@@ -176,7 +191,7 @@ impl Loan<'_> {
 
     /// Casts the vote whenever the partner does not keep up. Returns with the proxy stopped, when the vote may be returned.
     /// Until then no return has been sent, so the proxy can start again without the witness.
-    async fn hold<F: Future<Output = bool>>(&self, share: &impl Fn() -> F) {
+    async fn hold(&self, share: &Share<'_>) {
         let proxy = &self.node.services.proxy;
         loop {
             proxy.start(self.trio.witness);
@@ -194,7 +209,7 @@ impl Loan<'_> {
         }
     }
 
-    async fn prepare_return<F: Future<Output = bool>>(&self, share: &impl Fn() -> F) {
+    async fn prepare_return(&self, share: &Share<'_>) {
         let last = self.node.log.last();
         while !self.has_partner_reached(last).await {
             sleep(self.link.patience / 10).await;

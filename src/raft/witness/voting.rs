@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 
 use super::link::NoAnswer;
@@ -28,7 +29,14 @@ impl RaftNode {
     ///
     /// # Errors
     /// The step is not possible now.
-    pub async fn adjust_witness(&self, cluster: &str) -> Result<bool, RaftError> {
+    pub fn adjust_witness<'a>(
+        &'a self,
+        cluster: &'a str,
+    ) -> BoxFuture<'a, Result<bool, RaftError>> {
+        Box::pin(self.take_witness_step(cluster))
+    }
+
+    async fn take_witness_step(&self, cluster: &str) -> Result<bool, RaftError> {
         let (membership, state) = (self.membership().borrow().clone(), self.state());
         match (membership.witness, state.witness()) {
             _ if membership.joint => Ok(false),
