@@ -209,7 +209,7 @@ def test_the_pages_on_backup_and_restore_run(cluster):
         run_block(n1, block)
     # The second block uses a variable of the first.
     run_block(n1, replace(in_place, text=in_place.text + copies.text))
-    n1.sh("litefs-py backup now", "/readiness")
+    n1.sh("litefs-py backup now")
     assert n1.sh(f"{shell} 'select x from orders'").stdout == "7\n"
     for place in cluster.values():
         place.renew()
