@@ -1,20 +1,21 @@
 //! `litefs-py check`: compares the copies of a database on all nodes, byte by byte, while it is used.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::arguments::database_name;
 use super::client::Client;
-use super::output::{json, print, show_progress, table, tell};
+use super::output::{json, print, table, tell};
+use super::progress::Progress;
 use super::target::Target;
-use super::{Exit, Failure, block_on};
+use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The databases to check. By default, all are checked.
-    #[arg(value_name = "NAME", value_parser = database_name)]
-    names: Vec<DatabaseName>,
+    /// The databases to check, by their paths on the mount. By default, all are checked.
+    #[arg(value_name = "NAME")]
+    names: Vec<PathBuf>,
     #[command(flatten)]
     target: Target,
     /// Print JSON.
@@ -23,7 +24,8 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let checked = block_on(check_all(args))?;
+    let names = args.names.iter().map(|path| mount_path::database(path, &args.target));
+    let checked = block_on(check_all(args, names.collect::<Result<_, _>>()?))?;
     print(&if args.json { json(&checked)? } else { shown(&checked) })?;
     outcome(&checked)
 }
@@ -32,9 +34,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-async fn check_all(args: &Args) -> Result<Vec<CheckedDatabase>, Failure> {
+async fn check_all(
+    args: &Args,
+    mut names: Vec<DatabaseName>,
+) -> Result<Vec<CheckedDatabase>, Failure> {
     let client = args.target.client().await?;
-    let mut names = args.names.clone();
     if names.is_empty() {
         let all: Vec<DatabaseStatus> = client.get("/databases?tree=true").await?;
         names = all.into_iter().map(|database| database.name).collect();
@@ -45,12 +49,11 @@ async fn check_all(args: &Args) -> Result<Vec<CheckedDatabase>, Failure> {
         tell(&format!("litefs-py: these nodes cannot be reached, and will not be read: {away}"));
     }
     let mut checked = Vec::new();
+    let progress = Progress::start("reading the databases");
     for (done, name) in names.iter().enumerate() {
-        show_progress(&format!("reading {name} on every node, {} of {}", done + 1, names.len()));
+        progress.set(format!("reading {name} on every node, {} of {}", done + 1, names.len()));
         let body = serde_json::json!({ "database": name });
-        let answer = client.post("/check?timeout=60s", Some(&body)).await;
-        show_progress("");
-        checked.push(answer?);
+        checked.push(client.post("/check?timeout=60s", Some(&body)).await?);
     }
     Ok(checked)
 }

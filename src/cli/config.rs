@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::client::{Address, CHANGE_TIMEOUT, Client};
 use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
-use super::target::Target;
+use super::target::{ConfigFile, Target};
 use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
 use litefs_py_base::config::{self, ConfigView, flat, is_shared, patch_of};
 use litefs_py_base::engine::Status;
@@ -27,17 +27,14 @@ pub struct Args {
 enum What {
     /// Check a file and the secrets that it names. Each problem is printed on one line, and the exit code is then 78.
     Check {
-        #[arg(default_value = CONFIG_PATH)]
-        file: PathBuf,
+        #[command(flatten)]
+        file: File,
         /// Check only the file itself, for example on a machine that does not have the secrets.
         #[arg(long)]
         text_only: bool,
     },
     /// Print a configuration file with all defaults filled in.
-    Show {
-        #[arg(default_value = CONFIG_PATH)]
-        file: PathBuf,
-    },
+    Show(File),
     /// Change a setting of the running node; backup.* and webhooks change on all nodes. The change survives restarts, and
     /// `null` undoes it.
     Set {
@@ -69,6 +66,20 @@ enum What {
 }
 
 #[derive(Debug, clap::Args)]
+struct File {
+    #[arg(conflicts_with = "dir", help = format!("The file, as with --config [default: {CONFIG_PATH}]"))]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    of_node: ConfigFile,
+}
+
+impl File {
+    fn path(&self) -> Result<PathBuf, Failure> {
+        self.file.clone().map_or_else(|| self.of_node.path(), Ok)
+    }
+}
+
+#[derive(Debug, clap::Args)]
 struct ImportLitefs {
     /// The path of the `litefs.yml`.
     #[arg(default_value = "/etc/litefs.yml")]
@@ -86,9 +97,10 @@ struct ImportLitefs {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.what {
-        What::Check { file, text_only } => check(file, *text_only),
-        What::Show { file } => {
-            let shown = config::show(&load_config(file)?).map_err(|error| {
+        What::Check { file, text_only } => check(&file.path()?, *text_only),
+        What::Show(file) => {
+            let file = file.path()?;
+            let shown = config::show(&load_config(&file)?).map_err(|error| {
                 Failure::new(Exit::Software, format!("cannot show {}: {error}", file.display()))
             })?;
             print(&shown)
@@ -208,8 +220,8 @@ struct Differing {
 /// Compares the running configuration with the file, as it is now if it can be read here.
 async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
     let view: ConfigView = target.client().await?.get("/config").await?;
-    let file = match target.file() {
-        Some(path) => serde_json::to_value(load_config(path)?).unwrap_or_default(),
+    let file = match target.file().await? {
+        Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
         None => view.file.clone(),
     };
     let (file, running) = (flat(&file), flat(&view.running));

@@ -14,7 +14,17 @@ const FILE_BYTES_MAX: u64 = 2 << 20;
 
 /// Reads and checks a configuration file.
 pub fn load_config(path: &Path) -> Result<Config, Failure> {
-    let text = read_file(path).map_err(|failure| Failure { exit: Exit::Config, ..failure })?;
+    let text = read_file(path).map_err(|Failure { exit, message }| {
+        let advice = match exit {
+            Exit::NoPermission => "; run this as root, or as the node's user",
+            _ if path.is_dir() => "; --config names a file, and --dir the directory of a dev cluster",
+            _ if !path.exists() => {
+                "; litefs-py init or join sets this machine up, and --dir names a cluster of litefs-py dev"
+            }
+            _ => "",
+        };
+        Failure::new(Exit::Config, message + advice)
+    })?;
     parse(&text).map_err(|error| config_failure(path, &error))
 }
 

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use super::config_file::load_config;
 use super::import::{tell_of_cut, unusable};
 use super::output::{json, print, size, table, tell};
-use super::{CONFIG_PATH, Exit, Failure};
+use super::progress::while_showing;
+use super::target::ConfigFile;
+use super::{Exit, Failure};
 use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_node::{Conversion, ConvertError, Converted, DataFolderError, Part, convert};
 
@@ -15,9 +17,8 @@ pub struct Args {
     /// The engine to convert to.
     #[arg(long, value_name = "ENGINE")]
     to: Engine,
-    /// The node's configuration file, which may name either engine. The node must be stopped.
-    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
-    config: PathBuf,
+    #[command(flatten)]
+    config: ConfigFile,
     /// The data directory to read. If the configuration names the old engine, the default is that engine's data
     /// directory.
     #[arg(long, value_name = "DIR")]
@@ -44,17 +45,19 @@ enum Engine {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let config = load_config(&args.config)?;
+    let file = args.config.path()?;
+    let config = load_config(&file)?;
     let to = match args.to {
         Engine::Embedded => EngineKind::Embedded,
         Engine::Litefs => EngineKind::Litefs,
     };
     let is_new = config.engine == to;
-    let from = folder("--from", args.from.as_deref(), !is_new, &config, &args.config)?;
-    let into = folder("--into", args.into.as_deref(), is_new, &config, &args.config)?;
+    let from = folder("--from", args.from.as_deref(), !is_new, &config, &file)?;
+    let into = folder("--into", args.into.as_deref(), is_new, &config, &file)?;
     let check = !args.no_quick_check;
     let conversion = Conversion { to, from, into, config: &config, check };
-    let converted = convert(&conversion).map_err(|error| failure(&error))?;
+    let converted = while_showing("converting the databases", || convert(&conversion))
+        .map_err(|error| failure(&error))?;
     converted.databases.iter().filter(|one| one.cut).for_each(|one| tell_of_cut(&one.name));
     if to == EngineKind::Litefs && config.mount.files == Some(true) {
         tell(

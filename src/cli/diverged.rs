@@ -5,11 +5,10 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::arguments::database_name;
 use super::export::{NewFile, fetch};
 use super::output::{json, print, size, table, time};
 use super::target::Target;
-use super::{Failure, block_on};
+use super::{Failure, block_on, mount_path};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::transfer::Diverged;
@@ -50,8 +49,8 @@ struct ExportArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// The database to export, if there are several under this id.
-    #[arg(long, value_name = "NAME", value_parser = database_name)]
-    database: Option<DatabaseName>,
+    #[arg(long, value_name = "NAME")]
+    database: Option<PathBuf>,
     /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
@@ -85,7 +84,11 @@ struct Exported {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::List(args) => print(&block_on(list(args))?),
-        Command::Export(args) => print(&block_on(export(args))?),
+        Command::Export(args) => {
+            let database =
+                args.database.as_ref().map(|path| mount_path::database(path, &args.target));
+            print(&block_on(export(args, database.transpose()?))?)
+        }
         Command::Drop(args) => print(&block_on(remove(args))?),
     }
 }
@@ -120,11 +123,10 @@ fn shown(diverged: &[Diverged], now: u64) -> String {
     table(["ID", "DATABASES", "SET ASIDE", ">SIZE", "WHY"], &rows)
 }
 
-async fn export(args: &ExportArgs) -> Result<String, Failure> {
+async fn export(args: &ExportArgs, database: Option<DatabaseName>) -> Result<String, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let which =
-        args.database.as_ref().map(|name| format!("?database={}", percent_encode(name.as_str())));
+    let which = database.map(|name| format!("?database={}", percent_encode(name.as_str())));
     let path =
         format!("/diverged/{}/export{}", percent_encode(&args.id), which.unwrap_or_default());
     let (new, _) = fetch(&client, &path, &args.file, args.force).await?;

@@ -11,11 +11,11 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::arguments::database_name;
 use super::client::Client;
 use super::output::{json, print, size};
+use super::progress::Progress;
 use super::target::Target;
-use super::{Exit, Failure, block_on};
+use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::durable;
 use litefs_py_mesh::http::percent_encode;
@@ -23,9 +23,9 @@ use litefs_py_store::beside;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The database to export.
-    #[arg(value_name = "NAME", value_parser = database_name)]
-    database: DatabaseName,
+    /// The database to export, by its path on the mount.
+    #[arg(value_name = "NAME")]
+    database: PathBuf,
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -49,7 +49,8 @@ struct Exported {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let exported = block_on(ask(args))?;
+    let database = mount_path::database(&args.database, &args.target)?;
+    let exported = block_on(ask(args, database))?;
     if args.json {
         return print(&json(&exported)?);
     }
@@ -57,14 +58,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     print(&format!("{database} at {position}: {} in {}\n", size(bytes), file.display()))
 }
 
-async fn ask(args: &Args) -> Result<Exported, Failure> {
+async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let path = format!("/databases/{}/export?timeout=30s", percent_encode(args.database.as_str()));
+    let path = format!("/databases/{}/export?timeout=30s", percent_encode(database.as_str()));
     let (new, position) = fetch(&client, &path, &args.file, args.force).await?;
     let bytes = new.bytes;
     new.finish()?;
-    let database = args.database.clone();
     Ok(Exported { database, position, bytes, file: args.file.clone() })
 }
 
@@ -82,7 +82,11 @@ pub async fn fetch(
         Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"))
     })?;
     let mut new = NewFile::begin(file, force)?;
-    let fetched = client.download(path, |bytes| new.write(bytes));
+    let progress = Progress::start("waiting for the database");
+    let fetched = client.download(path, |bytes| {
+        progress.set(format!("{} written", size(new.bytes)));
+        new.write(bytes)
+    });
     let head = tokio::select! {
         head = fetched => head?,
         _ = interrupt.recv() => {

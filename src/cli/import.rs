@@ -11,11 +11,11 @@ use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use sha2::{Digest, Sha256};
 
-use super::arguments::database_name;
 use super::client::{CHANGE_TIMEOUT, Client};
 use super::output::{json, print, size, tell};
+use super::progress::Progress;
 use super::target::Target;
-use super::{Exit, Failure, block_on};
+use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::text;
 use litefs_py_base::transfer::{Imported, Uploaded};
@@ -31,12 +31,12 @@ pub struct Args {
     /// An SQLite file, or the data directory of a stopped LiteFS to import all its databases.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The name of the new database.
-    #[arg(value_name = "NAME", value_parser = database_name)]
-    name: Option<DatabaseName>,
+    /// The path of the new database on the mount.
+    #[arg(value_name = "NAME")]
+    name: Option<PathBuf>,
     /// Import only this database from a LiteFS data directory.
-    #[arg(long, value_name = "NAME", value_parser = database_name, conflicts_with = "name")]
-    database: Option<DatabaseName>,
+    #[arg(long, value_name = "NAME", conflicts_with = "name")]
+    database: Option<PathBuf>,
     #[command(flatten)]
     target: Target,
     /// Print JSON.
@@ -47,10 +47,15 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match (&args.name, args.file.is_dir()) {
         (Some(name), false) if args.database.is_none() => {
-            let imported = block_on(import_file(args, name))?;
+            let name = mount_path::database(name, &args.target)?;
+            let imported = block_on(import_file(args, &name))?;
             print(&if args.json { json(&imported)? } else { shown(&imported) })
         }
-        (None, true) => block_on(import_directory(args)),
+        (None, true) => {
+            let wanted =
+                args.database.as_ref().map(|path| mount_path::database(path, &args.target));
+            block_on(import_directory(args, wanted.transpose()?))
+        }
         (Some(_), true) => {
             let why = "is a directory: its databases keep their names; --database chooses one";
             Err(Failure::new(Exit::Usage, format!("{} {why}", args.file.display())))
@@ -69,9 +74,9 @@ async fn import_file(args: &Args, name: &DatabaseName) -> Result<Imported, Failu
 }
 
 /// Checks all databases of a folder, then imports them one by one.
-async fn import_directory(args: &Args) -> Result<(), Failure> {
+async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(), Failure> {
     let mut databases = LitefsDatabase::list(&args.file).map_err(|error| unusable(&error))?;
-    if let Some(wanted) = &args.database {
+    if let Some(wanted) = &wanted {
         databases.retain(|database| database.name == *wanted);
     }
     if databases.is_empty() {
@@ -119,6 +124,7 @@ async fn send(
     let unread = |error: std::io::Error| {
         Failure::new(Exit::Io, format!("cannot read {}: {error}", path.display()))
     };
+    let progress = Progress::start(format!("reading {name}"));
     let mut hash = Sha256::new();
     std::io::copy(&mut std::io::BufReader::with_capacity(PIECE_BYTES, outside.reader()), &mut hash)
         .map_err(unread)?;
@@ -128,6 +134,7 @@ async fn send(
     let Uploaded { upload, mut received } = client.post(&begin, Some(&body)).await?;
     let upload = format!("{begin}/{}", upload.as_str());
     while received < outside.bytes() {
+        progress.set_bytes(&format!("sending {name}"), received, outside.bytes());
         let mut piece = vec![0; PIECE_BYTES];
         let read = outside.read_at(received, &mut piece).map_err(unread)?;
         piece.truncate(read);
@@ -145,6 +152,7 @@ async fn send(
         );
         return Err(Failure::new(Exit::TryAgain, why));
     }
+    progress.set(format!("checking {name}, and copying it to all nodes"));
     finish(client, &upload).await
 }
 

@@ -13,6 +13,7 @@ use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::clock::{unix_ms, unix_seconds};
 use litefs_py_base::config::{self, Config, Member, Reach};
 use litefs_py_base::text;
+use litefs_py_guard::normalize;
 use litefs_py_mesh::{
     Admission, CLOCK_OFF, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken, ask_to_join,
     request_certificate, write_private, write_public,
@@ -318,7 +319,7 @@ impl Place {
                 config.mesh.listen.set_port(port);
             }
             listen_as(&mut config, &self.address);
-            let tls = self.config.with_file_name("tls");
+            let tls = normalize(&self.config).with_file_name("tls");
             config.mesh.tls.ca = tls.join("ca.crt");
             config.mesh.tls.cert = tls.join("node.crt");
             config.mesh.tls.key = tls.join("node.key");
@@ -327,7 +328,7 @@ impl Place {
             [(&self.data_dir, &mut config.data_dir), (&self.mount, &mut config.mount.path)]
         {
             if let Some(path) = given {
-                set.clone_from(path);
+                *set = normalize(path);
             }
         }
         config.check().map_err(|error| {

@@ -37,6 +37,14 @@ pub fn init(settings: &LogSettings) -> Result<(), Failure> {
     begun.map_err(|error| Failure::new(Exit::Software, format!("cannot start the log: {error}")))
 }
 
+/// Starts a log of bare messages, for a reader that adds the times, as the journal does.
+pub fn init_plain(level: LogLevel) -> Result<(), Failure> {
+    let text = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let text = text.log_internal_errors(false).without_time().with_level(false).with_target(false);
+    let begun = tracing_subscriber::registry().with(targets(level)).with(text).try_init();
+    begun.map_err(|error| Failure::new(Exit::Software, format!("cannot start the log: {error}")))
+}
+
 /// Changes the level of a running log.
 pub fn set_level(level: LogLevel) {
     // This fails only if there is no log.

@@ -23,6 +23,7 @@ mod export;
 mod failure;
 mod files;
 mod full_screen;
+mod help;
 mod history;
 mod import;
 mod join;
@@ -31,10 +32,12 @@ mod logging;
 mod login;
 mod manual;
 mod member;
+mod mount_path;
 mod named_files;
 mod native;
 mod node;
 mod output;
+mod progress;
 mod recover;
 mod run;
 mod runtime;
@@ -59,16 +62,16 @@ mod tests;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use config_file::CONFIG_PATH;
 use failure::file_failure;
 use failure::{Exit, Failure};
 use runtime::block_on;
 
-/// SQLite on more than one machine.
+/// Keeps a SQLite application running when a machine fails.
 #[derive(Debug, Parser)]
-#[command(name = "litefs-py", version = env!("LITEFS_PY_VERSION"), about, propagate_version = true)]
+#[command(name = "litefs-py", version = env!("LITEFS_PY_VERSION"), propagate_version = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -76,81 +79,85 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node until it gets SIGTERM or Ctrl-C, or its terminal is closed.
+    /// Run this machine's node, until SIGTERM or Ctrl-C.
     Node(node::Args),
-    /// Run a witness, with which either of two nodes can work while the other one is down. It needs no root.
+    /// Run a witness, which lets either of two nodes work alone.
     Witness(witness::Args),
     /// Set up the first node of a new cluster.
     Init(join::InitArgs),
     /// Set up a node that joins an existing cluster with a token.
     Join(join::JoinArgs),
-    /// Make one seed from which blank machines form a cluster and start its applications.
+    /// Make a seed, from which blank machines form a cluster.
     Seed(seed::Args),
     /// Set up this machine from a seed, and let the other machines in. This is what litefs-py-seed.service does.
+    #[command(hide = true)]
     ApplySeed(seed::ApplyArgs),
-    /// Upgrade this machine's system when it is its turn, so that the cluster loses one machine at a time.
+    /// Upgrade this machine's system, one machine at a time.
     Upgrade(upgrade::Args),
     /// Create, list and revoke the tokens that let nodes join.
     Token(token::Args),
-    /// List, add, remove, promote and demote members, change their addresses, or add and remove a witness.
+    /// List, add and remove the members and the witness.
     Member(member::Args),
-    /// Recover the cluster from one node after the quorum is permanently lost.
+    /// Continue from one stopped node after the quorum is lost for good.
     Recover(recover::Args),
-    /// Replace the cluster's certificate authority, and show the progress.
+    /// Replace the cluster's certificate authority.
     Ca(token::CaArgs),
-    /// Run a cluster of several nodes on this machine, to try things out.
+    /// Run a whole cluster on this machine, to try things out.
     Dev(dev::Args),
-    /// Run an application on one machine at a time, and move it when that machine fails.
+    /// Run an application's guard by hand, instead of `app add`.
     Run(Box<run::Args>),
-    /// Add, update, move, stop and remove applications, read their logs, or drain a machine.
+    /// Add, watch, move and remove applications that fail over.
     App(Box<app::Args>),
     /// Kill the containers or units that an application's guard has left on this machine.
+    #[command(hide = true)]
     Cleanup(run::CleanupArgs),
-    /// Show the status of this node and of the cluster.
+    /// Show the members, the applications and whether all is safe.
     Status(status::Args),
-    /// Watch the cluster in a full-screen view, with the busiest databases first. Press q to quit.
+    /// Watch the cluster and its busiest databases on a full screen.
     Top(top::Args),
-    /// Print a link to the cluster's web page that allows you to make changes.
+    /// Print a link that logs you in to the cluster's web page.
     Login(login::Args),
     /// List the databases with their positions.
     Databases(databases::Args),
     /// Show the history of leaders, with the reason for each change.
     History(history::Args),
-    /// Hand the leadership over to another node without failing any transaction.
+    /// Make another node the leader, without failing a transaction.
     Switchover(switchover::Args),
-    /// Wait until this node shows everything that was committed so far.
+    /// Wait until this node shows all that was committed so far.
     Barrier(barrier::Args),
-    /// Compare the copies of a database on all nodes, byte by byte, while it is in use.
+    /// Compare a database's copies on all nodes while it is in use.
     Check(check::Args),
     /// Import an SQLite file as a database, on all nodes.
     Import(import::Args),
     /// Export a database to an SQLite file while it is in use.
     Export(export::Args),
-    /// Show the state of the backup, bring it up to date, list it or test it.
+    /// Show, update, list and test the backup.
     Backup(backup::commands::Args),
-    /// Restore a database, a file or a directory from the backup, to a new place or into the cluster.
+    /// Restore a database, a file or a directory from the backup.
     Restore(backup::restore::Args),
-    /// Extract the directories and ordinary files from an exported or restored tree.
+    /// Extract the files from an exported or restored tree.
     Unpack(unpack::Args),
     /// Upgrade the storage format of directories and ordinary files.
     Files(files::Args),
-    /// Convert a stopped node's data from one engine to the other. The original data stays unchanged.
+    /// Copy a stopped node's data into the other engine's format.
     Convert(convert::Args),
-    /// List, export and remove data that was set aside on a node because another history replaced it.
+    /// List, export and remove data that a node has set aside.
     Diverged(diverged::Args),
-    /// Check this machine for problems that keep a node from running, or from running well.
+    /// Check this machine for problems, and say how to solve them.
     Doctor(doctor::Args),
     /// Force the unmount after a daemon was killed or has hung.
     Unmount(unmount::Args),
-    /// Print the path of the library with which programs read at native speed.
+    /// Print the path of the library for reads at native speed.
     Native(native::Args),
-    /// Check and show configuration files, or change the settings of a running node.
+    /// Check the configuration, or change a running node's settings.
     Config(config::Args),
-    /// Print the description of the HTTP API, as `OpenAPI` 3.1.
+    /// Print the description of the HTTP API, as OpenAPI 3.1.
+    #[expect(clippy::doc_markdown, reason = "it is a help text")]
     Openapi,
     /// Print the completion script for a shell.
     Completions(manual::CompletionsArgs),
     /// Write the manual pages into a directory.
+    #[command(hide = true)]
     Man(manual::ManArgs),
     /// Runs a node, LiteFS or an application, so that it dies with its parent.
     #[command(name = "dev-child", hide = true)]
@@ -170,10 +177,15 @@ enum Command {
 }
 
 impl Cli {
+    /// The command line with its whole help.
+    fn described() -> clap::Command {
+        help::complete(Self::command())
+    }
+
     /// Runs the subcommand.
     fn run(self) -> Result<(), Failure> {
         match self.command {
-            Command::Node(args) if args.restart => supervision::run(&args.config),
+            Command::Node(args) if args.restart => supervision::run(&args.config.path()?),
             Command::Node(args) => {
                 node::run(&args, |config| litefs_py_node::run(config, logging::set_level))
             }
@@ -214,8 +226,8 @@ impl Cli {
             Command::Unmount(args) => unmount::run(&args),
             Command::Config(args) => config::run(&args),
             Command::Openapi => output::print(&output::json(&litefs_py_api::document())?),
-            Command::Completions(args) => manual::completions(&args, Self::command()),
-            Command::Man(args) => manual::pages(&args, Self::command()),
+            Command::Completions(args) => manual::completions(&args, Self::described()),
+            Command::Man(args) => manual::pages(&args, Self::described()),
             Command::DevChild(args) => Err(supervision::run_child(&args)),
             Command::MountHelper => litefs_py_node::run_mount_helper().map_err(|error| {
                 Failure::new(Exit::OsError, format!("the mount's helper has failed: {error}"))
@@ -230,7 +242,7 @@ impl Cli {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match Cli::described().try_get_matches().and_then(|all| Cli::from_arg_matches(&all)) {
         Ok(cli) => cli,
         Err(answer) => {
             // clap also returns help and the version as errors. They go to standard output, and are a success.

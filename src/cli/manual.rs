@@ -31,6 +31,8 @@ pub fn completions(args: &CompletionsArgs, mut program: Command) -> Result<(), F
 
 /// Writes a page for the program and one for each of its commands: litefs-py.1, litefs-py-status.1, …
 pub fn pages(args: &ManArgs, program: Command) -> Result<(), Failure> {
+    // The seed's units refer to this page.
+    let program = program.mut_subcommand("apply-seed", |command| command.hide(false));
     write_pages(&args.folder, program).map_err(|error| {
         Failure::new(Exit::Io, format!("cannot write {}: {error}", args.folder.display()))
     })

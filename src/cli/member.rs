@@ -4,6 +4,7 @@ use hyper::Method;
 
 use super::client::Client;
 use super::output::{json, or_dash, print, table, tell};
+use super::progress::Progress;
 use super::target::Target;
 use super::{Failure, block_on, can_stop};
 use litefs_py_base::engine::MemberStatus;
@@ -173,6 +174,7 @@ pub fn ask(
     body: Option<&serde_json::Value>,
 ) -> Result<Told, Failure> {
     block_on(async {
+        let _progress = Progress::start("waiting for the cluster");
         let client: Client = common.target.client().await?;
         client.change(method, path, body).await
     })

@@ -2,22 +2,21 @@
 
 use std::fmt::Display;
 use std::num::NonZero;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::config_file::load_config;
 use super::output::tell;
-use super::{CONFIG_PATH, Exit, Failure, logging};
+use super::target::ConfigFile;
+use super::{Exit, Failure, logging};
 use litefs_py_base::config::Config;
 use litefs_py_node::{Blame, NodeError};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The node's configuration file.
-    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
-    pub config: PathBuf,
+    #[command(flatten)]
+    pub config: ConfigFile,
     /// Run a small parent process that restarts the node when it exits, and holds the mount meanwhile, so that
     /// applications keep running. Use it in containers, where systemd does not do that. SIGUSR2 restarts the node.
     #[arg(long)]
@@ -69,7 +68,7 @@ pub fn run<E: Ended, F: Future<Output = Result<(), E>>>(
     args: &Args,
     node: impl FnOnce(Config) -> F,
 ) -> Result<(), Failure> {
-    let config = load_config(&args.config)?;
+    let config = load_config(&args.config.path()?)?;
     logging::init(&config.log)?;
     raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -3,20 +3,19 @@
 //! This breaks the rules of Raft, so an operator has to ask for it explicitly. Without that, the command only
 //! shows what the survivor holds. A record of the recovery stays in the data folder.
 
-use std::path::PathBuf;
 use std::time::SystemTime;
 
 use super::config_file::load_config;
 use super::output::{json, or_dash, print, size, table, tell};
-use super::{CONFIG_PATH, Exit, Failure, block_on};
+use super::target::ConfigFile;
+use super::{Exit, Failure, block_on};
 use litefs_py_base::config::Config;
 use litefs_py_node::{BlockCount, DataFolder, Recovered, recover, who_answers};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The configuration file of the surviving node. The node must be stopped.
-    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
-    config: PathBuf,
+    #[command(flatten)]
+    config: ConfigFile,
     /// Perform the recovery. Data that only the lost nodes had is lost, and those nodes can only return as new members.
     #[arg(long)]
     i_accept_data_loss: bool,
@@ -26,7 +25,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let config: Config = load_config(&args.config)?;
+    let config: Config = load_config(&args.config.path()?)?;
     let failed = |error: &dyn std::fmt::Display| Failure::new(Exit::Io, error.to_string());
     let folder = DataFolder::open_stopped(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| failed(&error))?;

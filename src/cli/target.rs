@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::client::{Address, Client};
 use super::config_file::{load_config, read_bytes};
-use super::dev::Layout;
+use super::dev::{Layout, Node};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::config::{Config, ConfigView};
 use litefs_py_base::text;
@@ -29,6 +29,29 @@ pub struct Target {
     pub node: Option<String>,
 }
 
+/// Which node's configuration file to read, for the commands that need no running node.
+#[derive(Debug, Clone, clap::Args)]
+pub struct ConfigFile {
+    /// The node's configuration file.
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
+    config: PathBuf,
+    /// Use a node of the `dev` cluster in this directory instead.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Use this node of the `dev` cluster. By default, it is the first one that runs, or else n1.
+    #[arg(long, value_name = "NAME", requires = "dir")]
+    node: Option<String>,
+}
+
+impl ConfigFile {
+    pub fn path(&self) -> Result<PathBuf, Failure> {
+        match &self.dir {
+            Some(dir) => Ok(block_on(dev_node(dir, self.node.as_deref()))?.config()),
+            None => Ok(self.config.clone()),
+        }
+    }
+}
+
 impl Target {
     /// The node that has this configuration file.
     pub fn of(config: &Path) -> Self {
@@ -44,7 +67,22 @@ impl Target {
             return Ok(Client { address: Address::from_url(url)?, token });
         }
         if let Some(dir) = &self.dir {
-            return self.dev_client(dir).await;
+            let node = dev_node(dir, self.node.as_deref()).await?;
+            let client = Client { address: Address::Socket(node.socket()), token: None };
+            return match client.reachable().await {
+                Err(Failure { exit: exit @ Exit::Unavailable, .. }) => {
+                    let dev = format!("litefs-py dev --dir {}", dir.display());
+                    let advice = match &self.node {
+                        Some(name) => format!("{dev} restart {name} starts it"),
+                        None => format!("{dev} starts the cluster"),
+                    };
+                    Err(Failure::new(
+                        exit,
+                        format!("cannot reach the node at {}; {advice}", client.address),
+                    ))
+                }
+                reached => reached.map(|()| client),
+            };
         }
         let config = load_config(&self.config)?;
         Ok(Client { address: Address::Socket(config.api.socket), token: None })
@@ -58,29 +96,35 @@ impl Target {
         })
     }
 
-    /// The configuration file of the node that is asked, if it runs on this machine.
-    pub fn file(&self) -> Option<&Path> {
-        (self.api.is_none() && self.dir.is_none()).then_some(self.config.as_path())
+    /// The running node's configuration, including changes by `config set`. If no node runs, it is read from the file.
+    pub fn settings(&self) -> Result<Config, Failure> {
+        self.running_config()
+            .or_else(|failure| load_config(&block_on(self.file())?.ok_or(failure)?))
     }
 
-    async fn dev_client(&self, dir: &Path) -> Result<Client, Failure> {
-        let layout = Layout::open(dir)?;
-        let mut last = None;
-        for node in layout.nodes() {
-            if self.node.as_ref().is_some_and(|name| *name != node.name) {
-                continue;
-            }
-            let client = Client { address: Address::Socket(node.socket()), token: None };
-            match client.reachable().await {
-                Ok(()) => return Ok(client),
-                Err(failure) => last = Some(failure),
-            }
+    /// The configuration file of the node that is asked, if it runs on this machine.
+    pub async fn file(&self) -> Result<Option<PathBuf>, Failure> {
+        match &self.dir {
+            Some(dir) => Ok(Some(dev_node(dir, self.node.as_deref()).await?.config())),
+            None => Ok(self.api.is_none().then(|| self.config.clone())),
         }
-        Err(last.unwrap_or_else(|| {
-            let name = self.node.as_deref().unwrap_or_default();
-            Failure::new(Exit::Usage, format!("{}: there is no node {name:?}", dir.display()))
-        }))
     }
+}
+
+/// The node of this name. Without a name, it is the first one that runs, or else the first one.
+async fn dev_node(dir: &Path, name: Option<&str>) -> Result<Node, Failure> {
+    let layout = Layout::open(dir)?;
+    let mut wanted = layout.nodes().iter().filter(|node| name.is_none_or(|name| name == node.name));
+    for node in wanted.clone() {
+        let client = Client { address: Address::Socket(node.socket()), token: None };
+        if client.reachable().await.is_ok() {
+            return Ok(node.clone());
+        }
+    }
+    wanted.next().cloned().ok_or_else(|| {
+        let name = name.unwrap_or_default();
+        Failure::new(Exit::Usage, format!("{}: there is no node {name:?}", dir.display()))
+    })
 }
 
 /// Reads the bearer token from a file.

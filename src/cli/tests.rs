@@ -67,7 +67,64 @@ async fn says(line: &[&str]) -> Result<String, Failure> {
 
 #[test]
 fn the_command_line_is_sound() {
-    Cli::command().debug_assert();
+    Cli::described().debug_assert();
+}
+
+fn help_of(command: &str) -> String {
+    let line = ["litefs-py"].into_iter().chain(command.split_whitespace()).chain(["--help"]);
+    Cli::described().term_width(80).try_get_matches_from(line).unwrap_err().to_string()
+}
+
+#[test]
+fn the_help_has_each_visible_command_in_one_group() {
+    let program = Cli::command();
+    let visible = program.get_subcommands().filter(|command| !command.is_hide_set());
+    let mut visible: Vec<_> = visible.map(clap::Command::get_name).collect();
+    let mut grouped: Vec<_> = help::GROUPS.iter().flat_map(|(_, names)| names.to_vec()).collect();
+    visible.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, visible);
+    let help = help_of("");
+    assert!(help.contains("\n\nEveryday commands:\n  status "), "{help}");
+    assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+    for hidden in ["apply-seed", "cleanup", "man"] {
+        assert!(!help.contains(&format!("  {hidden} ")), "{help}");
+        assert!(help_of(hidden).contains("Usage:"), "{hidden} still works");
+    }
+    assert!(!help_of("app").contains("  serve ") && help_of("app serve").contains("Usage:"));
+}
+
+#[test]
+fn each_everyday_command_shows_its_examples_unbroken() {
+    for name in help::GROUPS[0].1 {
+        assert!(help::EXAMPLES.iter().any(|(command, _)| command == name), "{name}");
+    }
+    for (command, examples) in help::EXAMPLES {
+        let help = help_of(command);
+        for line in examples.lines() {
+            assert!(help.lines().any(|it| it == format!("  {line}")), "{line}: {help}");
+        }
+    }
+}
+
+#[test]
+fn the_help_of_a_definition_offers_no_option_that_it_refuses() {
+    for option in ["--data-at", "--app-version"] {
+        assert!(help_of("run").contains(option));
+        assert!(!help_of("app add").contains(option) && !help_of("app update").contains(option));
+    }
+}
+
+#[test]
+fn each_command_that_takes_config_takes_dir() {
+    fn lacking(command: &clap::Command) -> Vec<String> {
+        let has = |long| command.get_arguments().any(|it| it.get_long() == Some(long));
+        let own =
+            (has("config") && !(has("dir") && has("node"))).then(|| command.get_name().into());
+        own.into_iter().chain(command.get_subcommands().flat_map(lacking)).collect()
+    }
+    // These set up or upgrade a real machine.
+    assert_eq!(lacking(&Cli::command()), ["init", "join", "apply-seed", "upgrade"]);
 }
 
 #[tokio::test]
@@ -211,6 +268,7 @@ async fn an_unreachable_node_is_reported() {
         assert!(failure.message.contains("cannot reach the node at"), "{failure}");
     }
     let failure = says(&["status", "--config", "/nowhere/config.yml"]).await.unwrap_err();
+    assert!(failure.message.contains("init") && failure.message.contains("--dir"), "{failure}");
     assert_eq!(failure.exit, Exit::Config);
     fs::write(&config, "cluster: app\nclutser: b\n").unwrap();
     let failure = says(&["status", "--config", &config]).await.unwrap_err();

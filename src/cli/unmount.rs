@@ -1,26 +1,24 @@
 //! `litefs-py unmount`: ends the mount of a daemon that was killed or hangs. systemd runs it whenever the service
 //! has ended.
 
-use std::path::PathBuf;
-
 use super::config_file::load_config;
 use super::output::print;
-use super::{CONFIG_PATH, Exit, Failure};
+use super::target::ConfigFile;
+use super::{Exit, Failure};
 use litefs_py_base::config::EngineKind;
 use litefs_py_node::{clear_litefs, clear_mount, is_followed};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The node's configuration file, which names the mount point.
-    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
-    config: PathBuf,
+    #[command(flatten)]
+    config: ConfigFile,
     /// Leave the mount to the next daemon, if systemd is about to start one.
     #[arg(long)]
     unless_restarted: bool,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let config = load_config(&args.config)?;
+    let config = load_config(&args.config.path()?)?;
     if args.unless_restarted && config.engine == EngineKind::Embedded && is_followed(&config) {
         return print("the mount is left to the next daemon\n");
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::backup::source::SourceArgs;
 use super::output::print;
+use super::progress::while_showing;
 use super::{Exit, Failure};
 use litefs_py_blocks::{Block, BlockError, BlockStore};
 use litefs_py_files::{BlockSource, FileError, unpack};
@@ -28,8 +29,9 @@ pub struct Args {
 fn block_source(source: SourceArgs) -> BlockSource {
     let (store, backup) = (OnceCell::new(), OnceCell::new());
     Box::new(move |block: &Block| {
-        let open_store =
-            || source.config().ok().map(|config| BlockStore::new(config.data_dir.join(BLOCKS)));
+        let open_store = || {
+            source.node.settings().ok().map(|config| BlockStore::new(config.data_dir.join(BLOCKS)))
+        };
         if let Some(Ok(content)) =
             store.get_or_init(open_store).as_ref().map(|store| store.read_any(block))
         {
@@ -46,7 +48,10 @@ fn block_source(source: SourceArgs) -> BlockSource {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let (tree, folder) = (args.tree.display(), args.folder.display());
-    let count = unpack(&args.tree, block_source(args.source.clone()), &args.folder).map_err(|error| match error {
+    let unpacked = while_showing(format!("unpacking {tree}"), || {
+        unpack(&args.tree, block_source(args.source.clone()), &args.folder)
+    });
+    let count = unpacked.map_err(|error| match error {
         FileError::Io(error) => {
             Failure::new(Exit::CannotCreate, format!("cannot make {folder}: {error}"))
         }

@@ -59,11 +59,12 @@ pub struct Forwarder {
     places: Arc<Semaphore>,
 }
 
-fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind(address: SocketAddr, is_shared: bool) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_socket_reuseport(&socket, is_shared)?;
     if address.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
@@ -76,14 +77,15 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// `[::]` stands for all addresses of both families, even on a machine without IPv6.
-pub fn listen(address: SocketAddr) -> Result<TcpListener, GuardError> {
-    let bound = match bind(address) {
+/// `[::]` stands for all addresses of both families, even on a machine without IPv6. The kernel distributes the clients
+/// of a shared port among the sockets of one user (`socket(7)`, `SO_REUSEPORT`).
+pub fn listen(address: SocketAddr, is_shared: bool) -> Result<TcpListener, GuardError> {
+    let bound = match bind(address, is_shared) {
         Err(error)
             if error.raw_os_error() == Some(libc::EAFNOSUPPORT)
                 && address.ip().is_unspecified() =>
         {
-            bind((Ipv4Addr::UNSPECIFIED, address.port()).into())
+            bind((Ipv4Addr::UNSPECIFIED, address.port()).into(), is_shared)
         }
         bound => bound,
     };

@@ -58,8 +58,11 @@ pub fn clean_up(application: &str) -> io::Result<()> {
 /// Rule 56: ends whatever an earlier guard on this machine has left running. Blocks.
 pub fn kill_leftovers(settings: &Settings) {
     kill_marked(&marker(settings));
-    // If the file cannot be read, the new payload is still killed after its installation.
-    let _ = clean_up(&settings.name);
+    // On a shared machine, what is installed under this name belongs to another cluster.
+    if !settings.shares_machine {
+        // If the file cannot be read, the new payload is still killed after its installation.
+        let _ = clean_up(&settings.name);
+    }
 }
 
 /// Returns when no process of the instance is left. Blocks.

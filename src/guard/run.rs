@@ -63,7 +63,8 @@ pub async fn run(
     };
     let signals = Signals::new().map_err(GuardError::system("handle signals"))?;
     let open_files = raise_open_files();
-    let listeners = settings.listen.iter().copied().map(forwarder::listen);
+    let listeners =
+        settings.listen.iter().map(|address| forwarder::listen(*address, settings.shares_machine));
     let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
     let address = settings
         .address

@@ -40,6 +40,8 @@ pub struct Settings {
     pub choices: Choices,
     /// The application has a definition, so nobody starts this guard by hand and reads its errors.
     pub is_defined: bool,
+    /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.
+    pub shares_machine: bool,
     /// Each of these leads to the address at the same position of `to`.
     pub listen: Vec<SocketAddr>,
     pub to: Vec<SocketAddr>,

@@ -47,6 +47,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch::{Sender, channel as watch_channel};
 
+pub use applications::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use block_count::BlockCount;
 pub use conversion::{Conversion, ConvertError, Converted, Part, convert};
 pub use data_folder::{BLOCKS, DataFolder, DataFolderError};

@@ -1,13 +1,16 @@
 //! `litefs-py app add`: takes over an application of this machine. Nothing but the copy on the mount changes before
 //! the approval, so the command can be interrupted and repeated.
 
+use std::net::SocketAddr;
+
 use super::cluster::Cluster;
 use super::given::{self, Given};
 use super::plan;
 use crate::output::{print, show_progress, tell};
+use crate::progress::{Progress, while_showing};
 use crate::run::application_name;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on};
+use crate::{Exit, Failure, block_on, dev};
 use litefs_py_base::applications::{ApplicationState, is_within};
 use litefs_py_base::approvals::Approval;
 use litefs_py_guard::definition::{Adoption, Definition};
@@ -98,6 +101,19 @@ pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<S
     Ok(settings)
 }
 
+/// On a `dev` cluster, fails if a port for clients is taken, unless it is one of the application's `own`.
+pub fn check_ports(
+    cluster: &Cluster<'_>,
+    settings: &Settings,
+    own: &[SocketAddr],
+) -> Result<(), Failure> {
+    if cluster.dev.is_none() {
+        return Ok(());
+    }
+    let is_new = |address: &SocketAddr| own.iter().all(|it| it.port() != address.port());
+    settings.listen.iter().copied().filter(is_new).try_for_each(dev::Machine::check_unused)
+}
+
 /// Reads a stored definition, and asks whether root approves it.
 pub fn confirm_stored(cluster: &Cluster<'_>, args: &Args, id: &str) -> Result<Settings, Failure> {
     if !args.given.0.is_empty() {
@@ -123,7 +139,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     cluster.barrier()?;
     let mut definition =
         Definition::new(&cluster.config.node.name, args.given.0.clone(), args.command.clone());
-    given::make_absolute(&mut definition.given);
+    given::make_absolute(&mut definition.given, &cluster.config.mount.path);
     definition.options.clone_from(&definition.given);
     if let Some(approval @ Approval { definition: Some(id), .. }) = &last {
         let known = cluster.store().read(id)?;
@@ -135,7 +151,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             return Err(Failure::new(Exit::CannotCreate, why));
         }
         print(&format!("{name} has been added already\n"))?;
-        Cluster::serve_here()?;
+        cluster.serve_here()?;
         if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
             return print(&format!("it is stopped; litefs-py app start {name} starts it\n"));
         }
@@ -167,7 +183,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Usage, why));
         }
     };
-    Cluster::serve_here()?;
+    cluster.serve_here()?;
     let approval = cluster.approve(last.as_ref(), Some(&id))?;
     cluster.report_start(&settings, &approval)
 }
@@ -179,20 +195,27 @@ fn adopt(
     definition: Definition,
 ) -> Result<(Settings, String), Failure> {
     let (name, settings) = (cluster.name, settings_here(cluster, &definition)?);
+    check_ports(cluster, &settings, &[])?;
     let adoption = block_on(async {
+        let _progress = Progress::start(format!("looking at {name}"));
         check_address(&settings).await?;
         Ok(Adoption::plan(settings.clone(), None, args.copy_images).await?)
     })?;
-    let steps = format!(
-        "{name} will be stopped for the copy, and will then run on one machine at a time. Its original files stay.\n"
-    );
-    plan::confirm(&(plan::of_adoption(&adoption) + &steps), args.yes)?;
-    Cluster::serve_here()?;
-    show_progress("storing the definition");
-    let definition =
-        adoption.complete(&cluster.store(), definition).inspect_err(|_| show_progress(""))?;
-    show_progress("");
-    tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
+    let steps = if adoption.is_plain() {
+        format!("{name} will run on one machine at a time.\n")
+    } else {
+        format!(
+            "{name} will be stopped for the copy, and will then run on one machine at a time. Its original files stay.\n"
+        )
+    };
+    plan::confirm(&(plan::of_adoption(cluster, &adoption) + &steps), args.yes)?;
+    cluster.serve_here()?;
+    let definition = while_showing("storing the definition", || {
+        adoption.complete(&cluster.store(), definition)
+    })?;
+    if !adoption.is_plain() {
+        tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
+    }
     let copied = adoption.stop_original().and_then(|()| adoption.copy(true, &plan::show_copy));
     show_progress("");
     // A definition is on the mount only together with all its data.

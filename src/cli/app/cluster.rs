@@ -6,8 +6,9 @@ use serde_json::Value;
 
 use super::WAIT;
 use crate::output::{print, show_progress};
+use crate::progress::Progress;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, file_failure, views};
+use crate::{Exit, Failure, block_on, dev, file_failure, views};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
@@ -24,10 +25,14 @@ const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 const GUARD_TIMEOUT: Duration = Duration::from_secs(8);
 const IMAGE_TIMEOUT: Duration = Duration::from_mins(1);
 
+const HEAD_START: Duration = Duration::from_mins(1);
+
 pub struct Cluster<'a> {
     pub target: &'a Target,
     pub config: Config,
     pub name: &'a str,
+    /// It is set if the node belongs to a `dev` cluster, which then runs the guards in the place of systemd.
+    pub dev: Option<dev::Machine>,
 }
 
 /// What the guards warn of, for one application or for all.
@@ -40,13 +45,38 @@ pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<
 }
 
 impl<'a> Cluster<'a> {
-    /// Rule 80: a definition needs root on a member.
+    /// Rule 80: a definition needs root on a member, or the user who runs a `dev` cluster.
     pub fn open(target: &'a Target, name: &'a str) -> Result<Self, Failure> {
-        if !rustix::process::geteuid().is_root() || target.file().is_none() {
+        let refuse = |advice: &str| {
             let why = "only root on the machine of a node can do this, because the application runs as root on all machines";
-            return Err(Failure::new(Exit::NoPermission, why));
+            Err(Failure::new(Exit::NoPermission, format!("{why}; {advice}")))
+        };
+        if target.api.is_some() {
+            return refuse("run it there, without --api");
         }
-        Ok(Self { target, config: target.running_config()?, name })
+        let config = target.running_config();
+        let dev = config.as_ref().ok().and_then(dev::Machine::of);
+        if let Some(dev) = &dev {
+            dev.check_user()?;
+        } else if target.dir.is_none() && !rustix::process::geteuid().is_root() {
+            return refuse("use sudo, or name a dev cluster with --dir");
+        }
+        Ok(Self { target, config: config?, name, dev })
+    }
+
+    pub fn installation(&self) -> Installation {
+        self.dev
+            .as_ref()
+            .map_or_else(|| Installation::new(self.name), |dev| dev.installation(self.name))
+    }
+
+    /// Where to read why this machine does not follow a definition.
+    pub fn service_log(&self) -> String {
+        if self.dev.is_some() {
+            "the output of litefs-py dev".to_owned()
+        } else {
+            format!("journalctl --unit {SERVICE}")
+        }
     }
 
     pub fn store(&self) -> Store {
@@ -103,6 +133,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns when this node shows all that the application has written.
     pub fn stop(&self) -> Result<(), Failure> {
+        let _progress = Progress::start(format!("waiting for {} to stop", self.name));
         if self.control("stop", WAIT)?.state != ApplicationState::Stopped {
             return Err(Failure::new(
                 Exit::TryAgain,
@@ -112,8 +143,8 @@ impl<'a> Cluster<'a> {
         self.barrier()
     }
 
-    pub fn is_served_here() -> bool {
-        systemctl(&["is-active", "--quiet", SERVICE]).is_ok()
+    pub fn is_served_here(&self) -> bool {
+        self.dev.is_some() || systemctl(&["is-active", "--quiet", SERVICE]).is_ok()
     }
 
     /// Fails if this machine could not run definitions.
@@ -123,7 +154,7 @@ impl<'a> Cluster<'a> {
                 "the node's directory {} is not on this machine",
                 self.config.data_dir.display()
             )
-        } else if systemctl(&["cat", SERVICE]).is_err() {
+        } else if self.dev.is_none() && systemctl(&["cat", SERVICE]).is_err() {
             format!("this machine has no {SERVICE}; install the package, or use litefs-py run")
         } else {
             return Ok(());
@@ -131,8 +162,8 @@ impl<'a> Cluster<'a> {
         Err(Failure::new(Exit::Config, why))
     }
 
-    pub fn serve_here() -> Result<(), Failure> {
-        if Self::is_served_here() {
+    pub fn serve_here(&self) -> Result<(), Failure> {
+        if self.is_served_here() {
             return Ok(());
         }
         let enabled = systemctl(&["enable", "--now", SERVICE]).map(drop);
@@ -161,12 +192,20 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// A new application starts on the machine where it was added, unless that takes longer than [`HEAD_START`].
+    pub fn give_head_start(&self) -> Result<(), Failure> {
+        if self.installation().definition()?.node != self.config.node.name {
+            self.wait("the first start", HEAD_START, |_, one| one.is_some_and(|it| it.grants > 0))?;
+        }
+        Ok(())
+    }
+
     /// Waits until this machine stands by with this revision, so that a start that follows finds a guard.
     pub fn wait_for_guard(&self, approval: &Approval) -> Result<(), Failure> {
-        let is_installed = || Installation::new(self.name).approval().as_ref() == Some(approval);
+        let is_installed = || self.installation().approval().as_ref() == Some(approval);
         // The status has to be newer than the installation, which has stopped the old guard.
         self.wait("the installation", INSTALL_TIMEOUT, |_, _| {
-            is_installed() || !Self::is_served_here()
+            is_installed() || !self.is_served_here()
         })?;
         let stands_by = |one: &ApplicationStatus| one.guards.contains(&self.config.node.name);
         self.wait("the guard", INSTALL_TIMEOUT, |_, one| {
@@ -190,7 +229,7 @@ impl<'a> Cluster<'a> {
             let why = application
                 .and_then(views::trouble)
                 .or(warnings(&status, Some(name)).next().cloned());
-            let why = why.unwrap_or_else(|| format!("journalctl --unit {SERVICE} may say why"));
+            let why = why.unwrap_or_else(|| format!("{} may say why", self.service_log()));
             return Err(Failure::new(
                 Exit::Unavailable,
                 format!(
@@ -224,10 +263,12 @@ impl<'a> Cluster<'a> {
             vec![format!("{name} is {} on {place}, with {standbys}", application.state.word())];
         lines.extend(warnings(&status, Some(name)).cloned());
         for member in lacking(&status, Some(application)) {
-            let advice = if status.members.iter().any(|one| one.name == member && one.reachable) {
-                format!("to make it one, run there: systemctl enable --now {SERVICE}")
-            } else {
+            let advice = if !status.members.iter().any(|one| one.name == member && one.reachable) {
                 "it cannot be reached, and gets the definition when it is back".to_owned()
+            } else if self.dev.is_some() {
+                format!("litefs-py app logs {name} may say why")
+            } else {
+                format!("to make it one, run there: systemctl enable --now {SERVICE}")
             };
             if !lines.iter().any(|line| line.starts_with(&format!("{name}: {member} is no"))) {
                 lines.push(format!("{name}: {member} is no standby; {advice}"));

@@ -7,7 +7,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use crate::run::Options as GuardOptions;
-use crate::{Exit, Failure};
+use crate::{Exit, Failure, dev};
 use litefs_py_base::config::Config;
 use litefs_py_guard::definition::Options;
 use litefs_py_guard::{Settings, normalize};
@@ -19,13 +19,18 @@ fn parser() -> Command {
     GuardOptions::augment_args(Command::new("run").no_binary_name(true))
 }
 
+/// These stay known, so that the refusal can say what to use instead.
+fn hide_options_of_run(command: Command) -> Command {
+    command.mut_arg("data_at", |it| it.hide(true)).mut_arg("app_version", |it| it.hide(true))
+}
+
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
-        GuardOptions::augment_args(command)
+        hide_options_of_run(GuardOptions::augment_args(command))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        GuardOptions::augment_args_for_update(command)
+        hide_options_of_run(GuardOptions::augment_args_for_update(command))
     }
 }
 
@@ -51,12 +56,13 @@ impl FromArgMatches for Given {
 }
 
 /// Makes the paths independent of the working directory.
-pub fn make_absolute(options: &mut Options) {
+pub fn make_absolute(options: &mut Options, mount: &Path) {
     let has_volumes = options.contains_key("compose");
     for (name, values) in options {
         for value in values {
             *value = match name.as_str() {
-                "data" | "compose" => normalize(Path::new(value)),
+                "data" => normalize(&GuardOptions::absolute_data(Path::new(value), mount)),
+                "compose" => normalize(Path::new(value)),
                 "replicate" | "local" => GuardOptions::absolute(Path::new(value), has_volumes),
                 _ => continue,
             }
@@ -93,8 +99,15 @@ pub fn settings(
     command: &[String],
     config: &Config,
 ) -> Result<Settings, Failure> {
-    let command: Vec<_> = command.iter().map(OsString::from).collect();
-    Ok(Settings { is_defined: true, ..parse(name, options)?.settings(name, &command, config)? })
+    let dev = dev::Machine::of(config);
+    let (options, command): (Options, Vec<OsString>) = match &dev {
+        Some(dev) => {
+            (dev.adapt(options)?, command.iter().map(|it| dev.with_own_mount(it).into()).collect())
+        }
+        None => (options.clone(), command.iter().map(OsString::from).collect()),
+    };
+    let settings = parse(name, &options)?.settings(name, &command, config)?;
+    Ok(Settings { is_defined: true, shares_machine: dev.is_some(), ..settings })
 }
 
 #[cfg(test)]
@@ -112,13 +125,25 @@ mod tests {
 
     #[test]
     fn only_what_was_typed_is_stored() {
-        let typed = ["--keep-running", "--local=media", "--local=/a/../b", "--compose=/p/c.yml"];
+        let typed = [
+            "--keep-running",
+            "--local=media",
+            "--local=/a/../b",
+            "--compose=/p/c.yml",
+            "--data=shop",
+        ];
         let matches = parser().try_get_matches_from(typed).unwrap();
         let Given(mut options) = Given::from_arg_matches(&matches).unwrap();
-        make_absolute(&mut options);
+        make_absolute(&mut options, "/litefs".as_ref());
         assert_eq!(
             words(&options),
-            ["--compose=/p/c.yml", "--keep-running", "--local=media", "--local=/b"]
+            [
+                "--compose=/p/c.yml",
+                "--data=/litefs/shop",
+                "--keep-running",
+                "--local=media",
+                "--local=/b"
+            ]
         );
     }
 }

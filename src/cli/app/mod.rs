@@ -16,6 +16,7 @@ use serde_json::{Value, json as to_json};
 
 use super::client::Client;
 use super::output::{json, print};
+use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, views};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -59,8 +60,10 @@ struct Member {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Take over an application of this machine with its data, and run it with standbys on the other machines.
+    /// Make a Compose project, a service or a command fail over, with its data.
     Add(add::Args),
+    /// List the applications, and where they run.
+    List(Common),
     /// Change the options, the Compose project or the images of an added application on all machines.
     Update(update::Args),
     /// Remove an added application from all machines, or turn it back into a plain installation.
@@ -70,6 +73,7 @@ enum Action {
     /// Move an application to each standby in turn and back, and report how long each move took.
     Test(Named),
     /// Run the guards of the added applications on this machine. This is what litefs-py-apps.service does.
+    #[command(hide = true)]
     Serve(serve::Args),
     /// Runs the guard of an added application.
     #[command(hide = true)]
@@ -80,8 +84,6 @@ enum Action {
 
 #[derive(Debug, clap::Subcommand)]
 enum Control {
-    /// List the applications, and where they run.
-    List(Common),
     /// Move an application to another machine, and wait until it runs there.
     Move {
         #[command(flatten)]
@@ -111,6 +113,9 @@ enum Control {
 pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.action {
         Action::Add(args) => add::run(args),
+        Action::List(common) => {
+            print(&block_on(async { list(common, &common.target.client().await?).await })?)
+        }
         Action::Update(args) => update::run(args),
         Action::Remove(args) => remove::run(args),
         Action::Logs(args) => logs::run(args),
@@ -124,7 +129,6 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 fn run_control(action: &Control) -> Result<(), Failure> {
     print(&block_on(async {
         match action {
-            Control::List(common) => list(common, &common.target.client().await?).await,
             Control::Move { named, to } => {
                 let status = control(named, "move", &to_json!({ "to": to })).await?;
                 let is_elsewhere = to.is_some() && status.node != *to;
@@ -166,13 +170,14 @@ async fn list(common: &Common, client: &Client) -> Result<String, Failure> {
     let mut text = views::applications(&status);
     text.extend(cluster::warnings(&status, None).map(|warning| format!("{warning}\n")));
     Ok(if text.is_empty() {
-        "there are no applications; litefs-py run starts one\n".to_owned()
+        "there are no applications; litefs-py app add adds one\n".to_owned()
     } else {
         text
     })
 }
 
 async fn control(named: &Named, verb: &str, body: &Value) -> Result<ApplicationStatus, Failure> {
+    let _progress = Progress::start(format!("waiting for {} to {verb}", named.name));
     let path = format!("/applications/{}/{verb}?{WAIT}", percent_encode(&named.name));
     named.common.target.client().await?.post(&path, Some(body)).await
 }
@@ -195,6 +200,7 @@ async fn drain(Member { member, common }: &Member, method: Method) -> Result<Str
         Some(member) => member.clone(),
         None => client.get::<Status>("/cluster").await?.name,
     };
+    let _progress = Progress::start("waiting for the applications to move");
     let _: Value = client
         .change(method, &format!("/members/{}/drain?{WAIT}", percent_encode(&member)), None)
         .await?;

@@ -1,11 +1,13 @@
 //! Shows what a command is about to do, asks whether it may, and shows the progress of its copies.
 
 use std::io::BufRead;
+use std::path::Path;
 
 use super::cluster::Cluster;
 use super::given;
 use crate::output::{print, show_progress, size};
 use crate::{Exit, Failure};
+use litefs_py_guard::Workload;
 use litefs_py_guard::definition::{Adoption, Capture, Content, Definition, SERVICE};
 
 const BAR_COLUMNS: u64 = 24;
@@ -17,7 +19,7 @@ fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
 }
 
-pub fn of_adoption(adoption: &Adoption) -> String {
+pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
         Content::Copy(bytes) => format!("{} ({} to copy)", place.label, size(*bytes)),
@@ -39,11 +41,22 @@ pub fn of_adoption(adoption: &Adoption) -> String {
             data.display()
         )
     }));
-    notes.extend(adoption.is_command().then(|| {
-        format!("the command runs as root in /, and finds {} in LITEFS_PY_APP_DATA", data.display())
-    }));
+    if let Workload::Command(words) = &adoption.settings().workload {
+        let user = if cluster.dev.is_some() { "you" } else { "root" };
+        notes.push(format!(
+            "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
+            data.display()
+        ));
+        let relative =
+            words.iter().skip(1).map(Path::new).filter(|it| it.is_relative() && it.is_file());
+        notes.extend(
+            relative.map(|it| {
+                format!("it will not find {} from there; give the full path", it.display())
+            }),
+        );
+    }
     notes.extend(
-        (!Cluster::is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
+        (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
     );
     [
         section(&format!("Replicated, in {}", data.display()), places),
@@ -53,7 +66,11 @@ pub fn of_adoption(adoption: &Adoption) -> String {
         ),
         section("Images", images),
         section("Notes", notes),
-        format!("To copy in all: {}\n", size(adoption.bytes())),
+        if adoption.is_plain() {
+            String::new()
+        } else {
+            format!("To copy in all: {}\n", size(adoption.bytes()))
+        },
     ]
     .concat()
 }

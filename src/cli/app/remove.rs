@@ -12,7 +12,7 @@ use crate::output::{print, show_progress, tell};
 use crate::run::application_name;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_guard::definition::{Handback, Installation, SERVICE};
+use litefs_py_guard::definition::{Handback, SERVICE};
 use litefs_py_guard::normalize;
 
 /// How long the machines may take to stop their guards.
@@ -49,13 +49,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let (mut steps, mut handback) =
         (format!("{name} will be stopped, and removed from all machines.\n"), None);
     if let Some(directory) = &args.copy_to {
-        if Installation::new(name).approval().as_ref() != Some(&approval) {
+        if cluster.installation().approval().as_ref() != Some(&approval) {
             let why = format!(
                 "--copy-to needs a machine that can run {name}; enable {SERVICE} here, or use another"
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
-        let (definition, settings) = serve::installed(name, &cluster.config, &approval)?;
+        let (definition, settings) = serve::installed(&cluster, &approval)?;
         let planned =
             block_on(async { Ok(Handback::plan(settings, normalize(directory)).await?) })?;
         let replaced = planned.replaced().into_iter().map(|(_, original, old)| {
@@ -97,15 +97,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 /// Waits until the machines have removed the application, and removes the rest.
 fn forget(cluster: &Cluster<'_>) -> Result<(), Failure> {
     let name = cluster.name;
-    let is_gone_here =
-        || Installation::new(name).definition().is_err() || !Cluster::is_served_here();
+    let is_gone_here = || cluster.installation().definition().is_err() || !cluster.is_served_here();
     cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
         one.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
     })?;
     if !is_gone_here() {
-        let why = format!(
-            "this machine has not removed {name} yet; journalctl --unit {SERVICE} says why"
-        );
+        let why =
+            format!("this machine has not removed {name} yet; {} says why", cluster.service_log());
         return Err(Failure::new(Exit::TryAgain, why));
     }
     let directory =

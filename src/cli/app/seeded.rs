@@ -36,7 +36,7 @@ pub fn missing<'a>(
         return Ok(Vec::new());
     }
     let known: Approvals = block_on(async { target.client().await?.get("/approvals").await })?;
-    Cluster::serve_here()?;
+    Cluster::open(target, "")?.serve_here()?;
     Ok(seed.applications.iter().filter(|(name, _)| !known.contains_key(*name)).collect())
 }
 

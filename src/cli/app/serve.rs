@@ -13,10 +13,9 @@ use crate::target::Target;
 use crate::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
-use litefs_py_base::config::Config;
 use litefs_py_base::procfs::own_program;
 use litefs_py_guard::definition::{Definition, Installation, SERVICE};
-use litefs_py_guard::{Settings, Workload};
+use litefs_py_guard::{Settings, Workload, normalize};
 
 /// The node's own file is read this often. The node that gets an approval passes it on at once.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,9 +28,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
 /// `docker image prune --all` removes the images of a standby.
 const IMAGE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
-
-/// A new application starts on the machine where it was added, unless that takes longer than this.
-const HEAD_START: Duration = Duration::from_mins(1);
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -55,7 +51,10 @@ struct Machine {
 }
 
 pub fn run(Args { target }: &Args) -> Result<(), Failure> {
-    let config = Cluster::open(target, "")?.config;
+    let Cluster { config, dev, .. } = Cluster::open(target, "")?;
+    if dev.is_some() {
+        return Err(Failure::new(Exit::Usage, "litefs-py dev runs the guards of its nodes itself"));
+    }
     logging::init(&config.log)?;
     let program = own_program().map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot find this program: {error}"))
@@ -125,12 +124,8 @@ impl Machine {
             return Ok(());
         }
         if !*is_installed {
-            if installation.definition()?.node != cluster.config.node.name {
-                cluster.wait("the first start", HEAD_START, |_, one| {
-                    one.is_some_and(|it| it.grants > 0)
-                })?;
-            }
-            installation.start_guard(&self.program, &self.target.config)?;
+            cluster.give_head_start()?;
+            installation.start_guard(&self.program, &normalize(&self.target.config))?;
             tracing::info!("revision {} of {name} is installed", approval.revision);
             *is_installed = true;
         }
@@ -140,12 +135,12 @@ impl Machine {
 
 /// The definition that this machine has installed, and the settings of its guard.
 pub fn installed(
-    name: &str,
-    config: &Config,
+    cluster: &Cluster<'_>,
     approval: &Approval,
 ) -> Result<(Definition, Settings), Failure> {
-    let definition = Installation::new(name).definition()?;
-    let mut settings = given::settings(name, &definition.options, &definition.command, config)?;
+    let definition = cluster.installation().definition()?;
+    let mut settings =
+        given::settings(cluster.name, &definition.options, &definition.command, &cluster.config)?;
     // A machine that has missed an update does not take over.
     settings.version = Some(approval.revision.to_string());
     if let Workload::Compose { original_file, .. } = &mut settings.workload {
@@ -155,11 +150,20 @@ pub fn installed(
 }
 
 pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
-    let config = target.running_config()?;
-    let approval = Installation::new(name).approval().ok_or_else(|| {
+    let cluster = Cluster::open(target, name)?;
+    // A `dev` cluster has no `app serve` that would have done this.
+    if cluster.dev.is_some()
+        && let Some(approval) = cluster.approval()?.filter(|it| it.definition.is_some())
+    {
+        cluster.barrier()?;
+        cluster.installation().update(&approval, &cluster.store())?;
+        cluster.give_head_start()?;
+    }
+    let approval = cluster.installation().approval().ok_or_else(|| {
         Failure::new(Exit::NoInput, format!("{name} is not installed here; {SERVICE} does that"))
     })?;
-    let (_, settings) = installed(name, &config, &approval)?;
+    let (_, settings) = installed(&cluster, &approval)?;
+    let config = cluster.config;
     let (data_dir, name) = (config.data_dir.clone(), name.clone());
     let is_outdated =
         move || approvals::read(&data_dir).is_ok_and(|all| all.get(&name) > Some(&approval));

@@ -8,6 +8,7 @@ use serde_json::json as to_json;
 use super::{Named, control};
 use crate::client::Client;
 use crate::output::{json, print};
+use crate::progress::Progress;
 use crate::{Exit, Failure, block_on, views};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_mesh::http::percent_encode;
@@ -26,6 +27,7 @@ struct Trial {
 async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
     let (began, mut status) =
         (Instant::now(), control(named, "move", &to_json!({ "to": node })).await?);
+    let _progress = Progress::start(format!("waiting for {} on {node}", named.name));
     while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
         && began.elapsed() < MOVE_TIMEOUT
     {

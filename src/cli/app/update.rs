@@ -2,14 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use super::add::{self, confirm_stored, settings_here};
+use super::add::{self, check_ports, confirm_stored, settings_here};
 use super::cluster::Cluster;
 use super::{given, plan};
 use crate::backup::back_up_now;
 use crate::output::{print, show_progress, tell};
+use crate::progress::while_showing;
 use crate::{Exit, Failure, block_on};
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::approvals::Approval;
+use litefs_py_base::config::Config;
 use litefs_py_guard::definition::{Adoption, Definition, pull_images, shell_word};
 use litefs_py_guard::{Settings, Workload, check_address};
 
@@ -37,7 +39,7 @@ pub fn defined(cluster: &Cluster<'_>) -> Result<(Approval, String), Failure> {
 }
 
 /// The last definition, with the changes of the command line.
-fn changed(args: &Args, last: &Definition, node: &str) -> Result<Definition, Failure> {
+fn changed(args: &Args, last: &Definition, config: &Config) -> Result<Definition, Failure> {
     let (mut options, mut command) = (last.given.clone(), last.command.clone());
     if args.common.has_workload() {
         options.retain(|name, _| name != "compose" && name != "unit");
@@ -51,7 +53,7 @@ fn changed(args: &Args, last: &Definition, node: &str) -> Result<Definition, Fai
     }
     let (earlier, mut named) = (options.clone(), args.common.given.0.clone());
     options.extend(named.clone());
-    given::make_absolute(&mut options);
+    given::make_absolute(&mut options, &config.mount.path);
     for (name, values) in &mut named {
         values.clone_from(&options[name]);
     }
@@ -68,7 +70,7 @@ fn changed(args: &Args, last: &Definition, node: &str) -> Result<Definition, Fai
             options.insert(name.to_owned(), all);
         }
     }
-    Ok(Definition::new(node, options, command))
+    Ok(Definition::new(&config.node.name, options, command))
 }
 
 fn plan(
@@ -76,9 +78,10 @@ fn plan(
     args: &Args,
     last: &Definition,
 ) -> Result<(Adoption, Definition), Failure> {
-    let definition = changed(args, last, &cluster.config.node.name)?;
+    let definition = changed(args, last, &cluster.config)?;
     let mut settings = settings_here(cluster, &definition)?;
     let old = given::settings(cluster.name, &last.options, &last.command, &cluster.config)?;
+    check_ports(cluster, &settings, &old.listen)?;
     if settings.data() != old.data() {
         let why = format!(
             "the data of {} is in {}, and --data cannot change that",
@@ -112,7 +115,7 @@ fn plan(
         }
         if args.pull {
             tell("pulling the images");
-            pull_images(files)?;
+            while_showing("pulling the images", || pull_images(files))?;
         }
     }
     let adoption = block_on(async {
@@ -137,9 +140,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let steps = format!(
             "{name} will be stopped, backed up if there is a backup, and started with the new definition.\n"
         );
-        plan::confirm(&(plan::of_adoption(&adoption) + &steps), args.common.yes)?;
-        Cluster::serve_here()?;
-        let id = store.write(&adoption.complete(&store, definition)?)?;
+        plan::confirm(&(plan::of_adoption(&cluster, &adoption) + &steps), args.common.yes)?;
+        cluster.serve_here()?;
+        let definition =
+            while_showing("storing the definition", || adoption.complete(&store, definition))?;
+        let id = store.write(&definition)?;
         (adoption.settings().clone(), id, Some(adoption))
     };
     if id == last_id {
@@ -212,7 +217,12 @@ mod tests {
             [("replicate", vec!["/a".into(), "/b".into()]), ("prefer", vec!["n1".into()])];
         let last =
             Definition::new("n1", options.map(|(name, all)| (name.into(), all)).into(), vec![]);
-        let new = changed(&Args::from_arg_matches(&matches).unwrap(), &last, "n1").unwrap();
+        let new = changed(
+            &Args::from_arg_matches(&matches).unwrap(),
+            &last,
+            &litefs_py_base::config::example(),
+        )
+        .unwrap();
         assert_eq!(given::words(&new.given), ["--local=/b", "--replicate=/a", "--replicate=/c"]);
     }
 }

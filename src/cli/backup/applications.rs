@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use crate::output::tell;
+use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, file_failure};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -60,6 +61,7 @@ impl<'a> Stopped<'a> {
     }
 
     fn control(&self, name: &str, verb: &str) -> Result<ApplicationStatus, Failure> {
+        let _progress = Progress::start(format!("waiting for {name} to {verb}"));
         let path = format!("/applications/{}/{verb}?timeout=60s", percent_encode(name));
         block_on(async { self.node.client().await?.post(&path, None).await })
     }

@@ -10,6 +10,7 @@ use super::now::back_up;
 use super::source::SourceArgs;
 use super::time;
 use crate::output::{json, print, size};
+use crate::progress::while_showing;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, views};
 use litefs_py_backup::{BlockCheck, Findings};
@@ -104,7 +105,10 @@ fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
         return print(&json(&targets)?);
     }
     if targets.is_empty() {
-        return Err(Failure::new(Exit::Unavailable, "there is no backup: backup.targets is empty"));
+        return Err(Failure::new(
+            Exit::Unavailable,
+            "there is no backup: backup.targets is empty; litefs-py config set backup.targets URL turns it on",
+        ));
     }
     print(&targets.iter().map(views::backup).collect::<String>())
 }
@@ -127,8 +131,9 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
             Ok(source) => {
                 let (target, catalog) = (&source.target, &source.catalog);
                 let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
-                let findings =
-                    litefs_py_backup::drill(target, catalog, None, &scratch, &|_| None, blocks);
+                let findings = while_showing(format!("restoring everything from {url}"), || {
+                    litefs_py_backup::drill(target, catalog, None, &scratch, &|_| None, blocks)
+                });
                 let all = source.catalog.live().count();
                 let line =
                     format!("{} of {all} databases were restored and are intact", findings.proven);

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::source::SourceArgs;
 use super::time::read_time;
-use crate::Failure;
 use crate::output::{json, or_dash, print, size, table, utc};
+use crate::{Failure, mount_path};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::console::{BackupContents, BackupEntry, EntryKind};
 use litefs_py_restore::{Contents, Item, Source, Workspace, database_name};
@@ -33,7 +33,8 @@ pub fn list(
     as_json: bool,
 ) -> Result<(), Failure> {
     let at_ms = at.map(|text| read_time(text, as_json)).transpose()?;
-    let (root, source) = (args.path_on_mount(path.unwrap_or(Path::new(".")))?, args.open()?);
+    let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
+    let source = args.open()?;
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
     if at.is_none() && (path.is_none() || database.is_some()) {
@@ -109,7 +110,10 @@ fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
         // A name may contain control characters, which a terminal would interpret.
         let path = entry.path.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
         [
-            format!("{:?}", entry.kind).to_lowercase(),
+            match entry.kind {
+                EntryKind::Folder => "directory".to_owned(),
+                kind => format!("{kind:?}").to_lowercase(),
+            },
             or_dash(entry.mode.map(|mode| format!("{mode:04o}"))),
             or_dash(entry.uid.zip(entry.gid).map(|(uid, gid)| format!("{uid}:{gid}"))),
             size(entry.bytes),

@@ -29,7 +29,7 @@ pub struct LiveMount<'a> {
 
 impl<'a> LiveMount<'a> {
     pub fn open(args: &'a SourceArgs) -> Result<Self, Failure> {
-        let config = args.config()?;
+        let config = args.node.settings()?;
         let path = config.mount.path.canonicalize().unwrap_or_else(|_| config.mount.path.clone());
         if !at_or_below(&path).is_ok_and(|points| points.contains(&path)) {
             let why = "is not mounted; run this on a machine whose node runs";

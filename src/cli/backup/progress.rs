@@ -1,14 +1,13 @@
 //! Shows the progress of a restore: on the last line of a terminal, or else as one line a minute.
 
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use crate::output::{show_progress, size, tell};
+use crate::progress::LINE_PERIOD;
 use litefs_py_restore::{Damage, Observer};
-
-const LINE_PERIOD: Duration = Duration::from_mins(1);
 
 pub static STANDARD_ERROR: StandardError =
     StandardError { progressed: Mutex::new(None), waited: Mutex::new(None) };

@@ -12,7 +12,7 @@ use super::source::SourceArgs;
 use super::time::{self, read_time};
 use crate::export::NewFile;
 use crate::output::{json, print, size, utc};
-use crate::{Exit, Failure};
+use crate::{Exit, Failure, mount_path};
 use litefs_py_backup::Wanted;
 use litefs_py_base::console::SkippedPath;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
@@ -107,7 +107,8 @@ enum Error {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let at_ms = args.at.as_deref().map(|text| read_time(text, args.json)).transpose()?;
-    let root = args.source.path_on_mount(args.path.as_deref().unwrap_or(Path::new(".")))?;
+    let root =
+        mount_path::within(args.path.as_deref().unwrap_or(Path::new(".")), &args.source.node)?;
     let source = args.source.open()?.for_restore(args.skip_damaged);
     let destination = match &args.destination {
         Some(to) => {
@@ -236,7 +237,7 @@ fn choose_place(contents: &mut Contents, mount: &Mount, args: &Args) -> Result<(
         return Err(Failure::new(Exit::Config, why));
     }
     if let Some(new_name) = &args.new_name {
-        let new_root = args.source.path_on_mount(new_name)?;
+        let new_root = mount_path::within(new_name, &args.source.node)?;
         let place = mount.path.join(&new_root);
         // An empty file may be a database that a program has only opened so far.
         if place.symlink_metadata().is_ok_and(|found| !found.is_file() || found.len() > 0) {

@@ -1,13 +1,12 @@
 //! Finds the backup that a command reads.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
 use super::progress::STANDARD_ERROR;
-use crate::config_file::load_config;
 use crate::output::tell;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_base::config::{BackupTarget, Config};
+use litefs_py_base::config::BackupTarget;
 use litefs_py_base::engine::Status;
 use litefs_py_restore::Source;
 
@@ -77,7 +76,7 @@ impl SourceArgs {
         if let Some(url) = &self.url {
             return Ok(vec![url.clone()]);
         }
-        let targets = self.config()?.backup.targets;
+        let targets = self.node.settings()?.backup.targets;
         if targets.is_empty() {
             let why = "the node has no backup.targets; --from says where the backup is";
             return Err(Failure::new(Exit::Usage, why));
@@ -88,42 +87,12 @@ impl SourceArgs {
     /// Opens a target with the node's credentials and key. The options override them, unless `--from` names another
     /// target.
     pub fn open_at(&self, url: &str) -> Result<Source, Failure> {
-        let settings = self.config().map(|config| config.backup).unwrap_or_default();
+        let settings = self.node.settings().map(|config| config.backup).unwrap_or_default();
         let configured = settings.targets.into_iter().find(|target| target.url == url);
         let is_meant = self.url.as_ref().is_none_or(|named| named == url);
         let secrets =
             if is_meant { &self.secrets } else { &Secrets { credentials: None, key_file: None } };
         let source = secrets.open(configured.unwrap_or_else(|| BackupTarget::at(url)))?;
         Ok(Source { exclude: settings.exclude, ..source })
-    }
-
-    /// Converts a path to the backup's form, which is relative to the mount and empty for the top directory.
-    pub fn path_on_mount(&self, given: &Path) -> Result<PathBuf, Failure> {
-        let wrong = |why: &str| {
-            let advice = "write it as it is within the mount, such as shop/app.db";
-            Failure::new(
-                Exit::Usage,
-                format!("the path {:?} {why}; {advice}", given.to_string_lossy()),
-            )
-        };
-        let mut path = given;
-        if given.is_absolute() && given != Path::new("/") {
-            let mount = self.config().map(|config| config.mount.path).ok();
-            let within = mount.and_then(|mount| given.strip_prefix(mount).ok());
-            path = within.ok_or_else(|| wrong("is not on the mount"))?;
-        }
-        if given.as_os_str().is_empty() {
-            return Err(wrong("is empty"));
-        }
-        if path.components().any(|part| part == Component::ParentDir) {
-            return Err(wrong("has .. in it"));
-        }
-        Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
-    }
-
-    /// The running node's configuration, including changes by `config set`. If no node runs, it is read from the file.
-    pub fn config(&self) -> Result<Config, Failure> {
-        let running = self.node.running_config();
-        running.or_else(|failure| load_config(self.node.file().ok_or(failure)?))
     }
 }

@@ -1,4 +1,4 @@
-//! The Unix socket through which `dev restart` talks to the running `dev`. Each side sends one line of JSON.
+//! The Unix socket through which `dev restart` and `dev kill` talk to the running `dev`. Each side sends one line of JSON.
 
 use std::time::Duration;
 
@@ -20,10 +20,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may take to stop, start and catch up.
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(3);
 
+/// Each names a node, or the witness.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Request {
-    restart: String,
+#[serde(rename_all = "lowercase")]
+pub enum Request {
+    Restart(String),
+    Kill(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,17 +47,17 @@ enum RequestError {
     #[error("litefs-py dev is stopping")]
     Stopping,
     #[error("{}", .0.message)]
-    Restart(Failure),
+    Failed(Failure),
 }
 
-/// A request to restart a node, with the channel for its answer.
-pub struct Restart {
-    pub name: String,
+/// A request, with the channel for its answer.
+pub struct Order {
+    pub request: Request,
     pub reply: oneshot::Sender<Result<u32, Failure>>,
 }
 
 /// Listens on the socket, and passes requests to the returned receiver until that is dropped.
-pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Restart>, Failure> {
+pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Order>, Failure> {
     let path = layout.control_socket();
     let listener = bind_socket(&path, None)
         .and_then(UnixListener::from_std)
@@ -78,7 +80,7 @@ pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<Restart>, Failure> {
     Ok(receiver)
 }
 
-async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Restart>) {
+async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Order>) {
     let reply = match answer(&mut stream, requests).await {
         Ok(pid) => Reply::Pid(pid),
         Err(error) => Reply::Error(error.to_string()),
@@ -91,18 +93,15 @@ async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Restart>) {
 
 async fn answer(
     stream: &mut UnixStream,
-    requests: mpsc::Sender<Restart>,
+    requests: mpsc::Sender<Order>,
 ) -> Result<u32, RequestError> {
     let line = tokio::time::timeout(REQUEST_TIMEOUT, read_line(stream))
         .await
         .map_err(|_| RequestError::Timeout)??;
     let request: Request = serde_json::from_str(&line)?;
     let (reply, done) = oneshot::channel();
-    requests
-        .send(Restart { name: request.restart, reply })
-        .await
-        .map_err(|_| RequestError::Stopping)?;
-    done.await.map_err(|_| RequestError::Stopping)?.map_err(RequestError::Restart)
+    requests.send(Order { request, reply }).await.map_err(|_| RequestError::Stopping)?;
+    done.await.map_err(|_| RequestError::Stopping)?.map_err(RequestError::Failed)
 }
 
 async fn read_line(stream: &mut UnixStream) -> std::io::Result<String> {
@@ -111,8 +110,8 @@ async fn read_line(stream: &mut UnixStream) -> std::io::Result<String> {
     Ok(line)
 }
 
-/// Asks the running `dev` to restart a node, and returns the new process id.
-pub async fn ask_restart(layout: &Layout, name: &str) -> Result<u32, Failure> {
+/// Asks the running `dev` for something, and returns the id of the process that it has started or killed.
+pub async fn ask(layout: &Layout, request: &Request) -> Result<u32, Failure> {
     let path = layout.control_socket();
     let failed = |error: &dyn std::fmt::Display| {
         let why = format!("no litefs-py dev runs in {}: {error}", layout.dir().display());
@@ -121,14 +120,17 @@ pub async fn ask_restart(layout: &Layout, name: &str) -> Result<u32, Failure> {
     let short = ShortPath::of(&path).map_err(|error| failed(&error))?;
     let mut stream = UnixStream::connect(short.as_path()).await.map_err(|error| failed(&error))?;
     let exchange = async {
-        let request = serde_json::to_string(&Request { restart: name.to_owned() })?;
+        let request = serde_json::to_string(request)?;
         stream.write_all((request + "\n").as_bytes()).await?;
         read_line(&mut stream).await
     };
     let line = tokio::time::timeout(ANSWER_TIMEOUT, exchange)
         .await
         .map_err(|_| {
-            Failure::new(Exit::TryAgain, format!("{name} is not back after {ANSWER_TIMEOUT:?}"))
+            Failure::new(
+                Exit::TryAgain,
+                format!("litefs-py dev has not answered within {ANSWER_TIMEOUT:?}"),
+            )
         })?
         .map_err(|error| failed(&error))?;
     match serde_json::from_str(&line).map_err(|error| failed(&error))? {

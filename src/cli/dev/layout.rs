@@ -82,7 +82,13 @@ impl Node {
     }
 
     pub fn program(&self) -> NodeProgram {
-        NodeProgram::node(&self.config(), Some(self.log()))
+        let applications = Some(self.applications());
+        NodeProgram { applications, ..NodeProgram::node(&self.config(), Some(self.log())) }
+    }
+
+    /// Each added application has a subdirectory here, with its definition and its log.
+    pub fn applications(&self) -> PathBuf {
+        self.dir.join("apps")
     }
 
     pub fn log(&self) -> PathBuf {
@@ -93,7 +99,10 @@ impl Node {
 impl Layout {
     /// Opens the directory of an existing cluster.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
-        let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
+        let dir = fs::canonicalize(dir).map_err(|error| {
+            let advice = "--dir names the directory of a cluster that litefs-py dev has made";
+            file_failure("open", dir, &format!("{error}; {advice}"))
+        })?;
         let saved = read_saved(&dir)?.ok_or_else(|| {
             let why = "there is no cluster; litefs-py dev --dir makes one";
             Failure::new(Exit::Usage, format!("{}: {why}", dir.display()))
@@ -102,8 +111,7 @@ impl Layout {
     }
 
     /// Opens or creates a cluster's directory, and locks it against a second start.
-    pub fn prepare(args: &Args) -> Result<Self, Failure> {
-        let dir = &args.dir;
+    pub fn prepare(dir: &Path, args: &Args) -> Result<Self, Failure> {
         fs::create_dir_all(dir).map_err(|error| file_failure("make", dir, &error))?;
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
         let lock = lock(&dir)?;
@@ -140,6 +148,10 @@ impl Layout {
 
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
+    }
+
+    pub fn mounts(&self) -> Vec<PathBuf> {
+        self.nodes.iter().map(Node::mount).collect()
     }
 
     pub fn ready_file(&self) -> PathBuf {

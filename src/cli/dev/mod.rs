@@ -5,18 +5,22 @@
 //! - Ctrl-C, SIGTERM and a closed terminal stop all nodes and leave no process and no mount. If this process is
 //!   killed, its nodes are killed with it.
 //! - A node that ends is not restarted, except by `litefs-py dev --dir DIR restart NAME`.
-//! - A second start in the same folder continues with its data. Two at the same time are refused.
+//! - The added applications run beside the nodes. A node that ends takes its guards with it, as a failed machine does.
+//! - A second start in the same directory continues with its data. Two at the same time are refused.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::arguments::duration;
 use super::{Exit, Failure, block_on, output};
+use control::Request;
 use litefs_py_base::config::EngineKind;
 
 mod control;
 mod files;
+mod guards;
 mod layout;
+mod machine;
 mod messages;
 pub mod mounts;
 mod ready;
@@ -24,13 +28,15 @@ mod supervisor;
 mod witness;
 
 pub use layout::{Layout, Node};
+pub use machine::Machine;
 
 #[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = false)]
+#[command(override_usage = "litefs-py dev [OPTIONS] --dir <DIR> [COMMAND]")]
 pub struct Args {
     /// The cluster's directory. It is created at the first start, and reused by later ones.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
+    // A global option, which may follow the subcommand, cannot be required.
+    #[arg(long, value_name = "DIR", global = true)]
+    dir: Option<PathBuf>,
     /// How many nodes a new cluster has (default: 3, or 2 with a witness).
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: Option<u8>,
@@ -52,6 +58,11 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
+    /// Kill a node and its applications, as if its machine had failed.
+    Kill {
+        /// The node, such as n1, or `witness`.
+        name: String,
+    },
     /// Restart a node of the cluster that is running in the directory.
     Restart {
         /// The node, such as n1, or `witness`.
@@ -72,6 +83,10 @@ fn engine(text: &str) -> Result<EngineKind, UnknownEngine> {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
+    let Some(dir) = &args.dir else {
+        let why = "give the cluster's directory, as in litefs-py dev --dir demo";
+        return Err(Failure::new(Exit::Usage, why));
+    };
     // This must be the main thread, because the nodes die with the thread that started them.
     block_on(async {
         match &args.command {
@@ -79,12 +94,16 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 if args.witness && args.engine != EngineKind::Embedded {
                     return Err(Failure::new(Exit::Usage, "a witness needs --engine embedded"));
                 }
-                let layout = Layout::prepare(args)?;
+                let layout = Layout::prepare(dir, args)?;
                 supervisor::run(&layout, args.timeout).await
             }
+            Some(Command::Kill { name }) => {
+                control::ask(&Layout::open(dir)?, &Request::Kill(name.clone())).await?;
+                output::print(&format!("{name} is killed\n"))
+            }
             Some(Command::Restart { name }) => {
-                let layout = Layout::open(&args.dir)?;
-                let pid = control::ask_restart(&layout, name).await?;
+                let pid =
+                    control::ask(&Layout::open(dir)?, &Request::Restart(name.clone())).await?;
                 output::print(&format!("{name} serves again, as process {pid}\n"))
             }
         }

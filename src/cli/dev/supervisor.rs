@@ -8,8 +8,9 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use super::control::{self, Restart};
+use super::control::{self, Order, Request};
 use super::files::remove;
+use super::guards::{Guards, newest_approvals};
 use super::layout::{Layout, Node};
 use super::messages::say;
 use super::witness::{self, Witness};
@@ -50,6 +51,7 @@ struct Slot<'a> {
     fd_store: FdStore,
     /// When its end was reported.
     ended: Option<Instant>,
+    guards: Guards,
 }
 
 /// Runs the cluster until a signal ends it.
@@ -62,6 +64,7 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
             process: None,
             fd_store: FdStore::start(node.dir()).map_err(failed)?,
             ended: None,
+            guards: Guards::default(),
         })
     });
     let slots = slots.collect::<Result<Vec<_>, Failure>>()?;
@@ -127,7 +130,7 @@ struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    /// Starts all nodes and serves requests to restart one. Returns only if something fails.
+    /// Starts all nodes and serves requests to restart or kill one. Returns only if something fails.
     async fn run(&mut self) -> Failure {
         match self.begin().await {
             Ok(mut requests) => self.serve(&mut requests).await,
@@ -135,7 +138,7 @@ impl Cluster<'_> {
         }
     }
 
-    async fn begin(&mut self) -> Result<tokio::sync::mpsc::Receiver<Restart>, Failure> {
+    async fn begin(&mut self) -> Result<tokio::sync::mpsc::Receiver<Order>, Failure> {
         let requests = control::listen(self.layout)?;
         say(&format!("starting {} nodes in {}", self.slots.len(), self.layout.dir().display()));
         if let Some(witness) = &mut self.witness {
@@ -163,16 +166,27 @@ impl Cluster<'_> {
         Ok(requests)
     }
 
-    async fn serve(&mut self, requests: &mut tokio::sync::mpsc::Receiver<Restart>) -> Failure {
+    async fn serve(&mut self, requests: &mut tokio::sync::mpsc::Receiver<Order>) -> Failure {
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
                     // An answer that nobody waits for any more is dropped.
-                    Some(Restart { name, reply }) => drop(reply.send(self.restart(&name).await)),
+                    Some(Order { request: Request::Restart(name), reply }) => drop(reply.send(self.restart(&name).await)),
+                    Some(Order { request: Request::Kill(name), reply }) => drop(reply.send(self.kill(&name).await)),
                     None => return Failure::new(Exit::Software, "the control socket ended"),
                 },
-                () = tokio::time::sleep(POLL_INTERVAL) => self.report_ends(),
+                () = tokio::time::sleep(POLL_INTERVAL) => {
+                    self.report_ends();
+                    self.follow_approvals();
+                }
             }
+        }
+    }
+
+    fn follow_approvals(&mut self) {
+        let approvals = newest_approvals(self.layout);
+        for slot in &mut self.slots {
+            slot.guards.follow(slot.node, slot.ended.is_none(), &approvals);
         }
     }
 
@@ -187,6 +201,11 @@ impl Cluster<'_> {
             let end = slot.process.as_ref().and_then(Process::ended);
             if let (Some(End { how, .. }), None) = (end, slot.ended) {
                 slot.ended = Some(Instant::now());
+                if !slot.guards.is_empty() {
+                    slot.guards.kill();
+                    // A killed instance could wait for the mount, and would keep the port that its successor needs.
+                    slot.fd_store.clear();
+                }
                 let (name, dir) = (&slot.node.name, self.layout.dir().display());
                 say(&format!(
                     "{name} ended ({how}); litefs-py dev --dir {dir} restart {name} starts it again"
@@ -195,16 +214,42 @@ impl Cluster<'_> {
         }
     }
 
+    fn index_of(&self, name: &str) -> Result<usize, Failure> {
+        self.slots.iter().position(|slot| slot.node.name == name).ok_or_else(|| {
+            let names: Vec<&str> = self.slots.iter().map(|slot| slot.node.name.as_str()).collect();
+            let why = format!("there is no node {name:?}; the nodes are: {}", names.join(", "));
+            Failure::new(Exit::Usage, why)
+        })
+    }
+
+    async fn kill(&mut self, name: &str) -> Result<u32, Failure> {
+        let process = if let Some(witness) = self.witness.as_mut().filter(|_| name == witness::NAME)
+        {
+            witness.process.as_mut()
+        } else {
+            let index = self.index_of(name)?;
+            self.slots.get_mut(index).and_then(|slot| slot.process.as_mut())
+        };
+        let Some(process) = process.filter(|process| process.ended().is_none()) else {
+            return Err(Failure::new(Exit::Unavailable, format!("{name} is down already")));
+        };
+        process.signal(Signal::KILL);
+        let pid = process.pid;
+        if tokio::time::timeout(KILL_TIMEOUT, process.wait()).await.is_err() {
+            let why =
+                format!("{name} has not ended though it was killed; ps shows what it waits for");
+            return Err(Failure::new(Exit::TryAgain, why));
+        }
+        self.report_ends();
+        Ok(pid)
+    }
+
     async fn restart(&mut self, name: &str) -> Result<u32, Failure> {
         if let Some(witness) = self.witness.as_mut().filter(|_| name == witness::NAME) {
             let pid = witness.start().await?;
             return self.write_ready().map(|()| pid);
         }
-        let Some(index) = self.slots.iter().position(|slot| slot.node.name == name) else {
-            let names: Vec<&str> = self.slots.iter().map(|slot| slot.node.name.as_str()).collect();
-            let why = format!("there is no node {name:?}; the nodes are: {}", names.join(", "));
-            return Err(Failure::new(Exit::Usage, why));
-        };
+        let index = self.index_of(name)?;
         say(&format!("starting {name} again"));
         let Some(slot) = self.slots.get_mut(index) else {
             return Err(Failure::new(Exit::Software, "the node is not in the cluster's list"));
@@ -295,14 +340,11 @@ impl Cluster<'_> {
         ready::write(&self.layout.ready_file(), nodes, self.witness.as_ref())
     }
 
-    /// Sends SIGTERM to all nodes at once, and SIGKILL after the timeout or a second signal.
+    /// Stops everything in order, and sends SIGKILL after the timeout or a second signal.
     async fn stop(&mut self, signals: &mut Signals) {
-        for process in self.processes() {
-            process.signal(Signal::TERM);
-        }
         tokio::select! {
-            ended = tokio::time::timeout(STOP_TIMEOUT, self.until_ended()) => {
-                if ended.is_err() {
+            ended = self.stop_in_order() => {
+                if !ended {
                     say(&format!("not all nodes ended within {STOP_TIMEOUT:?}: killing them"));
                 }
             }
@@ -311,9 +353,36 @@ impl Cluster<'_> {
         for process in self.processes() {
             process.signal(Signal::KILL);
         }
+        for slot in &mut self.slots {
+            slot.guards.kill();
+        }
         detach_all(self.layout);
-        if tokio::time::timeout(KILL_TIMEOUT, self.until_ended()).await.is_err() {
+        let all_ended = async {
+            self.until_ended().await;
+            self.until_guards_ended().await;
+        };
+        if tokio::time::timeout(KILL_TIMEOUT, all_ended).await.is_err() {
             say("not all nodes ended though they were killed; ps shows what they wait for");
+        }
+    }
+
+    /// The applications stop first, because they need their nodes for that. Returns whether the nodes ended in time.
+    async fn stop_in_order(&mut self) -> bool {
+        for slot in &mut self.slots {
+            slot.guards.stop();
+        }
+        if tokio::time::timeout(STOP_TIMEOUT, self.until_guards_ended()).await.is_err() {
+            say(&format!("not all applications ended within {STOP_TIMEOUT:?}"));
+        }
+        for process in self.processes() {
+            process.signal(Signal::TERM);
+        }
+        tokio::time::timeout(STOP_TIMEOUT, self.until_ended()).await.is_ok()
+    }
+
+    async fn until_guards_ended(&mut self) {
+        while !self.slots.iter_mut().all(|slot| slot.guards.have_ended()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -47,7 +47,7 @@ impl Witness {
         let (data, listen) = (self.dir.join("data"), format!("--listen={}", self.address));
         let arguments = vec![NAME.into(), "--data-dir".into(), data.into(), listen.into()];
         let log = self.dir.join("log");
-        let program = NodeProgram { arguments, log: Some(log.clone()) };
+        let program = NodeProgram { arguments, log: Some(log.clone()), applications: None };
         let process = self.process.insert(Process::start(&program, &self.fd_store)?);
         while TcpStream::connect(self.address).await.is_err() {
             if process.ended().is_some() {

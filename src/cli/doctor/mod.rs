@@ -10,7 +10,6 @@ use hyper::Method;
 
 use super::client::{Address, Client, READ_TIMEOUT};
 use super::config_file::load_config;
-use super::dev::Layout;
 use super::output::{json, print, table};
 use super::target::Target;
 use super::{Exit, Failure, block_on, named_files};
@@ -71,7 +70,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 impl Environment {
     fn of(target: &Target) -> Result<Self, Failure> {
-        let path = file(target)?;
+        let path = block_on(target.file())?.unwrap_or_else(|| target.config.clone());
         // A node with a Unix socket is on this machine, and knows its configuration.
         let config = if target.api.as_ref().is_some_and(|api| api.starts_with("unix:")) {
             target.running_config()?
@@ -94,18 +93,6 @@ impl Environment {
         let others = members.into_iter().filter(|(name, _)| *name != config.node.name).collect();
         Ok(Self { config, missing: None, node, others })
     }
-}
-
-/// The configuration file of the node to check.
-fn file(target: &Target) -> Result<PathBuf, Failure> {
-    let Some(dir) = &target.dir else { return Ok(target.config.clone()) };
-    let layout = Layout::open(dir)?;
-    let wanted = |name: &str| target.node.as_ref().is_none_or(|node| node == name);
-    let node = layout.nodes().iter().find(|node| wanted(&node.name));
-    node.map(super::dev::Node::config).ok_or_else(|| {
-        let name = target.node.as_deref().unwrap_or_default();
-        Failure::new(Exit::Usage, format!("{}: there is no node {name:?}", dir.display()))
-    })
 }
 
 impl Running {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::dev::Machine;
 use litefs_py_base::config::{Config, EngineKind, Immutable};
 use litefs_py_base::report::doctor::Check;
 use litefs_py_node::{BareRecord, Protection, aside_of, is_fuse_mounted};
@@ -23,6 +24,7 @@ pub fn inspect(config: &Config, runs: bool) -> Check {
         ),
         Some(BareRecord { hidden: Some(found), .. }) => hides(path, &found),
         Some(record) => protected(
+            config,
             &format!("{} is mounted, and the directory beneath it", path.display()),
             record.protection,
         ),
@@ -94,7 +96,9 @@ fn unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
             format!("{} is empty, and not protected yet", path.display()),
             "the node protects it when it starts; start no application before that",
         ),
-        (protection, _) => protected(&format!("{} is empty, and", path.display()), protection),
+        (protection, _) => {
+            protected(config, &format!("{} is empty, and", path.display()), protection)
+        }
     }
 }
 
@@ -106,7 +110,7 @@ fn hides(path: &Path, found: &str) -> Check {
     )
 }
 
-fn protected(subject: &str, protection: Protection) -> Check {
+fn protected(config: &Config, subject: &str, protection: Protection) -> Check {
     match protection {
         Protection::Immutable => Check::fine(NAME, format!("{subject} is immutable")),
         Protection::ReadOnly => {
@@ -118,6 +122,9 @@ fn protected(subject: &str, protection: Protection) -> Check {
             "programs can write into it between a boot and the node's start; give a container the capability \
              LINUX_IMMUTABLE, and use a file system that supports chattr +i",
         ),
+        Protection::None if Machine::of(config).is_some() => {
+            Check::fine(NAME, format!("{subject} is left writable by litefs-py dev"))
+        }
         Protection::None => Check::warning(
             NAME,
             format!("{subject} is not protected"),

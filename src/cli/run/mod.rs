@@ -100,7 +100,11 @@ pub fn run_guard(
     config: &Config,
     is_outdated: impl Fn() -> bool + Send + Sync + 'static,
 ) -> Result<(), Failure> {
-    logging::init(&config.log)?;
+    if settings.shares_machine {
+        logging::init_plain(config.log.level)?;
+    } else {
+        logging::init(&config.log)?;
+    }
     let (name, node) = (settings.name.clone(), &config.node.name);
     block_on(async {
         let (path, is_outdated) = (format!("/applications/{name}"), Box::new(is_outdated));

@@ -150,6 +150,14 @@ impl Options {
         if has_volumes && is_name { choice.to_owned() } else { normalize(choice) }
     }
 
+    /// A relative --data that does not lead into the mount from the working directory is a path within the mount.
+    pub fn absolute_data(given: &Path, mount: &Path) -> PathBuf {
+        let leads_there = || {
+            resolve(given).zip(resolve(mount)).is_some_and(|(path, mount)| path.starts_with(mount))
+        };
+        if given.is_absolute() || leads_there() { given.to_owned() } else { mount.join(given) }
+    }
+
     fn workload(&self, command: &[OsString]) -> Result<Workload, &'static str> {
         if !self.compose.is_empty() {
             let files = self.compose.iter().map(|file| normalize(file)).collect();
@@ -187,7 +195,9 @@ impl Options {
     fn data(&self, name: &str, config: &Config) -> PathBuf {
         // The name is checked later, and has its own message.
         let named = || config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
-        self.data.clone().unwrap_or_else(named)
+        self.data
+            .as_ref()
+            .map_or_else(named, |given| Self::absolute_data(given, &config.mount.path))
     }
 
     fn settings_at(
@@ -242,6 +252,7 @@ impl Options {
                 whole: self.data_at.as_deref().map(normalize),
             },
             is_defined: false,
+            shares_machine: false,
             listen: self.listen.clone(),
             to: self.to.clone(),
             address: self.address,

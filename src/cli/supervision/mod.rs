@@ -8,5 +8,5 @@ mod process;
 mod restarting;
 
 pub use fd_store::FdStore;
-pub use process::{ChildArgs, End, NodeProgram, Process, run_child};
+pub use process::{ChildArgs, End, NOT_INHERITED, NodeProgram, Process, run_child};
 pub use restarting::run;

@@ -15,13 +15,13 @@ use tokio::sync::{mpsc, watch};
 
 use super::fd_store::{self, FdStore};
 use crate::{Exit, Failure, file_failure};
-use litefs_py_node::MOUNT_DESCRIPTOR;
+use litefs_py_node::{DEV_APPLICATIONS_VARIABLE, MOUNT_DESCRIPTOR};
 
 /// Another program to run as the nodes: for tests of this supervisor.
 const PROGRAM_VARIABLE: &str = "LITEFS_PY_DEV_NODE_PROGRAM";
 
 /// These variables from systemd are meant for this process, and not for the nodes (`sd_notify(3)`).
-const NOT_INHERITED: [&str; 4] =
+pub const NOT_INHERITED: [&str; 4] =
     ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "JOURNAL_STREAM"];
 
 /// How much of the end of a log is shown, in bytes and lines.
@@ -47,11 +47,17 @@ pub struct NodeProgram {
     pub arguments: Vec<OsString>,
     /// The file for its output. With `None`, it inherits the output of this process.
     pub log: Option<PathBuf>,
+    /// The directory in which `litefs-py dev` keeps the logs of the node's applications.
+    pub applications: Option<PathBuf>,
 }
 
 impl NodeProgram {
     pub fn node(config: &Path, log: Option<PathBuf>) -> Self {
-        Self { arguments: vec!["node".into(), "--config".into(), config.into()], log }
+        Self {
+            arguments: vec!["node".into(), "--config".into(), config.into()],
+            log,
+            applications: None,
+        }
     }
 }
 
@@ -161,6 +167,7 @@ impl Process {
             command.env_remove(variable);
         }
         command
+            .envs(node.applications.iter().map(|path| (DEV_APPLICATIONS_VARIABLE, path)))
             .env("NOTIFY_SOCKET", &fd_store.address)
             .env("FDSTORE", fd_store::DESCRIPTORS_MAX.to_string());
         let child = command.spawn().map_err(|error| failed(&error))?;

@@ -91,7 +91,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let machine = Machine {
         name: config.node.name,
         data_dir: config.data_dir,
-        target: Target::of(&args.config),
+        target: Target::of(&litefs_py_guard::normalize(&args.config)),
         timeout: args.timeout,
     };
     let held = Turn::read(&machine.data_dir).map_err(|error| machine.turn_failure(&error))?;

@@ -15,7 +15,7 @@ use crate::gaps::written_files;
 use crate::health::{Condition, first_in_use};
 use crate::payload::{Kind, Payload};
 use crate::places::Place;
-use crate::settings::{Settings, Workload};
+use crate::settings::Settings;
 use crate::tool;
 use litefs_py_base::durable;
 use litefs_py_base::procfs::{pids, program_of};
@@ -242,7 +242,8 @@ impl Adoption {
         &self.settings
     }
 
-    pub fn is_command(&self) -> bool {
-        matches!(self.settings.workload, Workload::Command(_))
+    /// Whether it is a command without directories of its own, so that nothing has to be stopped or copied.
+    pub fn is_plain(&self) -> bool {
+        self.payload.is_plain()
     }
 }

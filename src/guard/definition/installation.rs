@@ -27,6 +27,7 @@ const APPROVAL_FILE: &str = "approval.json";
 pub struct Installation {
     name: String,
     directory: PathBuf,
+    has_service: bool,
 }
 
 fn units_of(definition: &Definition) -> Option<Units> {
@@ -60,7 +61,12 @@ impl ProjectCopy {
 
 impl Installation {
     pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), directory: Path::new(ROOT).join(name) }
+        Self { name: name.to_owned(), directory: Path::new(ROOT).join(name), has_service: true }
+    }
+
+    /// An installation below `root` that touches nothing else on the machine. The caller runs its guard.
+    pub fn without_service(root: &Path, name: &str) -> Self {
+        Self { name: name.to_owned(), directory: root.join(name), has_service: false }
     }
 
     pub(super) fn project_directory(&self) -> PathBuf {
@@ -93,7 +99,7 @@ impl Installation {
         }
         let new = approval.definition.as_ref().map(|id| store.read(id)).transpose()?;
         let unit_file = Path::new(UNITS).join(self.unit());
-        if unit_file.exists() {
+        if self.has_service && unit_file.exists() {
             systemctl(&["stop", "--", &self.unit()])
                 .map_err(GuardError::system("stop the guard"))?;
         }
@@ -102,9 +108,11 @@ impl Installation {
                 .map_err(GuardError::system("remove the application"))?;
         }
         let Some(new) = new else {
-            // It is missing if no guard has run since the boot.
-            let _ = fs::remove_file(unit_file);
-            remove_tree(&guard_directory(&self.name))?;
+            if self.has_service {
+                // It is missing if no guard has run since the boot.
+                let _ = fs::remove_file(unit_file);
+                remove_tree(&guard_directory(&self.name))?;
+            }
             return remove_tree(&self.directory);
         };
         let write = |name: &str, bytes: serde_json::Result<Vec<u8>>| {

@@ -1,4 +1,4 @@
-//! Reads an application's log from this machine's journal.
+//! Reads an application's log from this machine's journal, or from the file that `litefs-py dev` keeps in its place.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,6 +9,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use super::log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
 use super::messages::unavailable;
 use litefs_py_base::applications::{
     ApplicationError, ApplicationLog, GUARDS_DIRECTORY, LOG_UNITS_FILE, LogLine, LogRequest,
@@ -18,8 +19,8 @@ use litefs_py_base::applications::{
 pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A longer line is cut, and an answer ends when its lines have this size together.
-const LINE_BYTES_MAX: usize = 8 << 10;
-const ANSWER_BYTES_MAX: usize = 128 << 10;
+pub(super) const LINE_BYTES_MAX: usize = 8 << 10;
+pub(super) const ANSWER_BYTES_MAX: usize = 128 << 10;
 
 /// One entry in the JSON format of journalctl(1).
 #[derive(Deserialize)]
@@ -56,6 +57,16 @@ impl Entry {
 pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, ApplicationError> {
     if !is_valid_name(name) {
         return Err(ApplicationError::Unknown(name.to_owned()));
+    }
+    if let Some(directory) = std::env::var_os(DEV_APPLICATIONS_VARIABLE) {
+        let file = LogFile::in_directory(&Path::new(&directory).join(name));
+        let request = request.clone();
+        let read = tokio::task::spawn_blocking(move || file.read(&request)).await;
+        let read = read.unwrap_or_else(|error| Err(error.into()));
+        let log = read.map_err(|error| unavailable(&format!("cannot read the log: {error}")))?;
+        if log.is_kept {
+            return Ok(log);
+        }
     }
     let list = Path::new(GUARDS_DIRECTORY).join(name).join(LOG_UNITS_FILE);
     let units = tokio::fs::read_to_string(list).await.unwrap_or_default();

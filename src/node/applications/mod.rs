@@ -9,6 +9,7 @@ mod guards;
 mod journal;
 mod leader;
 mod leadership;
+mod log_file;
 mod machines;
 mod messages;
 mod service;
@@ -16,6 +17,7 @@ mod spare_connections;
 mod status;
 mod tunnels;
 
+pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use machines::{ApprovalsCall, LogCall};
 pub use messages::ApplicationsCall;
 pub use service::ApplicationService;

@@ -1,0 +1,98 @@
+//! Reads a path on the mount, which all commands take in the same two forms: `shop/app.db` and `/litefs/shop/app.db`.
+
+use std::path::{Component, Path, PathBuf};
+
+use super::dev::Machine;
+use super::target::Target;
+use super::{Exit, Failure};
+use litefs_py_base::DatabaseName;
+use litefs_py_guard::normalize;
+
+/// The path relative to the mount. It is empty for the top directory.
+pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
+    let wrong = |why: &str| {
+        let advice = "write it as it is within the mount, such as shop/app.db";
+        Failure::new(Exit::Usage, format!("the path {:?} {why}; {advice}", given.to_string_lossy()))
+    };
+    if given.as_os_str().is_empty() {
+        return Err(wrong("is empty"));
+    }
+    if given.components().any(|part| part == Component::ParentDir) {
+        return Err(wrong("has .. in it"));
+    }
+    let path = if given.is_absolute() && given != Path::new("/") {
+        let config = target.settings().map_err(|failure| {
+            wrong(&format!("is absolute, and the mount is unknown ({})", failure.message))
+        })?;
+        let mounts = Machine::of(&config).map_or(vec![config.mount.path], |dev| dev.mounts);
+        below_any(given, &mounts).ok_or_else(|| wrong("is not on the mount"))?
+    } else {
+        on_dev_mount(given, target).unwrap_or_else(|| given.to_owned())
+    };
+    Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
+}
+
+/// The name of the database at this path.
+pub fn database(given: &Path, target: &Target) -> Result<DatabaseName, Failure> {
+    let wrong = |why: String| Failure::new(Exit::Usage, why);
+    let name = within(given, target)?.into_os_string().into_string();
+    let name = name.map_err(|_| wrong(format!("the name {} is not UTF-8", given.display())))?;
+    DatabaseName::of_path(name).map_err(|error| wrong(error.to_string()))
+}
+
+/// With `--dir demo`, the user sees a database at `demo/n1/mount/app.db`.
+fn on_dev_mount(given: &Path, target: &Target) -> Option<PathBuf> {
+    let dir = target.dir.as_ref()?;
+    let mounts = super::dev::Layout::open(dir).ok()?.mounts();
+    let is_in_mount = below_any(&normalize(Path::new(".")), &mounts).is_some();
+    below_any(&normalize(given), &mounts).filter(|_| !is_in_mount)
+}
+
+/// It follows the symbolic links that lead to a mount, and never looks into the mount, which may hang.
+fn below_any(path: &Path, mounts: &[PathBuf]) -> Option<PathBuf> {
+    let plain = mounts.iter().find_map(|mount| path.strip_prefix(mount).ok());
+    if plain.is_some() {
+        return plain.map(Path::to_owned);
+    }
+    let mut reached = PathBuf::new();
+    let mut rest = path.components();
+    while !mounts.contains(&reached) {
+        reached.push(rest.next()?);
+        if !mounts.contains(&reached) {
+            reached = reached.canonicalize().ok()?;
+        }
+    }
+    Some(rest.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use litefs_py_base::config::{example, show};
+
+    use super::*;
+
+    #[test]
+    fn a_database_has_one_name_however_its_path_is_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path().canonicalize().unwrap();
+        let mut config = example();
+        config.mount.path = top.join("mount");
+        config.api.socket = top.join("api.sock");
+        std::fs::write(top.join("config.yml"), show(&config).unwrap()).unwrap();
+        std::os::unix::fs::symlink(&top, top.join("link")).unwrap();
+        let target = Target::of(&top.join("config.yml"));
+        let (whole, linked) = (top.join("mount/shop/app.db"), top.join("link/mount/shop/app.db"));
+        for path in [Path::new("shop/app.db"), Path::new("./shop//app.db"), &whole, &linked] {
+            assert_eq!(database(path, &target).unwrap().as_str(), "shop/app.db", "{path:?}");
+        }
+        for (path, why) in [
+            (top.join("mountain/app.db"), "is not on the mount"),
+            (top.join("mount/../app.db"), "has .. in it"),
+            (top.join("mount"), "cannot be empty"),
+            ("app.db-wal".into(), "belongs to SQLite"),
+        ] {
+            let failure = database(&path, &target).unwrap_err();
+            assert!(failure.exit == Exit::Usage && failure.message.contains(why), "{failure}");
+        }
+    }
+}
