@@ -20,7 +20,7 @@ from harness.event_stream import Receiver
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 # Commands that the manual names, but --help does not list.
-HIDDEN = ["config docs"]
+HIDDEN = ["config docs", "app serve", "apply-seed", "cleanup", "man"]
 
 
 def run(*command):
@@ -39,7 +39,7 @@ def run(*command):
 
 # Commands
 
-SECTION = re.compile(r"^([A-Z][a-z]+):(?: |$)")
+SECTION = re.compile(r"^([A-Z][a-z ]+):(?: |$)")
 ENTRY = re.compile(r"^ {2,6}(\S.*?)(?: {2,}|$)(.*)")
 NOTE = re.compile(r"\[(possible values|default|env|aliases|short aliases): ([^\]]*)\]")
 
@@ -57,6 +57,11 @@ def help_entries(text):
     return found
 
 
+def has(program, command):
+    """An earlier release lacks some of the hidden commands."""
+    return not subprocess.run([program, *command.split(), "-h"], capture_output=True).returncode
+
+
 def commands(program, of=""):
     """Commands, and their arguments and flags with short forms, values, choices, defaults and variables."""
     text = run(program, *of.split(), "-h")
@@ -72,7 +77,8 @@ def commands(program, of=""):
             facts["default"] = notes["default"]
         if "env" in notes:
             facts["variable"] = notes["env"].partition("=")[0]
-        if section == "Commands" and what != "help":
+        # The program's own help has several groups of commands.
+        if section not in ("Usage", "Arguments", "Options", "Examples") and what != "help":
             below.append(f"{of} {what}".strip())
         elif section == "Arguments":
             facts["required"] = what.startswith("<")
@@ -87,7 +93,7 @@ def commands(program, of=""):
             value = "<" in what
             facts["required"] = value and f" {flag} <" in re.sub(r"\[[^\]]*\]", "", usage)
             found[f"{name} {flag}"] = {"short": short and short[0], "value": value, **facts}
-    below += [one for one in HIDDEN if one.rpartition(" ")[0] == of and of]
+    below += [one for one in HIDDEN if one.rpartition(" ")[0] == of and has(program, one)]
     for one in below:
         found |= commands(program, one)
     return found

@@ -8,6 +8,7 @@ It asks target/debug/litefs-py, or the program that LITEFS_PY names. A test comp
 import os
 import re
 import subprocess
+import textwrap
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -36,9 +37,17 @@ The exit codes are those of sysexits(3). A command that succeeds exits with 0.
 | 77 | Permission was denied. |
 | 78 | The configuration is wrong. |
 """
+PATHS = """## Paths
+
+Name a database, a file or a directory of the mount by its full path, such as `/litefs/shop/app.db`, or relative to the mount,
+such as `shop/app.db`. With `--dir`, a path through any node's mount works too, such as `demo/n2/mount/shop/app.db`. All other
+paths are relative to the working directory.
+"""
 # Most commands have all of these, so the page describes them once.
 NODE_OPTIONS = ["--config", "--api", "--token-file", "--dir", "--node"]
-SECTION = re.compile(r"([A-Z][a-z]+):$")
+# The help does not list these, because only the systemd units and the packaging call them.
+OF_THE_UNITS = ["apply-seed", "app serve", "cleanup", "man"]
+SECTION = re.compile(r"([A-Z][a-z ]+):$")
 ENTRY = re.compile(r" {2,6}(\S.*?)(?: {2,}(.*))?$")
 
 
@@ -50,6 +59,7 @@ class Help:
     about: str
     usage: str
     sections: dict[str, list[list[str]]] = field(default_factory=dict)
+    examples: str = ""
 
 
 def read_help(program: str, name: str) -> Help:
@@ -64,20 +74,22 @@ def read_help(program: str, name: str) -> Help:
         check=True,
     ).stdout
     about, _, rest = text.partition("\n\nUsage: ")
+    rest, _, examples = rest.partition("\nExamples:\n")
     usage, *lines = rest.splitlines()
     found = Help(name, about, "litefs-py " + usage.partition(" ")[2])
+    found.examples = textwrap.dedent(examples)
     entries: list[list[str]] = []
     for line in lines:
         if section := SECTION.match(line):
             entries = found.sections.setdefault(section[1], [])
         elif entry := ENTRY.match(line):
             entries.append([entry[1], entry[2] or ""])
-        elif entries and line.strip():
+        elif entries and line.startswith(" "):
             entries[-1][1] = f"{entries[-1][1]} {line.strip()}".strip()
     return found
 
 
-def all_commands(program: str, name: str = "litefs-py") -> list[Help]:
+def all_commands(program: str, name: str) -> list[Help]:
     found = [read_help(program, name)]
     for below, _ in found[0].sections.get("Commands", []):
         if below != "help":
@@ -100,17 +112,24 @@ def describe(command: Help, node_options: list[list[str]]) -> str:
         for entry in command.sections.get("Options", [])
         if not entry[0].endswith(("--help", "--version"))
     ]
-    parts = [f"## {command.name}", f"{command.about}.", f"Usage: `{command.usage}`"]
+    parts = [f"### {command.name}", f"{command.about}.", f"Usage: `{command.usage}`"]
     if all(entry in options for entry in node_options):
         options = [entry for entry in options if entry not in node_options]
         parts[-1] += ". It takes the [options that choose a node](#choosing-a-node)."
     parts.append(option_list(command.sections.get("Arguments", []) + options))
+    if command.examples:
+        parts.append(f"```sh\n{command.examples}```")
     return "\n\n".join(part for part in parts if part)
 
 
 def page(program: str) -> str:
-    _, *commands = all_commands(program)
-    status = next(command for command in commands if command.name == "litefs-py status")
+    groups = {
+        title: [name for name, _ in entries]
+        for title, entries in read_help(program, "litefs-py").sections.items()
+        if title != "Options"
+    }
+    groups["Commands that the units and the packaging call"] = OF_THE_UNITS
+    status = read_help(program, "litefs-py status")
     node_options = [
         entry for entry in status.sections["Options"] if entry[0].split()[0] in NODE_OPTIONS
     ]
@@ -118,8 +137,13 @@ def page(program: str) -> str:
         "## Choosing a node\n\nA command talks to the node on the same machine, through its Unix socket. "
         "These options choose another node.\n\n" + option_list(node_options)
     )
-    described = [describe(command, node_options) for command in commands]
-    return "\n\n".join([HEAD.rstrip(), choosing, *described]) + "\n"
+    parts = [HEAD.rstrip(), choosing, PATHS.rstrip()]
+    for title, names in groups.items():
+        parts.append(f"## {title}")
+        for name in names:
+            commands = all_commands(program, f"litefs-py {name}")
+            parts += [describe(command, node_options) for command in commands]
+    return "\n\n".join(parts) + "\n"
 
 
 if __name__ == "__main__":
