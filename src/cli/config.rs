@@ -208,6 +208,15 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
     diff(target, false).await
 }
 
+/// A value as `config set` takes it. The entries of a list, such as backup targets, show only what is set.
+fn shown(value: &Value) -> String {
+    let mut value = value.clone();
+    for entry in value.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+        entry.retain(|_, field| !field.is_null());
+    }
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
 /// A setting that differs from the file.
 #[derive(Debug, serde::Serialize)]
 struct Differing {
@@ -249,7 +258,6 @@ async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
     if differing.is_empty() {
         return Ok("the running settings match the file\n".to_owned());
     }
-    let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let rows: Vec<_> = differing
         .iter()
         .map(|one| [one.key.clone(), shown(&one.file), shown(&one.running), one.why.to_owned()])

@@ -14,7 +14,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
     ("Other commands", &["run", "native", "openapi", "completions"]),
 ];
 
-/// By command. tests/cluster/test_help.py runs them. A line has at most 78 characters, so that a terminal breaks none.
+/// By command. tests/cluster/test_command_line.py runs them. A line has at most 78 characters, so that a terminal breaks none.
 pub const EXAMPLES: [(&str, &str); 23] = [
     (
         "status",
@@ -72,7 +72,7 @@ litefs-py app remove web --copy-to ./web",
     ),
     (
         "backup",
-        "# Turn the backup on
+        "# Turn the backup on, into a directory that exists
 litefs-py config set backup.targets file:///mnt/backup
 # Wait until it has everything, and see how it is doing
 litefs-py backup now

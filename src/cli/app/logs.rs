@@ -85,8 +85,17 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     block_on(async {
         let (client, name) = (args.target.client().await?, &args.name);
         let status: Status = client.get("/cluster").await?;
-        let mut machines =
-            status.members.iter().map(|it| (it.name.clone(), Machine::default())).collect();
+        let mut machines = BTreeMap::new();
+        for member in &status.members {
+            if !member.reachable {
+                tell(&format!(
+                    "warning: the lines of {} are missing: it cannot be reached",
+                    member.name
+                ));
+            }
+            let machine = Machine { is_failing: !member.reachable, ..Machine::default() };
+            machines.insert(member.name.clone(), machine);
+        }
         let mut lines = read(&client, args, &mut machines).await?;
         if !machines.values().any(|machine| machine.is_kept) {
             let why = if status.applications.iter().any(|one| one.name == *name) {

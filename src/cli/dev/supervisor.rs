@@ -241,6 +241,19 @@ impl Cluster<'_> {
             return Err(Failure::new(Exit::TryAgain, why));
         }
         self.report_ends();
+        // A guard that is still dying would reset the next client's connection.
+        let guards_ended = async {
+            while self
+                .slots
+                .iter_mut()
+                .any(|slot| slot.ended.is_some() && !slot.guards.have_ended())
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(KILL_TIMEOUT, guards_ended).await.is_err() {
+            say(&format!("a process of an application on {name} has not ended"));
+        }
         Ok(pid)
     }
 
