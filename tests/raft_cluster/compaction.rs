@@ -12,12 +12,11 @@ const SMALL: Compaction = Compaction { after: 1 << 30, keep: 4_000, most: 40_000
 async fn a_compacted_node_starts_again() {
     let mut world = World::new(1, 1);
     world.compaction = SMALL;
-    world.start(NodeId(1)).await;
-    let leader = world.leader().await;
+    let (mut world, leader) = world.started().await;
     let mut expected = 0;
     for round in 0..3 {
         for _ in 0..100 {
-            world.write(leader, "a.db", 500).await;
+            world.write("a.db", 500).await;
             expected += 500;
         }
         world.node(leader).compact().await.unwrap();
@@ -29,7 +28,7 @@ async fn a_compacted_node_starts_again() {
         let durable_to = world.running[&leader].replica.inner.lock().unwrap().durable_to;
         assert!(durable_to.index >= status.purged.unwrap().index);
         for _ in 0..10 {
-            world.write(leader, "a.db", 50).await;
+            world.write("a.db", 50).await;
             expected += 50;
         }
         world.kill(leader).await;
@@ -51,17 +50,14 @@ async fn a_compacted_node_starts_again() {
 async fn a_node_too_far_behind_gets_a_snapshot() {
     let mut world = World::new(3, 3);
     world.compaction = SMALL;
-    for id in 1..=3 {
-        world.start(NodeId(id)).await;
-    }
-    let leader = world.leader().await;
-    world.write(leader, "a.db", 100).await;
+    let (mut world, leader) = world.started().await;
+    world.write("a.db", 100).await;
     world.converged(leader).await;
     let behind = NodeId(leader.0 % 3 + 1);
     world.kill(behind).await;
     for _ in 0..100 {
-        world.write(leader, "a.db", 1_000).await;
-        world.write(leader, "b.db", 3_000).await;
+        world.write("a.db", 1_000).await;
+        world.write("b.db", 3_000).await;
     }
     // The log is kept for an absent node only up to `most`.
     world.node(leader).compact().await.unwrap();
@@ -70,7 +66,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     })
     .await;
     for _ in 0..3 {
-        world.write(leader, "a.db", 10).await;
+        world.write("a.db", 10).await;
     }
     world.start(behind).await;
     world.converged(leader).await;
@@ -82,7 +78,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     .await;
     // And it starts again from what was installed.
     world.kill(behind).await;
-    world.write(leader, "b.db", 10).await;
+    world.write("b.db", 10).await;
     world.start(behind).await;
     world.converged(leader).await;
     assert_eq!(world.running[&behind].replica.inner.lock().unwrap().snapshots, 0);
@@ -93,12 +89,10 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
 async fn a_new_node_gets_large_databases() {
     let mut world = World::new(1, 2);
     world.compaction = Compaction { keep: 1, most: 1, ..SMALL };
-    world.start(NodeId(1)).await;
-    let leader = world.leader().await;
+    let (mut world, leader) = world.started().await;
     for name in ["a.db", DatabaseName::TREE, "c.db"] {
-        world.write(leader, name, 3_000_000).await;
+        world.write(name, 3_000_000).await;
     }
-    // A slow write is proposed again, and such a duplicate may be applied after the first compaction.
     until("a purged log", || async {
         world.node(leader).compact().await.unwrap();
         (world.node(leader).status().log_bytes < 4_000_000).then_some(())

@@ -12,10 +12,7 @@ use crate::world::{World, until};
 async fn followers_fetch_staged_files() {
     let mut world = World::new(3, 3);
     world.compaction = Compaction { after: 1 << 30, keep: 1, most: 1 };
-    for id in 1..=3 {
-        world.start(NodeId(id)).await;
-    }
-    let leader = world.leader().await;
+    let (mut world, leader) = world.started().await;
     let bytes: Vec<u8> = (0..5_000_000_u32).map(|i| (i / 1000) as u8).collect();
     let term = world.node(leader).leadership().borrow().term;
 
@@ -37,8 +34,8 @@ async fn followers_fetch_staged_files() {
 
     // The file is removed with the last entry that refers to it.
     world.node(leader).compact().await.unwrap();
-    world.write(leader, "a.db", 10).await;
-    world.write(leader, "a.db", 10).await;
+    world.write("a.db", 10).await;
+    world.write("a.db", 10).await;
     world.converged(leader).await;
     until("the staged file gone", || async {
         world.node(leader).compact().await.unwrap();
@@ -60,7 +57,6 @@ async fn large_commit_without_a_node() -> (World, NodeId, NodeId) {
     // The purge comes earlier, so it has to leave the file.
     world.retention = Duration::from_secs(3);
     let (mut world, leader) = world.started().await;
-    world.converged(leader).await;
     let absent = NodeId(leader.0 % 3 + 1);
     world.kill(absent).await;
     let name = stage(&world.running[&leader].staged, &vec![7; 500_000]).unwrap();
@@ -97,9 +93,14 @@ async fn a_large_transaction_frees_its_space_without_further_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_transaction_frees_its_space_after_a_restart() {
     let (mut world, leader, absent) = large_commit_without_a_node().await;
-    world.kill(leader).await;
-    world.start(leader).await;
-    world.start(absent).await;
+    let other = NodeId(absent.0 % 3 + 1);
+    for id in [other, leader] {
+        world.kill(id).await;
+    }
+    world.use_default_timers();
+    for id in [leader, other, absent] {
+        world.start(id).await;
+    }
     world.converged(world.leader().await).await;
     until_nothing_is_staged(&world).await;
 }

@@ -1,6 +1,9 @@
 //! A small cluster that tests can start, stop and query.
+//!
+//! Node 1 is elected at the start. No timer begins another election or ends a lease, however slow the machine is, unless a
+//! test asks for [`World::use_default_timers`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -27,6 +30,8 @@ use crate::replica::{Database, TestReplica};
 /// A generous timeout, which allows for a busy machine.
 pub const SOON: Duration = Duration::from_mins(1);
 
+const NEVER: (Duration, Duration) = (Duration::from_mins(30), Duration::from_hours(1));
+
 pub struct Running {
     pub node: RaftNode,
     pub replica: Arc<TestReplica>,
@@ -46,7 +51,9 @@ pub struct World {
     /// How long a staged file stays that no entry refers to.
     pub retention: Duration,
     /// The election timeout is a random time between these two.
-    pub election: (Duration, Duration),
+    election: (Duration, Duration),
+    /// The nodes that have never run.
+    newcomers: BTreeSet<NodeId>,
     /// The number of initial members.
     first: usize,
     pub sequence: u64,
@@ -89,12 +96,13 @@ impl World {
         Self {
             ca,
             folders: folders.collect(),
+            newcomers: peers.iter().map(|peer| peer.id).collect(),
             peers,
             running: BTreeMap::new(),
             durable: BTreeMap::new(),
             compaction: Compaction::default(),
             retention: Duration::ZERO,
-            election: RaftConfig::new(NodeId(1), Path::new("")).election,
+            election: NEVER,
             first,
             sequence: 0,
         }
@@ -105,14 +113,30 @@ impl World {
         Self::new(3, 3).started().await
     }
 
-    /// Starts all nodes, and returns them with their leader.
-    pub async fn started(self) -> (Self, NodeId) {
-        let mut world = self;
-        for id in 1..=3 {
-            world.start(NodeId(id)).await;
+    /// Starts the initial members, and returns them with their leader.
+    pub async fn started(mut self) -> (Self, NodeId) {
+        let ids: Vec<_> = self.peers.iter().take(self.first).map(|peer| peer.id).collect();
+        for id in &ids {
+            self.start_held(*id).await;
         }
-        let leader = world.leader().await;
-        (world, leader)
+        // A node votes only for a candidate that it reaches.
+        until("all connections", || async {
+            let mut pairs = ids.iter().flat_map(|a| ids.iter().map(move |b| (a, b)));
+            let is_up = |a, b| self.running[a].mesh.peer_state(b) == Some(PeerEventKind::Up);
+            pairs.all(|(a, b)| a == b || is_up(a, *b)).then_some(())
+        })
+        .await;
+        for id in ids {
+            self.node(id).begin().await.unwrap();
+        }
+        let leader = self.leader().await;
+        self.converged(leader).await;
+        (self, leader)
+    }
+
+    /// The nodes that are started from now on elect a leader by themselves. On a busy machine they may do so at any time.
+    pub fn use_default_timers(&mut self) {
+        self.election = RaftConfig::new(NodeId(1), Path::new("")).election;
     }
 
     pub fn member(&self, id: NodeId) -> Member {
@@ -121,6 +145,11 @@ impl World {
     }
 
     pub async fn start(&mut self, id: NodeId) {
+        self.start_held(id).await;
+        self.node(id).begin().await.unwrap();
+    }
+
+    async fn start_held(&mut self, id: NodeId) {
         let me = self.peers.iter().find(|peer| peer.id == id).unwrap().clone();
         let mesh = Mesh::new(MeshConfig {
             cluster: "test".into(),
@@ -138,10 +167,14 @@ impl World {
         let members = self.peers.iter().take(self.first);
         let members: BTreeMap<_, _> = members.map(|peer| (peer.id, self.member(peer.id))).collect();
         let others = members.keys().copied().filter(|peer| *peer != id).collect();
+        let newcomer = self.newcomers.remove(&id);
         let config = RaftConfig {
-            bootstrap: (id.0 <= self.first as u64).then_some(members),
+            bootstrap: (newcomer && id.0 == 1).then_some(members),
+            newcomer,
+            waits: true,
             peers: others,
-            log: LogConfig { segment: 1 << 16, ..LogConfig::default() },
+            // A thread that prepares files would outlive its node.
+            log: LogConfig { segment: 1 << 16, background: false, ..LogConfig::default() },
             compaction: self.compaction,
             election: self.election,
             on_fatal: Arc::new(|why| println!("FATAL: {why}")),
@@ -205,11 +238,12 @@ impl World {
         &self.running[&id].node
     }
 
-    /// Waits for a leader that knows everything that is committed.
+    /// Waits until the newest term has a leader that knows everything that is committed.
     pub async fn leader(&self) -> NodeId {
         until("a leader", || async {
-            let leads = |running: &Running| running.node.leadership().borrow().first_entry_applied;
-            self.running.iter().find(|(_, running)| leads(running)).map(|(id, _)| *id)
+            let all = self.running.iter().map(|(id, one)| (*id, *one.node.leadership().borrow()));
+            let (id, newest) = all.max_by_key(|(_, now)| (now.term, now.me_leading))?;
+            newest.first_entry_applied.then_some(id)
         })
         .await
     }
@@ -252,25 +286,18 @@ impl World {
         }
     }
 
-    /// Commits this many bytes, and waits until the leader has applied them. On a busy machine a leader may lose its
-    /// quorum and refuse the proposal, so it is retried (Rule 5).
-    pub async fn write(&mut self, leader: NodeId, name: &str, bytes: usize) -> EntryId {
-        let leads = self.node(leader).leadership().borrow().first_entry_applied;
-        let mut leader = if leads { leader } else { self.leader().await };
-        let fill = self.sequence as u8;
-        let payload = Payload::Inline(Bytes::from(vec![fill; bytes]));
-        let command = self.commit(leader, name, payload);
-        let written = async {
-            loop {
-                let term = self.node(leader).leadership().borrow().term;
-                let proposed = self.propose(leader, term, command.clone());
-                if let Ok(Ok(entry)) = timeout(Duration::from_secs(1), proposed).await {
-                    return entry;
-                }
-                leader = self.leader().await;
-            }
-        };
-        timeout(SOON, written).await.expect("a proposal in time")
+    /// Commits this many bytes, and waits until the leader has applied them.
+    pub async fn write(&mut self, name: &str, bytes: usize) -> EntryId {
+        let payload = Payload::Inline(Bytes::from(vec![self.sequence as u8; bytes]));
+        let command = self.commit(self.leader().await, name, payload);
+        // With the default timers a leader can be replaced, or refuse a proposal, which is then repeated (Rule 5).
+        let patience = if self.election == NEVER { SOON } else { Duration::from_secs(1) };
+        until("a commit", || async {
+            let leader = self.leader().await;
+            let term = self.node(leader).leadership().borrow().term;
+            timeout(patience, self.propose(leader, term, command.clone())).await.ok()?.ok()
+        })
+        .await
     }
 
     /// Waits until all running nodes hold the same as the leader.

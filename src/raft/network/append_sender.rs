@@ -133,7 +133,7 @@ async fn try_shortcut(
     for candidate in candidates {
         let frame = timeout(SILENCE_MAX, stream.receiver.receive()).await.map_err(|_| silent())?;
         if let AppendReply::Appended(WireAppended::Success) = reply(frame?)? {
-            shortcut.note_acknowledged(candidate);
+            shortcut.note_acknowledged(candidate, Instant::now());
         }
     }
     Ok(())
@@ -203,7 +203,7 @@ where
                     }
                 }
                 request = next(&mut self.input), if takes_more && self.input.is_some() => match request {
-                    Some(mut request) => match self.shortcut.answer(&mut request) {
+                    Some(mut request) => match self.shortcut.answer(&mut request, Instant::now()) {
                         Some(last) => return Ok(Some(Ok(Some(last)))),
                         None => self.pass(stream, request).await?,
                     },

@@ -35,15 +35,18 @@ impl Shortcut {
     }
 
     /// The follower has this entry of the leader's log on its disk, and so has all earlier ones (Raft paper, §5.3).
-    pub fn note_acknowledged(&mut self, entry: EntryId) {
-        self.acknowledged.get_or_insert((entry.index, Instant::now()));
+    pub fn note_acknowledged(&mut self, entry: EntryId, now: Instant) {
+        self.acknowledged.get_or_insert((entry.index, now));
     }
 
     /// Returns the last entry of the request if the follower is known to have it. The first other request ends the
     /// shortcut, and loses the entries that the follower has.
-    pub fn answer(&mut self, request: &mut AppendEntriesRequest<Types>) -> Option<LogId> {
-        let (acknowledged, at) =
-            self.acknowledged.take().filter(|(_, at)| at.elapsed() < AGE_MAX)?;
+    pub fn answer(
+        &mut self,
+        request: &mut AppendEntriesRequest<Types>,
+        now: Instant,
+    ) -> Option<LogId> {
+        let (acknowledged, at) = self.acknowledged.take().filter(|(_, at)| now < *at + AGE_MAX)?;
         let last = request.entries.last()?.log_id;
         if last.index <= acknowledged {
             self.acknowledged = Some((acknowledged, at));
@@ -69,15 +72,16 @@ mod tests {
         AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None }
     }
 
-    fn is_answered(shortcut: &mut Shortcut, index: u64) -> bool {
-        shortcut.answer(&mut probe(index..=index)).is_some_and(|last| last.index == index)
+    fn is_answered(shortcut: &mut Shortcut, index: u64, now: Instant) -> bool {
+        shortcut.answer(&mut probe(index..=index), now).is_some_and(|last| last.index == index)
     }
 
     #[test]
     fn a_probe_continues_after_the_acknowledged_entry() {
         let (mut shortcut, mut request) = (Shortcut::default(), probe(50..=98));
-        shortcut.note_acknowledged(EntryId { term: 1, index: 96 });
-        assert_eq!(shortcut.answer(&mut request), None);
+        let now = Instant::now();
+        shortcut.note_acknowledged(EntryId { term: 1, index: 96 }, now);
+        assert_eq!(shortcut.answer(&mut request, now), None);
         assert_eq!(request.prev_log_id.map(|id| id.index), Some(96));
         assert!(request.entries.iter().map(|entry| entry.log_id.index).eq([97, 98]));
     }
@@ -86,13 +90,17 @@ mod tests {
     #[test]
     fn only_probes_up_to_the_acknowledged_entry_are_answered() {
         let mut shortcut = Shortcut::default();
-        assert!(!is_answered(&mut shortcut, 1));
+        let now = Instant::now();
+        assert!(!is_answered(&mut shortcut, 1, now));
         for index in [96, 92] {
-            shortcut.note_acknowledged(EntryId { term: 1, index });
+            shortcut.note_acknowledged(EntryId { term: 1, index }, now);
         }
-        let answered = [50, 96, 97, 50].map(|index| is_answered(&mut shortcut, index));
+        let answered = [50, 96, 97, 50].map(|index| is_answered(&mut shortcut, index, now));
         assert_eq!(answered, [true, true, false, false]);
-        shortcut.acknowledged = Instant::now().checked_sub(AGE_MAX).map(|at| (96, at));
-        assert!(!is_answered(&mut shortcut, 50), "the follower may have lost its log since");
+        shortcut.note_acknowledged(EntryId { term: 1, index: 96 }, now);
+        assert!(
+            !is_answered(&mut shortcut, 50, now + AGE_MAX),
+            "the follower may have lost its log since"
+        );
     }
 }

@@ -17,6 +17,10 @@ use super::*;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, TransactionId};
 use litefs_py_logic::cluster::{Command, State};
 
+/// A thread that prepares files would outlive its node, and disturb the next one in the same directory.
+const SMALL_LOG: LogConfig =
+    LogConfig { segment: 1 << 14, cache: 2_000, read: 1 << 20, background: false };
+
 /// A replica without databases that records the entries it is told of.
 #[derive(Default)]
 struct Recorder {

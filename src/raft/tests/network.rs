@@ -15,8 +15,10 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::network::server::Services;
+use crate::wire::{WireAppended, encode};
 use litefs_py_mesh::Purpose;
 
 pub struct Net {
@@ -29,6 +31,10 @@ pub struct Net {
     pub latency: Mutex<Duration>,
     /// The answers that replace those of a node to a method.
     pub answers: Mutex<BTreeMap<(u64, u8), Bytes>>,
+    /// The next heartbeat to this node that names a previous entry is answered with a conflict.
+    pub next_conflict: Mutex<Option<u64>>,
+    /// Until this node leaves, no other one is elected by a timer, however slow the machine is.
+    pub favourite: Mutex<Option<u64>>,
     /// How often each node has called each method.
     pub calls: Mutex<BTreeMap<(u64, u8), usize>>,
 }
@@ -42,6 +48,8 @@ impl Net {
             loss: Mutex::new(0.0),
             latency: Mutex::default(),
             answers: Mutex::default(),
+            next_conflict: Mutex::default(),
+            favourite: Mutex::default(),
             calls: Mutex::default(),
         })
     }
@@ -52,6 +60,7 @@ impl Net {
 
     pub fn leave(&self, id: u64) {
         self.nodes.lock().unwrap().remove(&id);
+        self.favourite.lock().unwrap().take_if(|favourite| *favourite == id);
     }
 
     /// These nodes are partitioned from all others.
@@ -67,6 +76,21 @@ impl Net {
 
     fn is_cut(&self, from: u64, to: u64) -> bool {
         self.cuts.lock().unwrap().contains(&(from, to))
+    }
+
+    fn is_rival(&self, from: u64, method: u8, request: &[u8]) -> bool {
+        let is_campaign = method == PreVoteCall::NUMBER
+            || (method == VoteCall::NUMBER && !VoteCall::read_request(request).unwrap().transfer);
+        is_campaign && self.favourite.lock().unwrap().is_some_and(|favourite| favourite != from)
+    }
+
+    fn replaced_answer(&self, to: u64, method: u8, request: &[u8]) -> Option<Bytes> {
+        let can_conflict = method == AppendCall::NUMBER
+            && AppendCall::read_request(request).unwrap().previous.is_some();
+        if can_conflict && self.next_conflict.lock().unwrap().take_if(|id| *id == to).is_some() {
+            return Some(encode(&WireAppended::Conflict));
+        }
+        self.answers.lock().unwrap().get(&(to, method)).cloned()
     }
 
     fn lost(&self) -> bool {
@@ -115,8 +139,11 @@ impl Links for NetLinks {
                 }
                 sleep(self.net.delay()).await;
                 let services = self.net.node(to).ok_or_else(gone)?;
-                if let Some(answer) = self.net.answers.lock().unwrap().get(&(to, method)) {
-                    return Ok(answer.clone());
+                if self.net.is_rival(self.id, method, &request) {
+                    return Err(gone());
+                }
+                if let Some(answer) = self.net.replaced_answer(to, method, &request) {
+                    return Ok(answer);
                 }
                 // It is carried out, whether the caller still waits or not.
                 let from = self.id;

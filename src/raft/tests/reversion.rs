@@ -1,11 +1,9 @@
 //! converges: a leader repairs a follower that reports a conflict at an entry which it has acknowledged.
 
 use std::process::Command;
-use std::sync::Arc;
 
 use super::witness_cluster::{Cluster, until};
 use crate::endpoints::AppendCall;
-use crate::wire::{WireAppended, encode};
 
 #[tokio::test]
 async fn a_follower_whose_log_has_become_shorter_catches_up() {
@@ -33,13 +31,12 @@ async fn a_follower_whose_log_has_become_shorter_catches_up() {
 #[tokio::test]
 async fn an_outdated_conflict_does_not_stop_replication() {
     let (mut cluster, leader, follower) = Cluster::new().await;
-    let net = Arc::clone(&cluster.net);
-    let heartbeats = || net.calls.lock().unwrap()[&(leader, AppendCall::NUMBER)];
-    let conflict = encode(&WireAppended::Conflict);
-    net.answers.lock().unwrap().insert((follower, AppendCall::NUMBER), conflict);
+    *cluster.net.next_conflict.lock().unwrap() = Some(follower);
+    until("the conflict", || cluster.net.next_conflict.lock().unwrap().is_none()).await;
+    // The leader sends the next heartbeat only when it has the answer.
+    let heartbeats = || cluster.net.calls.lock().unwrap()[&(leader, AppendCall::NUMBER)];
     let before = heartbeats();
-    until("the answer to a heartbeat", || heartbeats() >= before + 2).await;
-    net.answers.lock().unwrap().clear();
+    until("the next heartbeat", || heartbeats() > before).await;
     let next = cluster.commit().await;
     cluster.converge(next).await;
 }

@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::{Compaction, LogConfig, Member, NoStagedFiles, RaftConfig, RaftNode};
+use super::super::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode};
 use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
 use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
@@ -72,7 +72,7 @@ impl Simulation {
             bootstrap: Some(NODES.into_iter().map(|id| (NodeId(id), member(id))).collect()),
             heartbeat: Duration::from_millis(15),
             election: (Duration::from_millis(60), Duration::from_millis(120)),
-            log: LogConfig { segment: 1 << 14, cache: 2_000, ..LogConfig::default() },
+            log: super::SMALL_LOG,
             compaction: Compaction { after: 1 << 30, keep: 200, most: 2_000 },
             on_fatal: Arc::new(move |why| println!("seed {seed}: node {id} failed: {why}")),
             ..RaftConfig::new(NodeId(id), self.folders[&id].path())
@@ -299,6 +299,7 @@ async fn a_node_that_cannot_win_does_not_raise_its_term_with_each_retry() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_silence_of_a_replaced_leader_does_not_slow_the_next_failover() {
     let mut simulation = Simulation::new(1);
+    *simulation.net.favourite.lock().unwrap() = Some(1);
     for id in NODES {
         simulation.start(id).await;
     }

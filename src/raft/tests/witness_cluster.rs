@@ -15,7 +15,7 @@ use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
 use crate::log::staged::StagedWriter;
 use crate::witness::Proxy;
-use crate::{Compaction, LogConfig, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles};
+use crate::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Change, Command, Registration};
@@ -131,6 +131,7 @@ impl Cluster {
             shares: Arc::default(),
             sequence: 0,
         };
+        *cluster.net.favourite.lock().unwrap() = Some(1);
         cluster.start(1).await;
         cluster.start(2).await;
         let witness = Registration { id: 7, address: "w".into(), token: String::new() };
@@ -156,7 +157,7 @@ impl Cluster {
             newcomer: id == 3,
             heartbeat: Duration::from_millis(15),
             election: (Duration::from_millis(60), Duration::from_millis(120)),
-            log: LogConfig { segment: 1 << 14, cache: 2_000, ..LogConfig::default() },
+            log: super::SMALL_LOG,
             compaction: Compaction { after: 1 << 30, keep: 200, most: 1 << 30 },
             dial: Arc::new(move |_| Arc::new(FakeClient(id, Arc::clone(&witness)))),
             ..RaftConfig::new(NodeId(id), self.folders[&id].path())
