@@ -91,6 +91,7 @@ impl NodeError {
             | NodeError::Account(_)
             | NodeError::OtherEngine { .. }
             | NodeError::Lost { .. }
+            | NodeError::Raft(litefs_py_raft::RaftError::Halted(_))
             | NodeError::Mesh(_)
             | NodeError::Mount(
                 MountError::Missing { .. }

@@ -80,7 +80,7 @@ pub use litefs_py_mount::{
     run_mount_helper,
 };
 use litefs_py_mount::{InheritedMount, PausedMount};
-use litefs_py_raft::{RaftNode, has_log};
+use litefs_py_raft::{RaftError, RaftNode, has_log};
 
 /// How long a stopping node goes on applying what its log has.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,6 +117,7 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
     match ended {
         Ended::BeforeReplay | Ended::Restart => Ok(()),
         Ended::Stopped(outcome) => outcome,
+        Ended::Halted(why) => Err(RaftError::Halted(why).into()),
         Ended::Removed(why) => {
             let kept = folder.leave(&why)?.display().to_string();
             Err(DataFolderError::Removed { why, kept }.into())

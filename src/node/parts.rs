@@ -66,6 +66,11 @@ impl Parts {
         first_reason(self.membership.removal()).await
     }
 
+    /// Waits until this node halts because its history differs from its leader's, and returns the message for the operator.
+    pub async fn halted(&self) -> String {
+        first_reason(self.raft.halted()).await
+    }
+
     /// Hands leadership over, if this node leads: the other nodes then need not wait for an election.
     pub async fn hand_over(&self) {
         if !self.raft.leadership().borrow().me_leading {

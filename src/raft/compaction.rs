@@ -16,6 +16,7 @@ use crate::RaftError;
 use crate::blocking::blocking;
 use crate::config::Compaction;
 use crate::group::metrics;
+use crate::history::History;
 use crate::log::Log;
 use crate::log::staged::StagedFiles;
 use crate::state::machine::{Raft, SharedMachine};
@@ -32,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Compactor {
     pub raft: Raft,
     pub log: Log,
+    pub history: Arc<History>,
     pub machine: Arc<SharedMachine>,
     pub pins: Arc<Pins>,
     pub staged: Arc<dyn StagedFiles>,
@@ -81,6 +83,13 @@ impl Compactor {
             // The entry that exceeds the limit stays too, so that one large transaction costs a slow node no snapshot.
             let excess = self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
             let upto = goal.min(self.last_unneeded().max(excess));
+            let history = Arc::clone(&self.history);
+            let stored = blocking(move || {
+                // Rule 105.
+                history.landmarks.store(Vec::new());
+                Ok(())
+            });
+            stored.await.map_err(|error| failed(&error))?;
             self.raft.trigger().purge_log(upto).await.map_err(|error| failed(&error))?;
             // Waits for the purge, so that the caller sees the size after it; openraft may postpone
             // it.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::group::joining::Standing;
+use crate::history::{Finding, Sample};
 use crate::wire::{
     self, WireAppend, WireAppended, WireError, WireTransfer, WireTransferred, WireVoteRequest,
     WireVoteResponse,
@@ -16,6 +17,8 @@ pub type PreVoteCall = Endpoint<3, PreVoteRequest, PreVoteAnswer>;
 pub type TransferCall = Endpoint<4, Transfer, TransferAnswer>;
 pub type ReadIndexCall = Endpoint<5, VersionOnly, ReadIndexAnswer>;
 pub type StandingCall = Endpoint<6, VersionOnly, StandingAnswer>;
+pub type SampleCall = Endpoint<7, VersionOnly, SampleAnswer>;
+pub type FindingCall = Endpoint<8, FindingRequest, VersionOnly>;
 
 /// Declares the codec of a message in the format of [`wire`]. The text names the message in errors.
 macro_rules! codec {
@@ -47,6 +50,8 @@ codec!(Transfer, WireTransfer, "a transfer of leadership");
 codec!(TransferAnswer, WireTransferred, "an answer to a transfer of leadership");
 codec!(ReadIndexAnswer, EntryId, "a read index");
 codec!(StandingAnswer, Standing, "a standing");
+codec!(SampleAnswer, Sample, "a sample of a history");
+codec!(FindingRequest, Finding, "a finding about a history");
 // The handlers do not read this request.
 codec!(VersionOnly, (), "a request");
 
@@ -62,5 +67,8 @@ mod tests {
         TransferCall::assert_wire(4, &[1, 3, 2, 1, 5, 1, 3, 9], &[1, 0]);
         ReadIndexCall::assert_wire(5, &[1], &[1, 3, 9]);
         StandingCall::assert_wire(6, &[1], &[1, 0, 3, 1, 3, 9]);
+        SampleCall::assert_wire(7, &[1], &[1, 4, 1, 3, 9, 1, 3, 9, 77]);
+        FindingCall::assert_wire(8, &[1, 0, 9], &[1]);
+        FindingCall::assert_wire(8, &[1, 1, 1, 3, 9, 77], &[1]);
     }
 }

@@ -27,6 +27,9 @@ pub enum RaftError {
     Gap { purged: u64, state: Option<u64> },
     #[error("the Raft node has stopped: {0}")]
     Stopped(String),
+    /// The message says why, and how to continue.
+    #[error("{0}")]
+    Halted(String),
     #[error("the Raft group has no leader now")]
     NoLeader,
     #[error("this node is not the leader")]

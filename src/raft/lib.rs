@@ -12,7 +12,8 @@
 //! - **caught-up**: only a node whose log has all committed entries can be elected (§5.4.1).
 //! - **bounded-answer**: every wait for another node ends after a known time.
 //! - **converges**: a node that was away gets the entries that it lacks, or a snapshot.
-//! - Rules 6, 7, 10, 11, 19 and those of the [`witness`], where the code names them.
+//! - **nothing-discarded**: a node halts rather than give up entries that it knows to be committed.
+//! - Rules 6, 7, 10, 11, 19, 103 to 106 and those of the [`witness`], where the code names them.
 //!
 //! The crate uses `store` for databases that arrive as files, and
 //! `ltx` for compressed pages and their checksums. No other crate uses openraft. Everything on disk
@@ -27,6 +28,7 @@ mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group;
+mod history;
 pub mod links;
 mod log;
 mod membership;

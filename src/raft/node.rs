@@ -40,6 +40,8 @@ use super::wire::{WireEntry, WirePayload, encoded_body_len};
 use super::{ProposeError, RaftError};
 use crate::compaction::{Compactor, compact_by_size};
 use crate::endpoints::ReadIndexCall;
+use crate::history::History;
+use crate::history::halt::Halt;
 use crate::links::Links;
 use crate::snapshot::pages::inbox::Inbox;
 use crate::staged_name::StagedName;
@@ -101,7 +103,7 @@ impl RaftNode {
     /// The node answers others as soon as the mesh has its [`RaftNode::handlers`].
     ///
     /// # Errors
-    /// The directory cannot be used, or its content is damaged.
+    /// The directory cannot be used, its content is damaged, or the node has halted.
     pub fn start(
         config: RaftConfig,
         mesh: Mesh,
@@ -114,7 +116,7 @@ impl RaftNode {
     /// Like [`RaftNode::start`], but over any network.
     ///
     /// # Errors
-    /// The directory cannot be used, or its content is damaged.
+    /// The directory cannot be used, its content is damaged, or the node has halted.
     pub fn start_with(
         config: RaftConfig,
         links: Arc<dyn Links>,
@@ -130,6 +132,7 @@ impl RaftNode {
         replica: Arc<dyn Replica>,
         staged: Arc<dyn StagedFiles>,
     ) -> Result<RaftNode, RaftError> {
+        let halt = Halt::open(&config.folder)?;
         let log_folder = config.folder.join("log");
         let folder = |source| RaftError::Folder { path: config.folder.clone(), source };
         let disk = Folder::new(&log_folder).map_err(folder)?;
@@ -162,6 +165,8 @@ impl RaftNode {
             raft: OnceLock::new(),
             joining: Arc::clone(&joining),
             log: log.clone(),
+            history: History::open(&config.folder, &log, &links),
+            halt,
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
             inbox: Inbox::new(&config.folder, replica, Arc::default()),
             health: ReplicationHealth::default(),
@@ -197,6 +202,7 @@ impl RaftNode {
         let compactor = Arc::new(Compactor {
             raft: raft.clone(),
             log: log.clone(),
+            history: Arc::clone(&services.history),
             machine: Arc::clone(&machine),
             pins,
             staged: Arc::clone(&staged),
@@ -274,6 +280,18 @@ impl RaftNode {
     /// False while this node recovers from the loss of its log.
     pub fn may_vote(&self) -> bool {
         self.inner.services.joining.is_member()
+    }
+
+    /// The message for the operator, once this node has halted (Rule 103). It then takes no part in the group, and the caller
+    /// has to stop serving.
+    pub fn halted(&self) -> Receiver<Option<String>> {
+        self.inner.services.halt.message()
+    }
+
+    /// The members that this node, as their leader, has found with committed entries that it lacks.
+    pub fn halted_peers(&self) -> Vec<NodeId> {
+        let forked = self.inner.services.history.forked().into_iter();
+        forked.filter(|node| self.inner.membership.borrow().members.contains_key(node)).collect()
     }
 
     /// The handlers for calls and streams of other nodes.
@@ -435,6 +453,7 @@ impl RaftNode {
 
     /// A node can be reached again: openraft sends it at once what it lacks.
     pub fn peer_came_back(&self, node: NodeId) {
+        self.inner.services.history.note_return(node);
         let raft = self.inner.raft.clone();
         tokio::spawn(async move { raft.trigger().reset_backoff([node.0]).await });
     }
@@ -630,6 +649,8 @@ fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
         links: Arc::clone(&services.staged.links),
         spare_streams: Arc::clone(&services.elections.spare_streams),
         log: services.log.clone(),
+        history: Arc::clone(&services.history),
+        joining: Arc::clone(&services.joining),
         pacer: Arc::clone(&services.pacer),
         pins: Arc::clone(pins),
         transfers: Arc::clone(&services.inbox.transfers),

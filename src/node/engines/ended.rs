@@ -11,4 +11,6 @@ pub enum Ended {
     Stopped(Result<(), NodeError>),
     /// The node was removed from its cluster. The text says how it found out.
     Removed(String),
+    /// The node's history differs from its leader's. The text says how to continue.
+    Halted(String),
 }

@@ -247,7 +247,7 @@ impl Elections {
                 Ok(None) | Err(_) => return failure,
             }
         }
-        PreVote::Won
+        if self.joining.may_elect(request.last).is_ok() { PreVote::Won } else { PreVote::Refused }
     }
 
     /// Returns when this node has stored its vote.

@@ -45,12 +45,16 @@ enum Phase {
         from_term: u64,
     },
     Member,
+    /// Takes no part any more (Rule 103).
+    Halted,
 }
 
 /// How far this node may take part.
 pub struct Joining {
     mark: PathBuf,
     phase: Mutex<Phase>,
+    /// The last entry that any leader has reported as committed to this process.
+    floor: Mutex<Option<EntryId>>,
 }
 
 impl Joining {
@@ -63,7 +67,7 @@ impl Joining {
             sync_folder(folder)?;
         }
         let phase = if mark.exists() { Phase::Asking } else { Phase::Member };
-        Ok(Self { mark, phase: Mutex::new(phase) })
+        Ok(Self { mark, phase: Mutex::new(phase), floor: Mutex::default() })
     }
 
     pub fn is_member(&self) -> bool {
@@ -78,12 +82,29 @@ impl Joining {
         Err(LinkError::new("no vote: this node began without a log and has not caught up yet"))
     }
 
+    pub fn note_committed(&self, committed: Option<EntryId>) {
+        let mut floor = self.floor.lock();
+        *floor = committed.max(*floor);
+    }
+
+    /// Whether this node may help to elect a candidate whose log ends with this entry, which may be itself.
+    ///
+    /// Rule 106: a candidate that lacks a committed entry can win only with the vote of a node that has forgotten it.
+    pub fn may_elect(&self, last: Option<EntryId>) -> Result<(), LinkError> {
+        self.may_vote()?;
+        if last < *self.floor.lock() {
+            return Err(LinkError::new("no vote: the candidate lacks committed entries"));
+        }
+        Ok(())
+    }
+
     /// Whether this node may take entries of a leader of this term. Entries that it takes count as
     /// acknowledged.
     pub fn may_append(&self, term: u64) -> Result<(), LinkError> {
         match *self.phase.lock() {
             Phase::Member => Ok(()),
             Phase::Following { from_term } if term >= from_term => Ok(()),
+            Phase::Halted => Err(halted()),
             _ => {
                 Err(LinkError::new("this node began without a log and asks the other nodes first"))
             }
@@ -98,7 +119,7 @@ impl Joining {
 
     /// From now on this node takes entries of leaders from this term on.
     pub fn follow(&self, from_term: u64) {
-        *self.phase.lock() = Phase::Following { from_term };
+        self.enter(Phase::Following { from_term });
     }
 
     /// From now on this node is a full member.
@@ -107,9 +128,25 @@ impl Joining {
             fs::remove_file(&self.mark)?;
             self.mark.parent().map_or(Ok(()), sync_folder)
         })?;
-        *self.phase.lock() = Phase::Member;
+        self.enter(Phase::Member);
         Ok(())
     }
+
+    /// From now on this node takes no part. Returns whether it did until now.
+    pub fn halt(&self) -> bool {
+        std::mem::replace(&mut *self.phase.lock(), Phase::Halted) != Phase::Halted
+    }
+
+    fn enter(&self, next: Phase) {
+        let mut phase = self.phase.lock();
+        if *phase != Phase::Halted {
+            *phase = next;
+        }
+    }
+}
+
+pub fn halted() -> LinkError {
+    LinkError::new("this node has halted, because its history differs from the leader's")
 }
 
 #[cfg(test)]

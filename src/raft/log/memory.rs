@@ -22,6 +22,8 @@ pub struct Slot {
     pub id: EntryId,
     /// Bytes of the record's body.
     pub len: u32,
+    /// The CRC-32C of that body, which is the same on every node.
+    pub crc: u32,
     /// `None`: not written yet.
     pub place: Option<Place>,
     /// The staged file that the entry names.
@@ -92,6 +94,16 @@ impl Memory {
 
     pub fn slot(&self, index: u64) -> Option<&Slot> {
         self.slots.get(self.position(index)?)
+    }
+
+    pub fn term_starts(&self) -> Vec<u64> {
+        let next_start = |before: Option<EntryId>| {
+            let term = before.map(|id| id.term);
+            let position = self.slots.partition_point(|slot| Some(slot.id.term) <= term);
+            self.slots.get(position).map(|slot| slot.id)
+        };
+        let starts = std::iter::successors(next_start(self.purged), |id| next_start(Some(*id)));
+        starts.map(|id| id.index).collect()
     }
 
     /// Adds the next entry. `false`: its index does not follow the last one, and nothing was

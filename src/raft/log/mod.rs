@@ -15,6 +15,7 @@ pub mod disk;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod marks;
 mod memory;
 mod open;
 mod read;
@@ -42,6 +43,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub use self::error::LogError;
+pub use self::marks::{Mark, contradict};
 use self::memory::{Memory, Place, Slot};
 use self::segments::Segment;
 use self::staged::StagedFiles;
@@ -105,6 +107,7 @@ enum Work {
 struct EntryRecord {
     id: EntryId,
     body: Vec<u8>,
+    crc: u32,
     staged: Option<StagedName>,
 }
 
@@ -186,7 +189,9 @@ impl Log {
             .map(|entry| {
                 let wire = WireEntry::of(&entry);
                 let staged = wire.staged();
-                (entry, EntryRecord { id: wire.id, body: encode_body(&wire), staged })
+                let body = encode_body(&wire);
+                let crc = crc_fast::crc32_iscsi(&body);
+                (entry, EntryRecord { id: wire.id, body, crc, staged })
             })
             .collect();
         let mut state = self.shared.usable()?;
@@ -195,6 +200,7 @@ impl Log {
             let slot = Slot {
                 id: record.id,
                 len: record.body.len() as u32,
+                crc: record.crc,
                 place: None,
                 staged: record.staged.map(Box::new),
             };

@@ -245,6 +245,7 @@ impl Replay {
                 self.slots.push_back(Slot {
                     id: entry.id,
                     len: record.body.len() as u32,
+                    crc: crc_fast::crc32_iscsi(record.body),
                     place: Some(place),
                     staged: entry.staged().map(Box::new),
                 });

@@ -25,10 +25,12 @@ use super::convert::rpc_error;
 use super::pace::Pace;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
+use crate::history::History;
 use crate::links::{LinkError, Stream};
 use crate::spare_streams::SpareStreams;
 use crate::types::{LogId, Types};
 use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use litefs_py_base::NodeId;
 
 /// Requests in flight at once, at most.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 64;
@@ -77,6 +79,7 @@ struct Session<'s, S> {
 /// Sends the requests of `input`. The returned stream has the answers, in the same order.
 pub async fn session<'s, S>(
     streams: &SpareStreams,
+    history: &History,
     pacer: &Arc<Pacer>,
     to: u64,
     home: &'s mut Option<Stream>,
@@ -92,7 +95,11 @@ where
     } else {
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
         let mut stream = streams.open(to).await.map_err(|error| rpc_error(&error))?;
-        try_shortcut(&mut stream, shortcut, &first).await.map_err(|error| rpc_error(&error))?;
+        // The shortcut changes nothing on the follower, so both share one round trip.
+        let comparison = history.compare(NodeId(to), WireVote::of(&first.vote));
+        let prepared =
+            futures::future::try_join(comparison, try_shortcut(&mut stream, shortcut, &first));
+        prepared.await.map_err(|error| rpc_error(&error))?;
         (stream, Some(first))
     };
     let session = Session {

@@ -27,7 +27,9 @@ use super::convert::rpc_error;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
 use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
-use crate::links::{Links, Stream};
+use crate::group::joining::Joining;
+use crate::history::History;
+use crate::links::{LinkError, Links, Stream};
 use crate::log::Log;
 use crate::snapshot::data::SnapshotData;
 use crate::snapshot::send::send_snapshot;
@@ -61,6 +63,8 @@ pub struct Network {
     pub links: Arc<dyn Links>,
     pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
+    pub history: Arc<History>,
+    pub joining: Arc<Joining>,
     pub pacer: Arc<Pacer>,
     pub pins: Arc<Pins>,
     pub transfers: Arc<DatabaseTransfers>,
@@ -81,6 +85,8 @@ pub struct Client {
     links: Arc<dyn Links>,
     spare_streams: Arc<SpareStreams>,
     log: Log,
+    history: Arc<History>,
+    joining: Arc<Joining>,
     pacer: Arc<Pacer>,
     pins: Arc<Pins>,
     transfers: Arc<DatabaseTransfers>,
@@ -102,10 +108,19 @@ impl Network {
             pins: Arc::clone(&self.pins),
             transfers: Arc::clone(&self.transfers),
             log: self.log.clone(),
+            history: Arc::clone(&self.history),
+            joining: Arc::clone(&self.joining),
             stream: None,
             shortcut: Shortcut::default(),
             proxy: member.is_witness().then(|| Arc::clone(&self.proxy)),
         }
+    }
+}
+
+impl Client {
+    fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
+        let last = request.last_log_id.as_ref().map(entry_id);
+        self.joining.may_elect(last).map_err(|error| rpc_error(&error))
     }
 }
 
@@ -161,11 +176,19 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = self.proxy.clone() {
             return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
         }
-        let Self { to, spare_streams, log, pacer, stream, shortcut, .. } = self;
+        let Self { to, spare_streams, log, history, pacer, stream, shortcut, .. } = self;
         if stream.is_none() {
             *shortcut = Shortcut::for_log(log);
         }
-        Box::pin(append_sender::session(spare_streams, pacer, *to, stream, shortcut, input))
+        Box::pin(append_sender::session(
+            spare_streams,
+            history,
+            pacer,
+            *to,
+            stream,
+            shortcut,
+            input,
+        ))
     }
 
     async fn vote(
@@ -173,6 +196,7 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.check_candidacy(&request)?;
         if let Some(proxy) = &self.proxy {
             return proxy.grant(self.to, &request);
         }
@@ -186,6 +210,7 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.check_candidacy(&request)?;
         if let Some(proxy) = &self.proxy {
             return proxy.grant(self.to, &request);
         }
@@ -206,7 +231,15 @@ impl RaftNetworkV2<Types> for Client {
             return Ok(SnapshotResponse::new(vote));
         }
         let pin = self.pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
-        let send = send_snapshot(&*self.links, &self.transfers, self.to, &vote, snapshot);
+        let send = async {
+            self.history.compare(NodeId(self.to), WireVote::of(&vote)).await?;
+            let theirs =
+                send_snapshot(&*self.links, &self.transfers, self.to, &vote, snapshot).await?;
+            if theirs == vote {
+                self.history.share_landmarks(NodeId(self.to)).await;
+            }
+            Ok::<_, LinkError>(theirs)
+        };
         let mut cancel = std::pin::pin!(cancel);
         let outcome = tokio::select! {
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),

@@ -5,19 +5,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::SnapshotOf;
 
 use super::append_receiver::{AppendReceiver, check_sender};
 use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
+use crate::blocking::blocking;
 use crate::endpoints::{
-    AppendCall, PreVoteCall, ReadIndexCall, StandingCall, TransferCall, VoteCall,
+    AppendCall, FindingCall, PreVoteCall, ReadIndexCall, SampleCall, StandingCall, TransferCall,
+    VoteCall,
 };
 use crate::group::elections::Elections;
-use crate::group::joining::Joining;
+use crate::group::joining::{Joining, halted};
 use crate::group::read_index::ReadIndex;
 use crate::group::view::View;
+use crate::history::halt::Halt;
+use crate::history::{Finding, History};
 use crate::links::{LinkError, Stream};
 use crate::log::Log;
 use crate::snapshot::data::SnapshotData;
@@ -29,9 +34,11 @@ use crate::snapshot::{database, receive as snapshots};
 use crate::staged_name::StagedName;
 use crate::state::machine::Raft;
 use crate::types::{SnapshotMeta, Types, Vote, log_id};
-use crate::wire::{WireAppended, WireMeta, WireTransferred, WireVote, WireVoteResponse};
+use crate::wire::{
+    WireAppended, WireMeta, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
+};
 use crate::witness::{Proxy, WitnessLink};
-use litefs_py_base::NodeId;
+use litefs_py_base::{EntryId, NodeId};
 use litefs_py_mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
 
 /// The leader must find out within this time whether it still has a quorum.
@@ -47,6 +54,8 @@ pub struct Services {
     pub joining: Arc<Joining>,
     pub elections: Arc<Elections>,
     pub log: Log,
+    pub history: Arc<History>,
+    pub halt: Halt,
     pub staged: StagedTransfer,
     pub inbox: Inbox,
     pub health: ReplicationHealth,
@@ -57,20 +66,70 @@ pub struct Services {
 }
 
 impl Services {
-    fn raft(&self) -> Result<&Raft, LinkError> {
+    pub(super) fn raft(&self) -> Result<&Raft, LinkError> {
         self.raft.get().ok_or_else(|| LinkError::new("this node is still starting"))
     }
 
-    fn check_append(&self, from: u64, vote: WireVote) -> Result<(), LinkError> {
+    /// Fails unless this node may take what a leader sends. Rule 103: it halts if one of the `entries` that the leader would
+    /// add to its history contradicts a committed one.
+    pub(super) fn check_append(
+        &self,
+        from: u64,
+        vote: WireVote,
+        entries: impl IntoIterator<Item = EntryId>,
+    ) -> Result<(), LinkError> {
         check_sender(from, vote)?;
-        self.joining.may_append(vote.term)
+        self.joining.may_append(vote.term)?;
+        let Some(fork) = self.log.find_fork(vote.term, entries) else { return Ok(()) };
+        self.halt(self.raft()?, from, fork.index);
+        Err(halted())
+    }
+
+    pub(super) fn note_committed(&self, committed: Option<EntryId>) {
+        self.joining.note_committed(committed);
+        self.health.note_committed(committed);
+    }
+
+    fn halt(&self, raft: &Raft, leader: u64, index: u64) {
+        if !self.joining.halt() {
+            return;
+        }
+        raft.runtime_config().elect(false);
+        let members = Arc::clone(&raft.metrics().borrow_watched().membership_config);
+        let name_of = |id: u64| match members.membership().get_node(&id) {
+            Some(member) => member.name.clone(),
+            None => format!("node {id}"),
+        };
+        self.halt.record(&name_of(*raft.node_id()), &name_of(leader), index);
+    }
+
+    async fn take_finding(
+        &self,
+        raft: &Raft,
+        leader: u64,
+        finding: Finding,
+    ) -> std::io::Result<()> {
+        match finding {
+            Finding::Fork { index } => {
+                self.halt(raft, leader, index);
+                Ok(())
+            }
+            Finding::Landmarks(marks) => {
+                let history = Arc::clone(&self.history);
+                blocking(move || {
+                    history.landmarks.store(marks);
+                    Ok(())
+                })
+                .await
+            }
+        }
     }
 
     /// This node votes only for candidates that it can reach: if it could not reach the leader, its
     /// applications could not write.
-    fn check_candidate(&self, from: u64, vote: WireVote) -> Result<(), LinkError> {
-        check_sender(from, vote)?;
-        self.joining.may_vote()?;
+    fn check_candidate(&self, from: u64, request: &WireVoteRequest) -> Result<(), LinkError> {
+        check_sender(from, request.vote)?;
+        self.joining.may_elect(request.last)?;
         if self.staged.links.reaches(from) {
             return Ok(());
         }
@@ -101,8 +160,8 @@ impl Services {
         match method {
             AppendCall::NUMBER => {
                 let append = AppendCall::read_request(request)?;
-                self.check_append(from, append.vote).map_err(HandlerError::failed)?;
-                self.health.note_committed(append.commit);
+                self.check_append(from, append.vote, None).map_err(HandlerError::failed)?;
+                self.note_committed(append.commit);
                 if !append.entries.is_empty() {
                     return Err(HandlerError::failed(
                         "a call cannot have entries; they come over a stream",
@@ -120,7 +179,7 @@ impl Services {
             }
             VoteCall::NUMBER => {
                 let mut request = VoteCall::read_request(request)?;
-                self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
+                self.check_candidate(from, &request).map_err(HandlerError::failed)?;
                 // openraft's lease is longer than this node's, and only a transfer passes it.
                 let view = View::of(raft).await.map_err(HandlerError::failed)?;
                 request.transfer |= self.elections.has_no_leader(raft, &view);
@@ -130,7 +189,7 @@ impl Services {
             }
             PreVoteCall::NUMBER => {
                 let request = PreVoteCall::read_request(request)?;
-                self.check_candidate(from, request.vote).map_err(HandlerError::failed)?;
+                self.check_candidate(from, &request).map_err(HandlerError::failed)?;
                 let response = self.elections.answer_pre_vote(raft, &request).await;
                 PreVoteCall::write_answer(&response.map_err(HandlerError::failed)?)
             }
@@ -158,26 +217,22 @@ impl Services {
                 self.check_joiner(raft, from).await?;
                 StandingCall::write_answer(&self.joining.standing(&self.log))
             }
+            SampleCall::NUMBER => SampleCall::write_answer(&self.history.sample()),
+            FindingCall::NUMBER => {
+                let finding = FindingCall::read_request(request)?;
+                self.take_finding(raft, from, finding).await.map_err(HandlerError::failed)?;
+                FindingCall::write_answer(&())
+            }
             _ => Err(HandlerError::UnknownMethod(method)),
         }
     }
 
     /// Serves a stream of append requests.
     pub async fn serve_appends(&self, from: u64, stream: Stream) {
-        if let Err(error) = self.receive_appends(from, stream).await {
+        if let Err(error) = AppendReceiver(self).serve(from, stream).await {
             tracing::debug!(from, %error, "a stream of append requests ended");
             self.health.note_failure(error.to_string());
         }
-    }
-
-    async fn receive_appends(&self, from: u64, stream: Stream) -> Result<(), LinkError> {
-        let receiver = AppendReceiver {
-            raft: self.raft()?,
-            joining: &self.joining,
-            health: &self.health,
-            staged: &self.staged,
-        };
-        receiver.serve(from, stream).await
     }
 
     /// Serves a stream for a snapshot, a database or a staged file.
@@ -192,14 +247,14 @@ impl Services {
     async fn transfer(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
         match receive(&mut *stream.receiver, "a request").await? {
             Request::SnapshotPages { vote, meta } => {
-                self.check_append(from, vote)?;
+                self.check_append(from, vote, meta.applied)?;
                 let install = |data| self.install(vote, meta, data);
                 let received =
                     snapshots::receive_by_pages(&self.inbox, from, stream, install).await;
                 received.inspect_err(|error| self.health.note_failure(error.to_string()))
             }
             Request::Snapshot { vote, meta } => {
-                self.check_append(from, vote)?;
+                self.check_append(from, vote, meta.applied)?;
                 let install = |data| self.install(vote, meta, data);
                 let received = snapshots::receive_as_ltx(&self.inbox, stream, install).await;
                 received.inspect_err(|error| self.health.note_failure(error.to_string()))
@@ -224,6 +279,8 @@ impl Services {
         data: SnapshotData,
     ) -> Result<Vote, LinkError> {
         let text = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
+        // The transfer may have taken hours.
+        self.check_append(vote.node, vote, meta.applied)?;
         let last_membership = meta.membership().map_err(|error| text(&error))?;
         let meta = SnapshotMeta { last_log_id: meta.applied.map(log_id), last_membership };
         let snapshot = SnapshotOf::<Types, SnapshotData> { meta, snapshot: data };

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::RaftError;
+use crate::history::halt;
 use crate::log::disk::{Disk, Folder};
 use crate::log::staged::StagedFiles;
 use crate::log::{Log, LogConfig, wait_durable};
@@ -83,6 +84,7 @@ pub fn go_on_alone(
     let failed = |error: std::io::Error| RaftError::Stopped(error.to_string());
     wait_durable(|done| log.save_vote(WireVote { term, node: id.0, committed: false }, done))
         .and_then(|()| wait_durable(|done| log.append(entries, done)))
+        .and_then(|()| halt::lift(folder))
         .map_err(failed)?;
     log.close();
     Ok(survivor)

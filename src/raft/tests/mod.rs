@@ -1,6 +1,7 @@
 //! Tests that need private parts of the crate.
 
 mod elections;
+mod forks;
 mod network;
 mod reversion;
 mod simulation;

@@ -105,6 +105,7 @@ impl Simulation {
     async fn stop(&mut self, id: u64) {
         if let Some((node, recorder)) = self.running.remove(&id) {
             self.net.leave(id);
+            assert_eq!(*node.halted().borrow(), None, "seed {}", self.seed);
             node.stop().await;
             self.check(id, &recorder);
         }

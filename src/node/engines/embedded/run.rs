@@ -27,6 +27,7 @@ use litefs_py_base::engine::BackupRequest;
 use litefs_py_commit::{AllDatabases, Intake, Uploads, before_stopping};
 use litefs_py_files::Files;
 use litefs_py_mount::{MountWatch, PausedMount, end_by_force};
+use litefs_py_raft::RaftError;
 
 /// How long a daemon that is about to end may take to make its databases durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,6 +98,7 @@ pub async fn run(
             Ended::Stopped(Err(NodeError::MountEnded(path)))
         }
         why = parts.removed() => Ended::Removed(why),
+        why = parts.halted() => Ended::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),
     };
 
@@ -242,6 +244,7 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
     tokio::select! {
         opened = open => opened.map(|()| true),
         _ = signals.wait() => Ok(false),
+        why = parts.halted() => Err(RaftError::Halted(why).into()),
         why = parts.failed() => Err(NodeError::Stopped(why)),
     }
 }

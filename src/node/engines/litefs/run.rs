@@ -118,6 +118,7 @@ pub async fn run(
             Ended::Stopped(Err(NodeError::Application { code }))
         }
         why = parts.removed() => Ended::Removed(why),
+        why = parts.halted() => Ended::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),
     };
 
