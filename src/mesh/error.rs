@@ -21,6 +21,10 @@ pub enum Rejection {
     WrongNode,
     #[error("it uses another version of the protocol; upgrade one of the two")]
     Version,
+    #[error(
+        "another process answers it at this node's address, so this machine may be a clone; switch the clone off"
+    )]
+    Clone,
 }
 
 /// Why setting up the mesh, listening or connecting failed.

@@ -1,5 +1,5 @@
 //! What two nodes tell each other in the handshake besides their ids: how current their lists of
-//! members are, and which process answers. Earlier versions neither send nor read this.
+//! members are, and which processes they are. Earlier versions neither send nor read this.
 
 use std::collections::BTreeMap;
 
@@ -44,6 +44,12 @@ pub struct Listed(pub Option<u64>);
 pub fn decode_listed(rest: &[u8]) -> Option<Listed> {
     let (listed, _) = rest.split_first_chunk()?;
     Some(Listed(u64::from_be_bytes(*listed).checked_sub(1)))
+}
+
+/// The number of the dialer's process, which follows that index. `None`: it runs version 0.3.0 or an earlier one.
+pub fn decode_process(rest: &[u8]) -> Option<u64> {
+    let (_listed, rest) = rest.split_first_chunk::<8>()?;
+    Some(u64::from_be_bytes(*rest.first_chunk()?))
 }
 
 /// Encodes what follows the verdict: whether the dialer was removed, and the number of this process.

@@ -12,7 +12,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use super::calls::caller::{self, Caller};
-use super::connection::handshake::Dialer;
+use super::connection::handshake::{Dialer, Dialled};
 use super::connection::socket::Resolved;
 use super::shared::Shared;
 use super::{MeshError, Peer, Purpose, Rejection};
@@ -104,6 +104,25 @@ impl Link {
     }
 }
 
+/// Keeps the process that answers for a peer in [`Shared::answering`], until it is dropped.
+struct Answerer<'a> {
+    shared: &'a Shared,
+    peer: NodeId,
+}
+
+impl<'a> Answerer<'a> {
+    fn note(shared: &'a Shared, peer: NodeId, process: Option<u64>) -> Self {
+        shared.answering.send_modify(|all| all.extend(process.map(|process| (peer, process))));
+        Self { shared, peer }
+    }
+}
+
+impl Drop for Answerer<'_> {
+    fn drop(&mut self) {
+        self.shared.answering.send_modify(|all| _ = all.remove(&self.peer));
+    }
+}
+
 struct Reconnector {
     shared: Arc<Shared>,
     peer: Peer,
@@ -119,11 +138,13 @@ impl Reconnector {
             // Subscribe before the attempt, because the peer may start while it fails.
             let mut arrivals = self.shared.arrivals.subscribe();
             match Dialer::new(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
-                Ok(connection) => {
+                Ok(Dialled { connection, process }) => {
+                    let answering = Answerer::note(&self.shared, self.peer.id, process);
                     let began = Instant::now();
                     let (caller, driver) = caller::start(self.peer.id, connection);
                     self.change(State::Up(caller));
                     let reason = driver.run().await;
+                    drop(answering);
                     tracing::debug!(node = %self.peer.id, reason, "the connection to a node broke");
                     self.change(State::Broken);
                     if began.elapsed() >= HEALTHY_AGE {

@@ -121,6 +121,7 @@ async fn serve_connection(
         me: shared.me.id,
         process: shared.process,
         member,
+        is_clone: &|peer, process| shared.is_clone(peer, process),
         log: shared.log.borrow().clone(),
     };
     // `litefs-py doctor` and health checks only connect and close.
@@ -128,8 +129,10 @@ async fn serve_connection(
         return;
     }
     let admitted = admit(stream, &tls, listener).await;
-    let (from, purpose, connection) = match admitted {
-        Ok(Admitted::Member { from, purpose, connection }) => (from, purpose, connection),
+    let (from, process, purpose, connection) = match admitted {
+        Ok(Admitted::Member { from, process, purpose, connection }) => {
+            (from, process, purpose, connection)
+        }
         // A new node counts as a handshake until it has been answered.
         Ok(Admitted::Joiner(connection)) => {
             return exchange::serve(connection, handlers.joins).await;
@@ -157,6 +160,9 @@ async fn serve_connection(
     };
     let mut members = shared.members.subscribe();
     tokio::select! {
+        biased;
+        // It has connected before this node reached the original.
+        () = shared.until_clone(from, process) => {}
         () = handled => {}
         // A removed member is disconnected at once.
         _ = members.wait_for(|members| members.get(from).is_none()) => {}

@@ -74,6 +74,7 @@ impl Mesh {
             members: watch::Sender::new(Members::default()),
             refusals: LogThrottle::default(),
             process: rand::random(),
+            answering: watch::Sender::default(),
             log: watch::Sender::default(),
             first_contacts: watch::Sender::default(),
             arrivals: broadcast::Sender::new(EVENTS_MAX),
@@ -220,7 +221,8 @@ impl Mesh {
         let link = self.link(to).ok_or(MeshError::UnknownPeer(to))?;
         let (peer, resolved) = (link.peer.clone(), Arc::clone(&link.resolved));
         drop(link);
-        Dialer::new(&self.inner.shared).dial(&peer, &resolved, purpose).await
+        let dialled = Dialer::new(&self.inner.shared).dial(&peer, &resolved, purpose).await?;
+        Ok(dialled.connection)
     }
 
     /// Sends a request and waits for the answer, over a connection that is always kept open. If

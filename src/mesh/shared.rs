@@ -23,6 +23,8 @@ pub struct Shared {
     pub refusals: LogThrottle,
     /// A random number of this process. Two copies of one machine have everything else in common.
     pub process: u64,
+    /// The process at the address of each peer, while this node is connected to it.
+    pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
     pub log: watch::Sender<LogMembers>,
     /// Other addresses at which the peers may be, besides those in the log.
     pub first_contacts: watch::Sender<BTreeMap<NodeId, String>>,
@@ -33,6 +35,20 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Rule 108: whether another process than this one answers at the address of that peer.
+    pub fn is_clone(&self, peer: NodeId, process: u64) -> bool {
+        self.answering.borrow().get(&peer).is_some_and(|answering| *answering != process)
+    }
+
+    /// Returns as soon as [`Self::is_clone`] holds. That never happens to an earlier version, which names no process.
+    pub async fn until_clone(&self, peer: NodeId, process: Option<u64>) {
+        let mut answering = self.answering.subscribe();
+        while !process.is_some_and(|process| self.is_clone(peer, process)) {
+            // This cannot fail, because `self` has the sender.
+            let _ = answering.changed().await;
+        }
+    }
+
     /// The current certificates.
     pub fn tls(&self) -> Arc<Tls> {
         Arc::clone(&self.tls.read())

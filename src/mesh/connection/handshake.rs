@@ -65,6 +65,7 @@ fn verdict_code(verdict: Result<(), Rejection>) -> u8 {
         Err(Rejection::UnknownMember | Rejection::UnknownOrRemoved | Rejection::Removed) => 1,
         Err(Rejection::WrongNode) => 2,
         Err(Rejection::Version) => 3,
+        Err(Rejection::Clone) => 4,
     }
 }
 
@@ -78,6 +79,7 @@ pub fn verdict_of(answer: &[u8]) -> Option<Result<(), Rejection>> {
         })),
         2 => Some(Err(Rejection::WrongNode)),
         3 => Some(Err(Rejection::Version)),
+        4 => Some(Err(Rejection::Clone)),
         _ => None,
     }
 }
@@ -106,9 +108,21 @@ pub struct Answering {
     pub process: Option<u64>,
 }
 
+/// A connection that the peer has accepted.
+pub struct Dialled {
+    pub connection: Connection,
+    /// As in [`Answering`].
+    pub process: Option<u64>,
+}
+
+fn process_in(answer: &[u8]) -> Option<u64> {
+    Some(greeting::decode_answer(answer.get(2..)?)?.process)
+}
+
 /// The side that connects.
 pub struct Dialer<'a> {
     pub me: NodeId,
+    pub process: u64,
     pub cluster: &'a str,
     pub tls: Arc<Tls>,
     /// The committed entry of the log with the present members.
@@ -118,7 +132,13 @@ pub struct Dialer<'a> {
 impl<'a> Dialer<'a> {
     pub fn new(shared: &'a Shared) -> Self {
         let listed = shared.log.borrow().index;
-        Self { me: shared.me.id, cluster: &shared.cluster, tls: shared.tls(), listed }
+        Self {
+            me: shared.me.id,
+            process: shared.process,
+            cluster: &shared.cluster,
+            tls: shared.tls(),
+            listed,
+        }
     }
 
     pub async fn dial(
@@ -126,7 +146,7 @@ impl<'a> Dialer<'a> {
         peer: &Peer,
         resolved: &Resolved,
         purpose: Purpose,
-    ) -> Result<Connection, MeshError> {
+    ) -> Result<Dialled, MeshError> {
         let stream = socket::connect(peer, resolved, purpose).await?;
         let failed =
             |source| MeshError::Handshake { node: peer.id, address: peer.address.clone(), source };
@@ -137,7 +157,8 @@ impl<'a> Dialer<'a> {
         let verdict = verdict_of(&answer)
             .ok_or_else(|| failed(invalid("the answer to the hello cannot be read")))?;
         connection.admit(peer.id, purpose.max_frame(), purpose.window_bytes_min());
-        verdict.map(|()| connection).map_err(|reason| MeshError::Rejected {
+        let process = process_in(&answer);
+        verdict.map(|()| Dialled { connection, process }).map_err(|reason| MeshError::Rejected {
             node: peer.id,
             address: peer.address.clone(),
             reason,
@@ -153,10 +174,9 @@ impl<'a> Dialer<'a> {
             timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, Purpose::Rpc))
                 .await
                 .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
-        let more = answer.get(2..).and_then(greeting::decode_answer);
         Ok(Answering {
             is_admitted: verdict_of(&answer) == Some(Ok(())),
-            process: more.map(|more| more.process),
+            process: process_in(&answer),
         })
     }
 
@@ -181,7 +201,8 @@ impl<'a> Dialer<'a> {
         }
         let mut connection = Connection::new(TlsStream::Client(stream), HELLO_MAX);
         let hello = Hello { version: VERSION, from: self.me, to: peer.id };
-        let hello = [&hello.encode()[..], &greeting::encode_listed(self.listed)].concat();
+        let listed = greeting::encode_listed(self.listed);
+        let hello = [&hello.encode()[..], &listed, &self.process.to_be_bytes()].concat();
         connection.sender.send(hello.into()).await.map_err(|e| failed(as_io(e)))?;
         let answer = one_frame(&mut connection).await.map_err(failed)?;
         Ok((connection, answer))
@@ -191,7 +212,7 @@ impl<'a> Dialer<'a> {
 /// A connection that was accepted.
 pub enum Admitted {
     /// A member has connected.
-    Member { from: NodeId, purpose: Purpose, connection: Connection },
+    Member { from: NodeId, process: Option<u64>, purpose: Purpose, connection: Connection },
     /// A new node wants to join. Nothing is known about it yet.
     Joiner(Connection),
 }
@@ -218,6 +239,8 @@ pub struct Listener<'a, M> {
     pub process: u64,
     /// Finds the id of the member with a name.
     pub member: M,
+    /// Whether that process of a member is a clone.
+    pub is_clone: &'a (dyn Fn(NodeId, u64) -> bool + Sync),
     pub log: LogMembers,
 }
 
@@ -237,7 +260,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     tls: &Tls,
     listener: Listener<'_, M>,
 ) -> Result<Admitted, NotAdmitted> {
-    let Listener { cluster, me, process, member, log } = listener;
+    let Listener { cluster, me, process, member, is_clone, log } = listener;
     // The shortest timeout, until the purpose is known.
     socket::prepare(&stream, Purpose::Rpc.user_timeout()).map_err(NotAdmitted::Tls)?;
     let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
@@ -264,6 +287,10 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Tls)?;
     let mut verdict = check_hello(&hello, known, me);
     let listed = hello.get(HELLO_LEN..).and_then(greeting::decode_listed);
+    let dialer = hello.get(HELLO_LEN..).and_then(greeting::decode_process);
+    if verdict.is_ok_and(|from| dialer.is_some_and(|dialer| is_clone(from, dialer))) {
+        verdict = Err(Rejection::Clone);
+    }
     let (mut stranger, mut from_itself) = (None, false);
     if verdict == Err(Rejection::UnknownMember)
         && let Some(Hello { from, to, .. }) = Hello::decode(&hello)
@@ -299,7 +326,7 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
         }
     };
     connection.admit(from, purpose.max_frame(), purpose.window_bytes_min());
-    Ok(Admitted::Member { from, purpose, connection })
+    Ok(Admitted::Member { from, process: dialer, purpose, connection })
 }
 
 /// `known`: the member that the certificate is for.

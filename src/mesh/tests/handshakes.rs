@@ -151,6 +151,25 @@ async fn a_copy_of_a_node_is_detected() {
     assert!(copy.is_another_at(&two.address()).await);
 }
 
+/// one-primary: a clone that cannot reach its original would otherwise vote, lead and write in its name.
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_108_only_the_process_at_the_address_of_a_member_speaks_for_it() {
+    let ca = ca();
+    let two = node_two(&ca).await;
+    let clone = Mesh::new(config(&ca, 1, vec![two.peer()])).expect("a mesh");
+    clone.call(NodeId(2), ECHO, Bytes::new(), TIMEOUT).await.expect("nobody contradicts it");
+
+    let original = Node::start(config(&ca, 1, vec![two.peer()])).await;
+    two.mesh.set_peers(vec![original.peer()]).expect("peers");
+    until("the refusal", || clone.rejected_by(NodeId(2)) == Some(Rejection::Clone)).await;
+    assert!(clone.connect(NodeId(2), Purpose::Raft).await.is_err());
+    original.mesh.call(NodeId(2), ECHO, Bytes::new(), TIMEOUT).await.expect("the original");
+
+    // To the others, this is a node that was restarted on another machine.
+    original.die().await;
+    clone.call(NodeId(2), ECHO, Bytes::new(), TIMEOUT).await.expect("the only one");
+}
+
 /// A node has left the address in the log, and the configuration has its new one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_is_looked_for_where_the_configuration_has_it() {

@@ -68,6 +68,7 @@ async fn frozen(ca: &Ca, listener: &tokio::net::TcpListener) -> Connection {
         me: NodeId(2),
         process: 2,
         member: |_: &str| Some(NodeId(1)),
+        is_clone: &|_, _| false,
         log: LogMembers::default(),
     };
     let admitted = handshake::admit(stream, &tls, listener).await;
