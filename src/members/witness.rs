@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::endpoints::WitnessCall;
 use super::membership::Membership;
@@ -13,22 +13,25 @@ use litefs_py_base::config::{EngineKind, check_address};
 use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_mesh::CallError;
-use litefs_py_witness::{Client, PORT_DEFAULT, Token, Witness, WitnessError};
+use litefs_py_witness::{Client, PORT_DEFAULT, Question, Token, Witness, WitnessError};
 
 /// This is longer than a member waits for the witness.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn refused(why: &impl ToString) -> MemberRefusal {
     MemberRefusal::Refused(why.to_string())
 }
 
-/// Checks that this node could use the witness, and changes nothing there.
+/// Checks that this node could use the witness, and leaves its record as it is.
 pub async fn probe(witness: &Registration) -> Result<(), WitnessError> {
-    Client::new(&witness.address, &witness.token).ask(None).await?.check_usable(witness.id)
+    let question = Question { must_write: true, ..Question::default() };
+    Client::new(&witness.address, &witness.token).ask(question).await?.check_usable(witness.id)
 }
 
 impl Membership {
-    /// On the leader, which holds `busy`. With the token of the present witness, this changes its address.
+    /// On the leader, which holds `busy`. With the token of the present witness, this changes its address. With another
+    /// one, it replaces a witness that has failed and cannot be removed.
     pub(super) async fn add_witness(
         &self,
         address: String,
@@ -44,18 +47,16 @@ impl Membership {
         check_address(&address)?;
         let token = token.parse::<Token>().map_err(|why| refused(&why))?.to_string();
         let present = self.raft.state().witness().cloned();
-        if let Some(Registration { address, .. }) = present.as_ref().filter(|it| it.token != token)
-        {
-            return Err(MemberRefusal::Conflict(format!(
-                "the cluster has a witness with another token, at {address}; to replace it, run litefs-py member \
-                 remove-witness first"
-            )));
+        let replaced = present.as_ref().filter(|present| present.token != token);
+        if let Some(replaced) = replaced {
+            self.check_replaceable(replaced).await?;
         }
-        let id = present.as_ref().map_or_else(rand::random, |present| present.id);
+        let moved = present.as_ref().filter(|_| replaced.is_none());
+        let id = moved.map_or_else(rand::random, |moved| moved.id);
         let witness = Registration { id, address: address.clone(), token };
         probe(&witness).await.map_err(|why| refused(&why))?;
         let mut others = self.roster.others(self.me);
-        // A witness may move while a node is down.
+        // A witness may move or be replaced while a node is down.
         others.retain(|node| present.is_none() || self.mesh.is_up(*node));
         let probes = join_all(others.into_iter().map(|node| self.probe_from(node, &witness)));
         probes.await.into_iter().collect::<Result<(), _>>()?;
@@ -64,13 +65,46 @@ impl Membership {
         }
         self.raft.refresh_witness().await;
         self.settle().await?;
+        // The holder of the vote tells a new witness so.
+        let is_recorded = replaced.is_none() || self.wait_until_usable().await;
         let membership = self.raft.membership().borrow().clone();
         let note = match membership.voters.len() {
+            2 if !is_recorded => {
+                Some("it has no record of its vote yet, and litefs-py status says why".to_owned())
+            }
             2 if membership.witness.is_some() => None,
             2 => Some("it does not vote yet, and litefs-py status says why".to_owned()),
             count => Some(format!("it votes only while two nodes do, and the cluster has {count}")),
         };
         Ok(Told::Witness { address, note })
+    }
+
+    /// Whether the cluster has a quorum only with the witness's vote.
+    fn depends_on_witness(&self) -> bool {
+        self.raft.membership().borrow().witness.is_some() && !self.raft.has_partner()
+    }
+
+    async fn check_replaceable(&self, present: &Registration) -> Result<(), MemberRefusal> {
+        let advice = if !self.depends_on_witness() {
+            "to replace it, run litefs-py member remove-witness first"
+        } else if probe(present).await.is_ok() {
+            "it works, and this node depends on it; stop it before you add another one"
+        } else {
+            return Ok(());
+        };
+        Err(MemberRefusal::Conflict(format!(
+            "the cluster has a witness with another token, at {}; {advice}",
+            present.address
+        )))
+    }
+
+    async fn wait_until_usable(&self) -> bool {
+        let usable = async {
+            while self.raft.witness().is_none_or(|witness| witness.problem.is_some()) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(PROBE_TIMEOUT, usable).await.is_ok()
     }
 
     async fn probe_from(&self, node: NodeId, witness: &Registration) -> Result<(), MemberRefusal> {
@@ -90,17 +124,18 @@ impl Membership {
         let Some(Registration { id, address, token }) = self.raft.state().witness().cloned() else {
             return Err(MemberRefusal::Unknown("the cluster has no witness".into()));
         };
-        let has_vote = || self.raft.membership().borrow().witness.is_some();
-        if has_vote() && !self.raft.has_partner() {
+        if self.depends_on_witness() {
             return Err(refused(
                 &"without the witness, the cluster would lose its quorum; wait until both nodes have caught up, or remove \
-                  the one that is gone",
+                  the one that is gone. If the witness has failed, litefs-py member add-witness replaces it",
             ));
         }
         self.change(Change::Witness(None)).await?;
         self.settle().await?;
-        let released = Client::new(&address, &token).release(id).await;
-        let note = released.err().map(|_| {
+        // An emptied record would stop a node that holds the vote (Rule 111).
+        let has_vote = !self.raft.membership().borrow().pair.is_empty();
+        let is_released = !has_vote && Client::new(&address, &token).release(id).await.is_ok();
+        let note = (!is_released).then(|| {
             "it was not told, so empty its data directory before you add it to a cluster again"
                 .to_owned()
         });

@@ -50,6 +50,7 @@ pub fn raft_config(
         peers: roster.other_voters(me),
         waits: true,
         newcomer: folder.is_newcomer(),
+        check_room: super::witness::check_room(folder.path()),
         on_fatal: Arc::new(move |why| {
             tracing::error!(
                 why,

@@ -1,17 +1,37 @@
-//! The node's part in a loan of the witness's vote: what the partner has to get besides the log, and the report.
+//! The node's part in a loan of the witness's vote: the room that it needs, what the partner has to get besides the log,
+//! and the report.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::parts::Parts;
 use super::services::Services;
 use litefs_py_base::engine::WitnessStatus;
+use litefs_py_files::content_reserve_bytes;
 use litefs_py_members::{LateFiles, Peers};
-use litefs_py_raft::{RaftNode, WitnessReport};
+use litefs_py_raft::{CheckRoom, RaftNode, WitnessReport};
 
 pub fn start(parts: &Parts, services: &Services) {
     let (raft, files, services) =
         (Arc::clone(&parts.raft), Arc::clone(&parts.files), services.clone());
     parts.tasks.spawn(async move { raft.manage_loan(|| share(&services, &files)).await });
+}
+
+/// Rule 101. A disk that is merely unfit still borrows, because the alternative is that nobody writes.
+pub fn check_room(data_dir: &Path) -> CheckRoom {
+    let data_dir = data_dir.to_owned();
+    Arc::new(move || {
+        let disk = rustix::fs::statvfs(&data_dir)?;
+        let [bytes, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
+        // btrfs reports no inodes at all.
+        let lacks_inodes = disk.f_files > 0 && disk.f_favail == 0;
+        if free < content_reserve_bytes(bytes) / 4 || lacks_inodes {
+            let why = format!("it is full; make room in {}", data_dir.display());
+            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        }
+        Ok(())
+    })
 }
 
 /// The proxy is stopped, so each of these exchanges needs the partner.
@@ -28,7 +48,8 @@ async fn share(services: &Services, files: &LateFiles) -> bool {
 
 /// The survey of the members adds what they say about copies.
 pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
-    let WitnessReport { address, votes, is_reachable, holder, problem } = raft.witness()?;
+    let WitnessReport { address, votes, is_reachable, holder, problem, warning } =
+        raft.witness()?;
     let works_alone = raft.works_alone();
     Some(WitnessStatus {
         address,
@@ -37,6 +58,7 @@ pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
         holder: holder.map(|node| peers.name_of(node)),
         works_alone,
         problem,
+        warning,
         has_one_copy: works_alone,
     })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::RaftError;
 use super::log::LogConfig;
 use super::types::Members;
-use super::witness::Dial;
+use super::witness::{CheckRoom, Dial};
 use litefs_py_base::NodeId;
 use litefs_py_witness::Client;
 
@@ -39,6 +39,7 @@ pub struct RaftConfig {
     pub log: LogConfig,
     pub compaction: Compaction,
     pub dial: Dial,
+    pub check_room: CheckRoom,
     /// Called when the disk failed or Raft stopped by itself. The process must end, and recover
     /// when it is started again (Rule 7).
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
@@ -77,6 +78,7 @@ impl RaftConfig {
             log: LogConfig::default(),
             compaction: Compaction::default(),
             dial: Arc::new(|witness| Arc::new(Client::new(&witness.address, &witness.token))),
+            check_room: Arc::new(|| Ok(())),
             on_fatal: Arc::new(|why| tracing::error!(why, "Raft failed; the process must stop")),
         }
     }

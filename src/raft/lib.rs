@@ -70,4 +70,4 @@ pub use transfer_progress::DatabaseTransfer;
 pub use transfer_progress::Stage;
 pub use types::{Member, Members};
 use wire::WireError;
-pub use witness::{Dial, WitnessReport};
+pub use witness::{CheckRoom, Dial, WitnessReport};

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::messages::{Reply, Request, encode};
-use crate::{Answer, Record, Token, TokenError};
+use crate::{Answer, Question, Token, TokenError};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_mesh::{Connection, connect_pinned};
 
@@ -40,8 +40,7 @@ pub enum WitnessError {
 
 /// A witness as a node sees it. Tests have their own.
 pub trait Witness: Send + Sync {
-    /// Reads the record. With `swap`, replaces it first, if that follows the present generation.
-    fn ask(&self, swap: Option<Record>) -> BoxedFuture<'_, Result<Answer, WitnessError>>;
+    fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>>;
 }
 
 pub struct Client {
@@ -59,9 +58,10 @@ impl Client {
     /// Empties the record if it belongs to the registration with this id. The witness then lends nothing, and any cluster
     /// may add it.
     pub async fn release(&self, id: u64) -> Result<(), WitnessError> {
-        let mut answer = self.ask(None).await?;
+        let mut answer = self.ask(Question::default()).await?;
         while answer.record.owner.as_ref().is_some_and(|owner| owner.id == id) {
-            answer = self.ask(Some(answer.record.emptied())).await?;
+            let swap = Some(answer.record.emptied());
+            answer = self.ask(Question { swap, ..Question::default() }).await?;
             if let Some(why) = answer.fault.take().filter(|_| !answer.is_swapped) {
                 return Err(WitnessError::Disk(why));
             }
@@ -73,9 +73,9 @@ impl Client {
         WitnessError::Unreachable { address: self.address.clone(), why: why.to_string() }
     }
 
-    async fn request(&self, swap: Option<Record>) -> Result<Answer, WitnessError> {
+    async fn request(&self, question: Question) -> Result<Answer, WitnessError> {
         let token = self.token.clone()?;
-        let request = Request { secret: token.secret, swap };
+        let request = Request { secret: token.secret, question };
         let kept = self.connection.lock().take();
         // The witness may have been restarted since. A swap that is sent twice succeeds only once.
         if let Some(connection) = kept
@@ -105,9 +105,9 @@ impl Client {
 }
 
 impl Witness for Client {
-    fn ask(&self, swap: Option<Record>) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
+    fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
         Box::pin(async move {
-            let answer = timeout(ANSWER_TIMEOUT, self.request(swap)).await;
+            let answer = timeout(ANSWER_TIMEOUT, self.request(question)).await;
             answer.map_err(|_| self.unreachable(&format!("no answer within {ANSWER_TIMEOUT:?}")))?
         })
     }

@@ -1,14 +1,103 @@
 //! What a node and the witness send each other. Each message is one frame of JSON, and each request gets one reply.
+//!
+//! Version 0.3.0 neither sends nor reads the fields that have a default.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Record, WitnessError};
+use crate::{NoLoan, Record, WitnessError};
+use litefs_py_base::{EntryId, NodeId};
 
 #[derive(Serialize, Deserialize)]
 pub struct Request {
     pub secret: [u8; 16],
-    /// `None` only reads the record.
+    #[serde(flatten)]
+    pub question: Question,
+}
+
+/// The default only reads the record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Question {
+    /// Replaces the record, if it follows the present generation.
     pub swap: Option<Record>,
+    #[serde(default)]
+    pub caller: Option<Caller>,
+    /// The witness writes its record even if that has not changed, which tests its disk.
+    #[serde(default)]
+    pub must_write: bool,
+}
+
+/// What a running node says about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Caller {
+    pub node: NodeId,
+    /// A random number. Two copies of one machine have everything else in common.
+    pub process: u64,
+    pub credit: Credit,
+    /// The process asks again well within this time.
+    pub silence_max_ms: u64,
+    /// The witness's number in Raft, if it votes beside this node.
+    pub voter: Option<NodeId>,
+    /// The last entry of its log.
+    pub last: Option<EntryId>,
+    pub committed: Option<EntryId>,
+    /// The record in the last answer that it got from this witness.
+    pub seen: Option<Record>,
+}
+
+impl Caller {
+    pub(crate) fn silence_max(&self) -> Duration {
+        Duration::from_millis(self.silence_max_ms)
+    }
+}
+
+/// How much speaks for a process being the real node, from the least to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Credit {
+    /// It has been told that it is a clone.
+    Clone,
+    New,
+    /// It has held the vote, or worked with its partner.
+    Proven,
+    /// It works with its partner now.
+    Paired,
+}
+
+/// What the witness takes a process for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Recognition {
+    /// The only process of its node.
+    Sole,
+    /// The real node, beside which a clone is running.
+    Original,
+    /// The witness has not run for long enough to have heard all processes.
+    Starting,
+    /// Its log lacks the floor, which the log of a running process has.
+    Behind,
+    /// Another process of its node comes first, and may still be running.
+    Contested,
+    /// Another process of its node comes first, and both have run at the same time.
+    Clone,
+}
+
+impl Recognition {
+    /// Whether the process may borrow the vote in the name of its node.
+    pub fn check(self) -> Result<(), NoLoan> {
+        match self {
+            Self::Sole | Self::Original => Ok(()),
+            Self::Starting => Err(NoLoan::Starting),
+            Self::Behind => Err(NoLoan::Behind),
+            Self::Contested => Err(NoLoan::Contested),
+            Self::Clone => Err(NoLoan::Clone),
+        }
+    }
+
+    pub fn is_rightful(self) -> bool {
+        self.check().is_ok()
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -28,6 +117,9 @@ pub struct Answer {
     pub unix_ms: i64,
     /// Why the witness could not store a swap now.
     pub fault: Option<String>,
+    /// `None` if the question had no caller, or the witness runs version 0.3.0.
+    #[serde(default)]
+    pub recognition: Option<Recognition>,
 }
 
 impl Answer {

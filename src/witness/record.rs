@@ -28,22 +28,56 @@ pub struct Owner {
 /// Why a node may not borrow the vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoLoan {
-    #[error("the witness has no record of its vote")]
+    #[error(
+        "the witness has no record of its vote; two nodes that reach each other renew it, unless litefs-py recover has \
+         removed this one"
+    )]
     NoRecord,
     #[error("node {0} holds the witness's vote")]
     Held(NodeId),
-    #[error("this node's log is older than the witness's record, so its disk may be an old copy")]
+    #[error(
+        "this node's log is older than the witness's record, so its disk may be an old copy; start the other node, or if \
+         that is lost, accept the loss with litefs-py recover"
+    )]
     Behind,
+    #[error("the witness has just started, and waits a few seconds for all nodes to report")]
+    Starting,
+    #[error("the witness has heard from another process of this node in the last few seconds")]
+    Contested,
+    #[error(
+        "the witness has heard from two machines that run as this node; switch the clone off, and if this is the real \
+         one, restart its node"
+    )]
+    Clone,
 }
 
 impl Record {
-    /// Becomes `next` if that was made from this generation.
-    pub fn swap(&mut self, next: Self) -> bool {
+    /// Becomes `next` if that was made from this generation. The floor may have risen since, and stays.
+    pub fn swap(&mut self, mut next: Self) -> bool {
         let follows = self.generation.checked_add(1) == Some(next.generation);
         if follows {
+            next.raise_floor(self.voter, self.floor);
             *self = next;
         }
         follows
+    }
+
+    /// Rule 109: learns from a record that this witness has sent earlier. Returns whether that one is of a later generation.
+    pub(crate) fn catch_up(&mut self, seen: &Self) -> bool {
+        let mut older = seen.clone();
+        let is_later = seen.generation > self.generation;
+        if is_later {
+            std::mem::swap(self, &mut older);
+        }
+        self.raise_floor(older.voter, older.floor);
+        is_later
+    }
+
+    /// Notes an entry that was committed while `voter` had the vote. The generation stays, so no swap fails because of this.
+    pub(crate) fn raise_floor(&mut self, voter: Option<NodeId>, committed: Option<EntryId>) {
+        if voter.is_some() && voter == self.voter {
+            self.floor = self.floor.max(committed);
+        }
     }
 
     /// Whether the node may borrow the vote of `voter`. `last` is the last entry of its log.
@@ -66,10 +100,16 @@ impl Record {
         Self { holder, floor: self.floor.max(committed), ..self.successor() }
     }
 
+    /// The record that follows `present`, and has the content of this one.
+    #[must_use]
+    pub fn following(&self, present: &Self) -> Self {
+        Self { generation: present.successor().generation, ..self.clone() }
+    }
+
     /// The next record of a witness that lends nothing, and that any cluster may add.
     #[must_use]
     pub fn emptied(&self) -> Self {
-        Self { generation: self.successor().generation, ..Self::default() }
+        Self::default().following(self)
     }
 
     fn successor(&self) -> Self {

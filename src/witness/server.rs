@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
@@ -84,21 +84,32 @@ impl Server {
 
     async fn answer(self, mut connection: Connection, mut request: Request) -> Option<()> {
         loop {
-            // While the disk hangs, each retry of a node would otherwise keep a connection and a thread.
-            let store = timeout(ANSWER_TIMEOUT, Arc::clone(&self.store).lock_owned());
-            let mut store = store.await.ok()?;
-            let answer = tokio::task::spawn_blocking(move || store.answer(request.swap));
+            let process = request.question.caller.as_ref().map(|caller| caller.process);
+            let mut store = self.lock_store().await?;
+            let answer = tokio::task::spawn_blocking(move || store.answer(request.question));
             let reply = Reply::Answer(answer.await.ok()?);
-            connection.sender.send(encode(&reply).into()).await.ok()?;
-            request = timeout(IDLE_TIMEOUT, self.receive(&mut connection)).await.ok()??;
+            let next = async {
+                connection.sender.send(encode(&reply).into()).await.ok()?;
+                self.receive(&mut connection).await
+            };
+            let Some(next) = timeout(IDLE_TIMEOUT, next).await.ok()? else {
+                self.lock_store().await?.hang_up(process?);
+                return None;
+            };
+            request = next;
         }
+    }
+
+    /// It gives up in time. While the disk hangs, each retry of a node would otherwise keep a connection and a thread.
+    async fn lock_store(&self) -> Option<OwnedMutexGuard<Store>> {
+        timeout(ANSWER_TIMEOUT, Arc::clone(&self.store).lock_owned()).await.ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Client, Witness};
+    use crate::{Client, Question, Witness};
 
     #[tokio::test]
     async fn requests_do_not_pile_up_behind_a_disk_that_hangs() {
@@ -113,7 +124,7 @@ mod tests {
             let (connection, request) = server.clone().admit(stream).await.unwrap();
             timeout(IDLE_TIMEOUT, server.clone().answer(connection, request)).await
         };
-        let (ended, answer) = tokio::join!(served, client.ask(None));
+        let (ended, answer) = tokio::join!(served, client.ask(Question::default()));
         assert!(ended.is_ok(), "the request still waits");
         assert!(answer.is_err());
     }

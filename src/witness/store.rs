@@ -7,14 +7,14 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 use rustix::fs::{Access, access, statvfs};
 use serde::{Deserialize, Serialize};
 
-use crate::{Answer, Record, Token};
-use litefs_py_base::clock::signed_unix_ms;
+use crate::{Answer, Lender, Question, Record, Token};
 use litefs_py_base::durable;
 use litefs_py_mesh::{Identity, PinnedServer, ca_sha256, self_signed};
 
@@ -38,7 +38,7 @@ pub enum StoreError {
     LaterVersion(PathBuf),
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct State {
     version: u32,
     certificate_pem: String,
@@ -62,11 +62,12 @@ impl State {
 
 pub struct Store {
     directory: PathBuf,
+    /// What was last given to the disk.
     state: State,
+    lender: Lender,
+    opened: Instant,
     token: Token,
     pub(crate) tls: PinnedServer,
-    /// The last swap could not be written.
-    has_failed: bool,
     _lock: File,
 }
 
@@ -112,7 +113,8 @@ impl Store {
             durable::write_with_mode(directory, TOKEN_FILE, 0o600, &line).map_err(failed)?;
         }
         let directory = directory.to_owned();
-        Ok(Self { directory, state, token, tls, has_failed: false, _lock: lock })
+        let lender = Lender::new(state.record.clone());
+        Ok(Self { directory, state, lender, opened: Instant::now(), token, tls, _lock: lock })
     }
 
     pub fn token(&self) -> &Token {
@@ -120,39 +122,29 @@ impl Store {
     }
 
     pub fn record(&self) -> &Record {
-        &self.state.record
+        self.lender.record()
     }
 
-    /// Blocks while it writes a swap.
-    pub(crate) fn answer(&mut self, swap: Option<Record>) -> Answer {
-        let mut next = self.state.clone();
-        let mut is_swapped = swap.is_some_and(|record| next.record.swap(record));
-        let mut fault = None;
-        // After a failure, the file may have either record. Writing it again settles that, and shows when the disk works.
-        if is_swapped || self.has_failed {
-            fault = next.write(&self.directory).err();
-            self.has_failed = fault.is_some();
-            is_swapped &= !self.has_failed;
-        }
-        if is_swapped {
-            let Record { generation, holder, .. } = next.record;
-            tracing::info!(
-                generation,
-                holder = holder.map(|node| node.0),
-                "the record has changed"
-            );
-            self.state = next;
-        }
-        let fault = fault.or_else(|| self.check_disk().err()).map(|why| why.to_string());
-        Answer { record: self.record().clone(), is_swapped, unix_ms: signed_unix_ms(), fault }
+    /// Blocks while it writes.
+    pub(crate) fn answer(&mut self, question: Question) -> Answer {
+        let mut answer = self.lender.answer(question, self.opened.elapsed(), |record| {
+            self.state.record = record.clone();
+            self.state.write(&self.directory)
+        });
+        answer.fault = answer.fault.or_else(|| self.check_disk().err().map(|why| why.to_string()));
+        answer
     }
 
-    /// Finds a disk that is full, or that the kernel has made read-only, without writing to it.
+    pub(crate) fn hang_up(&mut self, process: u64) {
+        self.lender.hang_up(process);
+    }
+
+    /// Finds a disk that is full, or that the kernel has made read-only, before the next write does.
     fn check_disk(&self) -> io::Result<()> {
         access(self.directory.join(STATE_FILE), Access::READ_OK)?;
         access(&self.directory, Access::WRITE_OK)?;
         let disk = statvfs(&self.directory)?;
-        if disk.f_blocks > 0 && disk.f_bavail == 0 {
+        if (disk.f_blocks > 0 && disk.f_bavail == 0) || (disk.f_files > 0 && disk.f_favail == 0) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())

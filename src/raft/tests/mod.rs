@@ -9,6 +9,7 @@ mod start;
 mod suite;
 mod witness;
 mod witness_cluster;
+mod witness_copies;
 
 use std::collections::BTreeMap;
 use std::io;

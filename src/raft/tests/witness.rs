@@ -16,7 +16,6 @@ use crate::witness::Proxy;
 use crate::{LogConfig, NoStagedFiles};
 use litefs_py_base::{DatabaseName, EntryId, NodeId, Position};
 use litefs_py_logic::cluster::{Change, Command, Commit, Payload};
-use litefs_py_witness::Record;
 
 #[tokio::test]
 async fn a_follower_works_alone_and_the_stale_node_waits_for_it() {
@@ -37,7 +36,7 @@ async fn a_follower_works_alone_and_the_stale_node_waits_for_it() {
     cluster.start(holder).await;
     cluster.converge(alone).await;
     until("the return", || cluster.holder().is_none()).await;
-    assert!(cluster.witness.lock().record.floor >= Some(alone));
+    assert!(cluster.record().floor >= Some(alone));
 }
 
 #[tokio::test]
@@ -115,7 +114,7 @@ async fn rule_92_a_return_that_arrives_late_does_not_end_the_next_loan() {
     let first = late().remove(0);
     cluster.stop(partner).await;
     cluster.commit().await;
-    assert!(!cluster.witness.lock().record.swap(first));
+    assert!(!cluster.witness.lock().swap(first));
 }
 
 #[tokio::test]
@@ -162,38 +161,37 @@ async fn a_wiped_partner_is_refilled_by_the_holder() {
 }
 
 #[tokio::test]
-async fn a_witness_that_forgets_a_loan_is_told_again_and_one_that_forgets_all_gets_a_new_vote() {
+async fn a_witness_of_0_3_0_that_forgets_a_loan_is_told_again_and_an_emptied_one_gets_a_new_vote() {
     let (mut cluster, holder, partner) = Cluster::new().await;
-    let before = cluster.witness.lock().record.clone();
+    let before = cluster.record();
+    cluster.witness.lock().is_outdated = true;
     cluster.stop(partner).await;
     cluster.allow_loan(holder);
     cluster.commit().await;
-    cluster.witness.lock().record = before.clone();
+    cluster.witness.lock().restart(before.clone());
     until("the second swap", || cluster.holder() == Some(holder)).await;
 
-    cluster.witness.lock().record = Record::default();
+    let emptied = cluster.record().emptied();
+    cluster.witness.lock().swap(emptied);
     cluster.start(partner).await;
     cluster.adjust_until(|now| now.witness.is_some() && now.witness != before.voter).await;
-    assert_eq!(
-        cluster.witness.lock().record.voter,
-        cluster.raft(holder).membership().borrow().witness
-    );
+    assert_eq!(cluster.record().voter, cluster.raft(holder).membership().borrow().witness);
 }
 
 #[tokio::test]
 async fn rule_96_the_witness_votes_only_beside_two_nodes() {
     let (mut cluster, ..) = Cluster::new().await;
-    let first_number = cluster.witness.lock().record.voter;
+    let first_number = cluster.record().voter;
     cluster.start(3).await;
     cluster.leader().await.add_learner(NodeId(3), member(3)).await.unwrap();
     cluster.leader().await.set_voters((1..=3).map(NodeId), true).await.unwrap();
     cluster.adjust_until(|now| now.voters.len() == 3 && now.witness.is_none()).await;
-    assert_eq!(cluster.witness.lock().record.voter, None);
+    assert_eq!(cluster.record().voter, None);
 
     cluster.stop(3).await;
     cluster.leader().await.set_voters((1..=2).map(NodeId), false).await.unwrap();
     cluster.adjust_until(|now| now.witness.is_some()).await;
-    assert_ne!(cluster.witness.lock().record.voter, first_number);
+    assert_ne!(cluster.record().voter, first_number);
 
     cluster.leader().await.change_registry(Change::Witness(None)).await.unwrap().unwrap();
     cluster.adjust_until(|now| now.witness.is_none()).await;

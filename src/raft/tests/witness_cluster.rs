@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::network::{Net, NetLinks};
 use super::{Recorder, propose, recorder};
@@ -19,7 +19,7 @@ use crate::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Change, Command, Registration};
-use litefs_py_witness::{Answer, Record, Witness, WitnessError};
+use litefs_py_witness::{Answer, Lender, Question, Record, Witness, WitnessError};
 
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let waited = timeout(Duration::from_mins(1), async {
@@ -30,9 +30,14 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     waited.await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
-#[derive(Default)]
 pub struct FakeWitness {
-    pub record: Record,
+    lender: Lender,
+    started: Instant,
+    /// It answers only at this address.
+    pub address: String,
+    /// It reads only what version 0.3.0 reads.
+    pub is_outdated: bool,
+    pub is_disk_broken: bool,
     /// Only these nodes can borrow, so that a slow machine starts no loan that the test has not planned.
     pub borrowers: BTreeSet<u64>,
     pub is_down: bool,
@@ -44,21 +49,71 @@ pub struct FakeWitness {
     proxies: BTreeMap<u64, Arc<Proxy>>,
 }
 
-struct FakeClient(u64, Arc<Mutex<FakeWitness>>);
+impl FakeWitness {
+    fn new() -> Self {
+        Self {
+            lender: Lender::new(Record::default()),
+            started: Instant::now(),
+            address: "w".into(),
+            is_outdated: false,
+            is_disk_broken: false,
+            borrowers: BTreeSet::new(),
+            is_down: false,
+            late_returns: None,
+            has_early_return: false,
+            requests: BTreeMap::new(),
+            proxies: BTreeMap::new(),
+        }
+    }
+
+    /// Starts again, with this record on its disk.
+    pub fn restart(&mut self, record: Record) {
+        (self.lender, self.started) = (Lender::new(record), Instant::now());
+    }
+
+    pub fn answer(&mut self, mut question: Question) -> Answer {
+        if self.is_outdated {
+            question = Question { swap: question.swap, ..Question::default() };
+        }
+        let write = |_: &Record| {
+            if self.is_disk_broken { Err(io::Error::other("worn out")) } else { Ok(()) }
+        };
+        // Without the passing of time, the lender writes only when it is asked to.
+        let uptime = if self.is_outdated { Duration::ZERO } else { self.started.elapsed() };
+        self.lender.answer(question, uptime, write)
+    }
+
+    pub fn hang_up(&mut self, process: u64) {
+        self.lender.hang_up(process);
+    }
+
+    /// A swap of somebody who is no running node.
+    pub fn swap(&mut self, next: Record) -> bool {
+        self.answer(Question { swap: Some(next), ..Question::default() }).is_swapped
+    }
+}
+
+struct FakeClient {
+    node: u64,
+    address: String,
+    witness: Arc<Mutex<FakeWitness>>,
+}
 
 impl Witness for FakeClient {
-    fn ask(&self, swap: Option<Record>) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
+    fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
         Box::pin(async move {
             sleep(Duration::from_millis(1)).await;
-            let (node, witness) = (self.0, &mut *self.1.lock());
+            let (node, witness) = (self.node, &mut *self.witness.lock());
             *witness.requests.entry(node).or_default() += 1;
             let lost = Err(WitnessError::Unreachable { address: "w".into(), why: "lost".into() });
-            match &swap {
-                _ if witness.is_down => return lost,
+            match &question.swap {
+                _ if witness.is_down || witness.address != self.address => return lost,
                 Some(next) if next.holder.is_some() && !witness.borrowers.contains(&node) => {
                     return lost;
                 }
-                Some(next) if next.holder.is_none() && next.voter == witness.record.voter => {
+                Some(next)
+                    if next.holder.is_none() && next.voter == witness.lender.record().voter =>
+                {
                     witness.has_early_return |= witness.proxies[&node].voter().is_some();
                     if let Some(late) = &mut witness.late_returns {
                         late.push(next.clone());
@@ -67,8 +122,7 @@ impl Witness for FakeClient {
                 }
                 _ => {}
             }
-            let is_swapped = swap.is_some_and(|next| witness.record.swap(next));
-            Ok(Answer { record: witness.record.clone(), is_swapped, unix_ms: 0, fault: None })
+            Ok(witness.answer(question))
         })
     }
 }
@@ -111,6 +165,7 @@ pub struct Cluster {
     pub folders: BTreeMap<u64, TempDir>,
     pub nodes: BTreeMap<u64, Running>,
     pub can_share: Arc<AtomicBool>,
+    pub has_room: Arc<AtomicBool>,
     pub shares: Arc<AtomicUsize>,
     sequence: u64,
 }
@@ -124,10 +179,11 @@ impl Cluster {
     pub async fn new() -> (Self, u64, u64) {
         let mut cluster = Self {
             net: Net::new(0),
-            witness: Arc::default(),
+            witness: Arc::new(Mutex::new(FakeWitness::new())),
             folders: (1..=3).map(|id| (id, tempfile::tempdir().unwrap())).collect(),
             nodes: BTreeMap::new(),
             can_share: Arc::new(AtomicBool::new(true)),
+            has_room: Arc::new(AtomicBool::new(true)),
             shares: Arc::default(),
             sequence: 0,
         };
@@ -151,6 +207,7 @@ impl Cluster {
 
     pub async fn start(&mut self, id: u64) {
         let witness = Arc::clone(&self.witness);
+        let has_room = Arc::clone(&self.has_room);
         let config = RaftConfig {
             bootstrap: (id < 3).then(|| (1..=2).map(|id| (NodeId(id), member(id))).collect()),
             peers: (1..=2).filter(|other| *other != id).map(NodeId).collect(),
@@ -159,7 +216,13 @@ impl Cluster {
             election: (Duration::from_millis(60), Duration::from_millis(120)),
             log: super::SMALL_LOG,
             compaction: Compaction { after: 1 << 30, keep: 200, most: 1 << 30 },
-            dial: Arc::new(move |_| Arc::new(FakeClient(id, Arc::clone(&witness)))),
+            dial: Arc::new(move |registration| {
+                let address = registration.address.clone();
+                Arc::new(FakeClient { node: id, address, witness: Arc::clone(&witness) })
+            }),
+            check_room: Arc::new(move || {
+                has_room.load(SeqCst).then_some(()).ok_or(io::ErrorKind::StorageFull.into())
+            }),
             ..RaftConfig::new(NodeId(id), self.folders[&id].path())
         };
         let (recorder, disk) = (recorder(), Arc::<HangingDisk>::default());
@@ -188,8 +251,12 @@ impl Cluster {
         &self.nodes[&id].raft
     }
 
+    pub fn record(&self) -> Record {
+        self.witness.lock().lender.record().clone()
+    }
+
     pub fn holder(&self) -> Option<u64> {
-        self.witness.lock().record.holder.map(|node| node.0)
+        self.record().holder.map(|node| node.0)
     }
 
     pub fn allow_loan(&self, id: u64) {

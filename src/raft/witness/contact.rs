@@ -100,6 +100,7 @@ pub async fn measure(node: &Inner, partner: NodeId, contact: &watch::Sender<Cont
         };
         last_heard = heard;
         let now = meter.tick(&sample);
+        link.introduction.lock().note_contact(now == Contact::Steady);
         contact.send_if_modified(|before| std::mem::replace(before, now) != now);
         sleep(tick).await;
     }

@@ -7,12 +7,13 @@ use tokio::time::sleep;
 
 use super::contact::{self, Contact};
 use super::link::{NoAnswer, WitnessLink};
+use crate::blocking::blocking;
 use crate::group::view::View;
 use crate::node::Inner;
 use crate::types::entry_id;
 use crate::{Membership, RaftNode};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_witness::{NoLoan, Record};
+use litefs_py_witness::{Answer, NoLoan, Owner, Recognition, Record};
 
 type Share<'a> = dyn Fn() -> BoxFuture<'a, bool> + Sync + 'a;
 
@@ -68,6 +69,7 @@ impl RaftNode {
         let loans = async {
             loop {
                 let trio = Trio::of(&membership.borrow_and_update(), node.id);
+                node.services.witness.introduction.lock().voter = trio.map(|trio| trio.witness);
                 let changed = async {
                     membership.wait_for(|now| Trio::of(now, node.id) != trio).await.is_ok()
                 };
@@ -85,12 +87,14 @@ impl RaftNode {
                     () = manage => false,
                 };
                 node.services.proxy.stop();
+                node.services.witness.introduction.lock().note_contact(false);
                 if !is_running {
                     return;
                 }
             }
         };
         tokio::select! {
+            biased;
             () = loans => {}
             () = node.services.witness.poll() => {}
         }
@@ -119,24 +123,31 @@ impl Loan<'_> {
                 // An earlier process has borrowed the vote, or a request has arrived late.
                 _ = self.link.until(|record| self.is_holder(record)) => {}
             }
-            if let Err(error) = self.borrow().await {
-                let text = error.to_string();
-                if text != logged && !matches!(error, BorrowError::NotNeeded) {
-                    tracing::warn!(%error, "cannot borrow the witness's vote");
-                    logged = text;
+            let loan = match self.borrow().await {
+                Ok(loan) => loan,
+                Err(error) => {
+                    let text = error.to_string();
+                    if text != logged && !matches!(error, BorrowError::NotNeeded) {
+                        tracing::warn!(%error, "cannot borrow the witness's vote");
+                        logged = text;
+                    }
+                    sleep(self.link.patience).await;
+                    if !self.is_needed() {
+                        logged.clear();
+                    }
+                    continue;
                 }
-                sleep(self.link.patience).await;
-                if !self.is_needed() {
-                    logged.clear();
-                }
-                continue;
-            }
+            };
             logged.clear();
+            self.link.introduction.lock().note_loan();
             tokio::select! {
                 () = self.hold(share) => self.give_back().await,
-                other = self.guard_record() => {
+                () = self.guard_record(loan) => {
                     self.node.services.proxy.stop();
-                    tracing::error!(%other, "the witness has lent its vote twice; was its disk restored from a copy?");
+                    tracing::error!(
+                        "the witness's record was changed while this node held its vote, by litefs-py recover or by a \
+                         clone; this node no longer works alone"
+                    );
                 }
             }
         }
@@ -157,34 +168,44 @@ impl Loan<'_> {
             || self.link.last().is_ok_and(|answer| self.is_holder(&answer.record))
     }
 
-    fn check(&self, record: &Record) -> Result<(), NoLoan> {
-        record.may_lend(self.trio.witness, self.node.id, self.node.log.last())
+    fn check(&self, answer: &Answer) -> Result<(), NoLoan> {
+        answer.record.may_lend(self.trio.witness, self.node.id, self.node.log.last())?;
+        answer.recognition.map_or(Ok(()), Recognition::check)
     }
 
-    async fn borrow(&self) -> Result<(), BorrowError> {
+    /// Returns the record of the loan.
+    async fn borrow(&self) -> Result<Record, BorrowError> {
         let Inner { id, log, services, .. } = self.node;
         // Rule 93: its log may lack what it has acknowledged.
         if !services.joining.is_member() {
             return Err(BorrowError::Joining);
         }
-        let mut record = match self.link.last() {
-            Ok(answer) if self.check(&answer.record).is_ok() => answer.record,
-            _ => self.link.ask(None).await?.record,
+        if self.link.last().is_err() {
+            self.link.look_ahead().await?;
+        }
+        let mut answer = match self.link.last() {
+            Ok(answer) if self.check(&answer).is_ok() => answer,
+            _ => self.link.ask(None).await?,
         };
         loop {
-            self.check(&record)?;
-            // Rule 101: a machine whose disk hangs must not lock the other one out.
+            self.check(&answer)?;
+            let record = answer.record;
+            // Rule 101: a machine whose disk hangs or is full must not lock the other one out.
             log.probe_disk().await?;
-            if !self.is_holder(&record) && *self.contact.borrow() != Contact::Lost {
-                return Err(BorrowError::NotNeeded);
+            if !self.is_holder(&record) {
+                let check_room = self.link.check_room.clone();
+                blocking(move || check_room()).await?;
+                if *self.contact.borrow() != Contact::Lost {
+                    return Err(BorrowError::NotNeeded);
+                }
             }
             // Rule 92: a record that names this node is not enough, because an earlier return may still arrive.
-            let answer =
-                self.link.ask(Some(record.with_holder(Some(*id), log.committed()))).await?;
-            match answer.fault {
-                _ if answer.is_swapped => return Ok(()),
-                Some(why) => return Err(BorrowError::Fault(why)),
-                None => record = answer.record,
+            answer = self.link.ask(Some(record.with_holder(Some(*id), log.committed()))).await?;
+            if answer.is_swapped {
+                return Ok(answer.record);
+            }
+            if let Some(why) = answer.fault {
+                return Err(BorrowError::Fault(why));
             }
         }
     }
@@ -245,20 +266,29 @@ impl Loan<'_> {
         }
     }
 
-    /// Repeats the swap if the witness has forgotten it. Returns if it names another holder.
-    async fn guard_record(&self) -> NodeId {
-        let (me, voter) = (self.node.id, Some(self.trio.witness));
+    /// Repeats the swap on a witness that has never heard of it. Rule 111: returns when a later swap has ended the loan.
+    async fn guard_record(&self, mut loan: Record) {
         loop {
-            let is_wrong = |record: &Record| record.voter == voter && record.holder != Some(me);
-            let record = self.link.until(is_wrong).await;
-            if let Some(other) = record.holder {
-                return other;
+            let differs = |now: &Record| now.generation != loan.generation || !self.is_holder(now);
+            let record = self.link.until(differs).await;
+            let owner = self.present_owner(&loan);
+            let is_replacement = record.owner.is_none() && owner != loan.owner;
+            // Only a witness of version 0.3.0 answers with an earlier generation, after its disk has gone back.
+            if !is_replacement && record.generation >= loan.generation {
+                return;
             }
-            // The link keeps the outcome.
-            let _ =
-                self.link.ask(Some(record.with_holder(Some(me), self.node.log.committed()))).await;
-            sleep(self.link.patience).await;
+            let renewed = loan.with_holder(Some(self.node.id), self.node.log.committed());
+            match self.link.ask(Some(Record { owner, ..renewed.following(&record) })).await {
+                Ok(answer) if answer.is_swapped => loan = answer.record,
+                _ => sleep(self.link.patience).await,
+            }
         }
+    }
+
+    /// The owner that the present witness has to record.
+    fn present_owner(&self, loan: &Record) -> Option<Owner> {
+        let id = self.link.registration().ok()?.id;
+        Some(Owner { id, ..loan.owner.clone()? })
     }
 }
 

@@ -1,21 +1,22 @@
-//! Two nodes and a witness (docs/internals/decisions/a-witness-lends-its-vote.md, Rules 88 to 101).
+//! Two nodes and a witness (docs/internals/decisions/a-witness-lends-its-vote.md, Rules 88 to 101 and 107 to 111).
 //!
 //! openraft has three voters, but no message goes to the witness: a local [`Proxy`] answers for it. Normally the proxy is
 //! stopped, so each commit needs both nodes. A node that loses [`contact`] with its partner borrows the vote, and returns it
 //! when the partner has caught up ([`loan`]). The leader gives the witness its vote, and takes it away ([`voting`]).
 
 mod contact;
+mod introduction;
 mod link;
 mod loan;
 mod proxy;
 mod voting;
 
-pub use link::{Dial, WitnessLink};
+pub use link::{CheckRoom, Dial, WitnessLink};
 pub use proxy::Proxy;
 
 use crate::RaftNode;
 use litefs_py_base::NodeId;
-use litefs_py_witness::NoLoan;
+use litefs_py_witness::{Answer, NoLoan, Recognition};
 
 /// The witness, as this node saw it last.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +28,8 @@ pub struct WitnessReport {
     pub holder: Option<NodeId>,
     /// Why this node could not borrow the vote, even if nobody held it.
     pub problem: Option<String>,
+    /// A danger that does not keep this node from borrowing the vote.
+    pub warning: Option<String>,
 }
 
 impl RaftNode {
@@ -45,15 +48,15 @@ impl RaftNode {
         self.inner.services.witness.unix_ms().filter(|_| votes)
     }
 
-    /// Asks the witness anew, so that [`Self::witness`] is fresh.
+    /// Makes the witness write to its disk now, so that [`Self::witness`] says whether it can.
     pub async fn refresh_witness(&self) {
         // The link keeps the outcome.
-        let _ = self.inner.services.witness.ask(None).await;
+        let _ = self.inner.services.witness.test_disk().await;
     }
 
     pub fn witness(&self) -> Option<WitnessReport> {
         let (me, services) = (self.inner.id, &self.inner.services);
-        let registration = self.state().witness()?.clone();
+        let registration = services.witness.registration().ok()?;
         let membership = self.membership().borrow().clone();
         let voter = membership.witness.filter(|_| !membership.pair.is_empty());
         let answer = services.witness.last();
@@ -65,20 +68,42 @@ impl RaftNode {
                 answer.check_usable(registration.id).err().map(|why| why.to_string()).or_else(
                     || {
                         let voter = voter.filter(|_| membership.pair.contains(&me))?;
-                        match answer.record.may_lend(voter, me, self.inner.log.last()) {
-                            Ok(()) | Err(NoLoan::Held(_)) => None,
-                            Err(why) => Some(why.to_string()),
-                        }
+                        self.refusal(answer, voter).map(|why| why.to_string())
                     },
                 )
             }
         };
+        let warning = answer.as_ref().ok().filter(|_| voter.is_some()).and_then(warning);
         Some(WitnessReport {
             address: registration.address,
             votes: voter.is_some(),
             is_reachable: answer.is_ok(),
             holder: services.proxy.voter().map(|_| me).or(holder),
             problem,
+            warning: warning.map(str::to_owned),
         })
+    }
+
+    /// Why the witness would refuse this node, even if nobody held the vote.
+    fn refusal(&self, answer: &Answer, voter: NodeId) -> Option<NoLoan> {
+        // The log may have caught up since the answer, so it is compared anew.
+        let of_process = answer.recognition.and_then(|recognition| recognition.check().err());
+        let of_log = answer.record.may_lend(voter, self.inner.id, self.inner.log.last()).err();
+        of_process
+            .filter(|why| *why != NoLoan::Behind)
+            .or(of_log.filter(|why| !matches!(why, NoLoan::Held(_))))
+    }
+}
+
+fn warning(answer: &Answer) -> Option<&'static str> {
+    match answer.recognition {
+        None => Some(
+            "the witness runs version 0.3.0, which does not test its disk, and may give its vote to an old copy or a \
+             clone of a node; upgrade it",
+        ),
+        Some(Recognition::Original) => {
+            Some("the witness hears from a clone of a node; switch the clone off")
+        }
+        Some(_) => None,
     }
 }

@@ -15,7 +15,7 @@ use crate::group::view::View;
 use crate::{Member, Membership, RaftError, RaftNode};
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Registration;
-use litefs_py_witness::{Owner, Record};
+use litefs_py_witness::{Answer, Owner, Recognition, Record};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,6 +56,12 @@ impl RaftNode {
                         &"the witness keeps its vote until both nodes have caught up",
                     ));
                 }
+                if registration.is_some() {
+                    tracing::warn!(
+                        "the witness's record does not fit this cluster's log, and is renewed; if the nodes were restored \
+                         from copies, what they acknowledged later is lost"
+                    );
+                }
                 self.set_voters(membership.voters, false).await.map(|()| true)
             }
         }
@@ -69,12 +75,18 @@ impl RaftNode {
             && others.all(|id| self.inner.links.reaches(id.0) && status.has_caught_up(*id))
     }
 
+    /// Whether the record is of no use to this cluster. A floor beyond the leader's log is the work of a clone, or both nodes
+    /// were restored.
     async fn has_lost_record(&self, voter: NodeId) -> bool {
         let link = &self.inner.services.witness;
-        let is_lost = |record: &Record| record.voter != Some(voter);
+        let is_lost = |Answer { record, recognition, .. }: Answer| {
+            // Rule 108: while a running process has that floor, these two nodes may be the clones.
+            let is_foreign = recognition.is_some() && record.floor > self.inner.log.last();
+            (record.voter != Some(voter) || is_foreign)
+                && recognition.is_none_or(Recognition::is_rightful)
+        };
         // The last answer may be older than the record.
-        link.last().is_ok_and(|answer| is_lost(&answer.record))
-            && link.ask(None).await.is_ok_and(|answer| is_lost(&answer.record))
+        link.last().is_ok_and(is_lost) && link.ask(None).await.is_ok_and(is_lost)
     }
 
     /// Replaces the record of a witness that has no vote, and gives it one if two nodes vote.

@@ -1,3 +1,5 @@
+mod copies;
+
 use std::fs;
 use std::path::Path;
 
@@ -19,6 +21,10 @@ fn entry(term: u64, index: u64) -> Option<EntryId> {
 fn first_record() -> Record {
     let owner = Some(Owner { id: 7, cluster: "app".into() });
     Record { owner, voter: Some(W), ..Record::default().emptied() }
+}
+
+fn swap(next: Record) -> Question {
+    Question { swap: Some(next), ..Question::default() }
 }
 
 struct Running {
@@ -75,11 +81,11 @@ fn a_swap_succeeds_once_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = Store::open(directory.path()).unwrap();
     assert!(matches!(Store::open(directory.path()), Err(StoreError::InUse(_))));
-    assert!(store.answer(Some(first_record())).is_swapped);
+    assert!(store.answer(swap(first_record())).is_swapped);
     let [of_a, of_b] = [A, B].map(|node| first_record().with_holder(Some(node), None));
-    assert!(store.answer(Some(of_a.clone())).is_swapped);
-    assert!(!store.answer(Some(of_a.clone())).is_swapped);
-    let refused = store.answer(Some(of_b));
+    assert!(store.answer(swap(of_a.clone())).is_swapped);
+    assert!(!store.answer(swap(of_a.clone())).is_swapped);
+    let refused = store.answer(swap(of_b));
     assert_eq!((refused.is_swapped, &refused.record, refused.fault), (false, &of_a, None));
     let token = store.token().to_string();
     drop(store);
@@ -93,13 +99,13 @@ fn a_swap_that_cannot_be_written_fails_and_the_fault_is_reported_until_it_ends()
     let mut store = Store::open(directory.path()).unwrap();
     let obstacle = directory.path().join(".witness.json.tmp");
     fs::create_dir(&obstacle).unwrap();
-    let failed = store.answer(Some(first_record()));
+    let failed = store.answer(swap(first_record()));
     assert_eq!((failed.is_swapped, failed.record), (false, Record::default()));
-    assert!(store.answer(None).fault.is_some());
+    assert!(store.answer(Question::default()).fault.is_some());
     fs::remove_dir(&obstacle).unwrap();
-    assert_eq!(store.answer(None).fault, None);
+    assert_eq!(store.answer(Question::default()).fault, None);
     fs::remove_file(directory.path().join("witness.json")).unwrap();
-    assert!(store.answer(None).fault.is_some());
+    assert!(store.answer(Question::default()).fault.is_some());
 }
 
 #[test]
@@ -121,27 +127,42 @@ fn the_format_of_the_record_is_unchanged() {
     assert_eq!(serde_json::to_string(&record).unwrap(), text);
 }
 
+#[test]
+fn the_messages_of_version_0_3_0_are_read() {
+    let request = r#"{"secret":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"swap":{"generation":1,"owner":null,"voter":18446744073709551615,"holder":null,"floor":null}}"#;
+    let record = Record { voter: Some(NodeId(u64::MAX)), ..Record::default().emptied() };
+    let read: messages::Request = serde_json::from_str(request).unwrap();
+    assert_eq!(read.question, swap(record));
+    let written = String::from_utf8(messages::encode(&read)).unwrap();
+    assert!(written.starts_with(request.strip_suffix('}').unwrap()), "{written}");
+
+    let answer = r#"{"record":{"generation":0,"owner":null,"voter":null,"holder":null,"floor":null},"is_swapped":false,"unix_ms":5,"fault":null}"#;
+    let read: Answer = serde_json::from_str(answer).unwrap();
+    assert_eq!(read.recognition, None);
+    assert!(serde_json::to_string(&read).unwrap().starts_with(answer.strip_suffix('}').unwrap()));
+}
+
 #[tokio::test]
 async fn only_the_right_token_reaches_the_record() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let witness = Running::start(directories[0].path()).await;
     let other = Running::start(directories[1].path()).await;
     let (key, _) = witness.token.rsplit_once('.').unwrap();
-    let swap = async |token: &str| {
-        Client::new(&witness.address, token).ask(Some(first_record())).await.map(|it| it.is_swapped)
+    let try_swap = async |token: &str| {
+        Client::new(&witness.address, token).ask(swap(first_record())).await.map(|it| it.is_swapped)
     };
     let wrong_secret = format!("{key}.{}", "0".repeat(32));
-    assert!(matches!(swap(&wrong_secret).await, Err(WitnessError::WrongSecret(_))));
-    assert!(matches!(swap(&other.token).await, Err(WitnessError::OtherKey(_))));
-    assert_eq!(swap(key).await, Err(TokenError::Damaged.into()));
-    assert_eq!(swap("lfs1.a.b.c").await, Err(TokenError::Prefix.into()));
-    assert_eq!(swap(&format!("\u{feff}\"{}\"\r\n", witness.token)).await, Ok(true));
+    assert!(matches!(try_swap(&wrong_secret).await, Err(WitnessError::WrongSecret(_))));
+    assert!(matches!(try_swap(&other.token).await, Err(WitnessError::OtherKey(_))));
+    assert_eq!(try_swap(key).await, Err(TokenError::Damaged.into()));
+    assert_eq!(try_swap("lfs1.a.b.c").await, Err(TokenError::Prefix.into()));
+    assert_eq!(try_swap(&format!("\u{feff}\"{}\"\r\n", witness.token)).await, Ok(true));
 
     let client = witness.client();
     client.release(8).await.unwrap();
-    assert_eq!(client.ask(None).await.unwrap().record, first_record());
+    assert_eq!(client.ask(Question::default()).await.unwrap().record, first_record());
     client.release(7).await.unwrap();
-    assert_eq!(client.ask(None).await.unwrap().record, first_record().emptied());
+    assert_eq!(client.ask(Question::default()).await.unwrap().record, first_record().emptied());
 }
 
 #[tokio::test]
@@ -152,5 +173,5 @@ async fn silent_connections_do_not_keep_a_node_out() {
     for _ in 0..100 {
         silent.push(TcpStream::connect(&witness.address).await.unwrap());
     }
-    assert!(witness.client().ask(None).await.is_ok());
+    assert!(witness.client().ask(Question::default()).await.is_ok());
 }

@@ -1,0 +1,95 @@
+//! Rule 108: tells the processes of one node apart.
+//!
+//! A clone has the files of its original, and so has a node after a restart. They differ in that the original goes on asking.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use crate::{Caller, Credit, Recognition, Record};
+use litefs_py_base::NodeId;
+
+/// A process that may still be running. Times are the witness's uptime.
+struct Process {
+    id: u64,
+    node: NodeId,
+    credit: Credit,
+    /// The vote whose floor its log had reached at its last request.
+    voter: Option<NodeId>,
+    first_request: Duration,
+    previous_request: Duration,
+    last_request: Duration,
+    expiry: Duration,
+}
+
+impl Process {
+    /// Whether it could borrow the vote if it were alone.
+    fn is_current(&self, record: &Record) -> bool {
+        self.credit != Credit::Clone && self.voter.is_some() && self.voter == record.voter
+    }
+
+    fn rank(&self, record: &Record) -> impl Ord + use<> {
+        (self.is_current(record), self.credit, Reverse(self.first_request), self.id)
+    }
+
+    fn is_twin_of(&self, other: &Self) -> bool {
+        self.node == other.node && self.id != other.id
+    }
+}
+
+#[derive(Default)]
+pub struct Callers(Vec<Process>);
+
+impl Callers {
+    pub fn recognise(&mut self, caller: &Caller, record: &Record, now: Duration) -> Recognition {
+        self.0.retain(|process| process.expiry > now);
+        let known = self.0.iter().position(|process| process.id == caller.process);
+        let known = known.map(|index| self.0.swap_remove(index));
+        let process = Process {
+            id: caller.process,
+            node: caller.node,
+            credit: caller.credit,
+            voter: caller.voter.filter(|_| caller.last >= record.floor),
+            first_request: known.as_ref().map_or(now, |known| known.first_request),
+            previous_request: known.map_or(Duration::ZERO, |known| known.last_request),
+            last_request: now,
+            expiry: now.saturating_add(caller.silence_max()),
+        };
+        let recognition = self.compare(&process, record);
+        self.0.push(process);
+        recognition
+    }
+
+    fn compare(&self, process: &Process, record: &Record) -> Recognition {
+        let mut current = self.0.iter().filter(|other| other.is_current(record));
+        let mut twins = self.0.iter().filter(|other| other.is_twin_of(process));
+        let mut rivals = current
+            .clone()
+            .filter(|other| other.is_twin_of(process) && other.rank(record) > process.rank(record));
+        // One request of a process may arrive after its end, so it takes two to prove that both are running.
+        let is_proven = rivals.clone().any(|rival| rival.previous_request > process.first_request);
+        if is_proven || process.credit == Credit::Clone {
+            Recognition::Clone
+        } else if rivals.next().is_some() {
+            Recognition::Contested
+        } else if !process.is_current(record) && current.next().is_some() {
+            Recognition::Behind
+        } else if twins.any(|twin| twin.last_request > process.first_request) {
+            Recognition::Original
+        } else {
+            Recognition::Sole
+        }
+    }
+
+    /// Forgets the process, so that its successor need not wait. A twin that ran beside it is no successor.
+    pub fn hang_up(&mut self, id: u64) {
+        let Some(ended) = self.0.iter().find(|process| process.id == id) else { return };
+        let would_profit = |other: &Process| {
+            other.is_twin_of(ended)
+                && other.credit != Credit::Clone
+                && other.first_request < ended.last_request
+        };
+        if !self.0.iter().any(would_profit) {
+            self.0.retain(|process| process.id != id);
+        }
+    }
+}
