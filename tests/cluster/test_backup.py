@@ -194,7 +194,10 @@ def test_a_drill_on_a_follower_reports_damage_and_the_backup_is_repaired(cluster
     for node in cluster.nodes:
         assert db in wait_for(lambda one=node: status(one)["drill_failure"], 30, "the drill")
         assert f'backup_drill_failed{{target="{target.url}"}} 1' in node.ask("/metrics")[1]
-    assert "the last test restore failed" in cluster.command("status", "--config", leader.config).stdout
+    assert (
+        "the last test restore failed"
+        in cluster.command("status", "--config", leader.config).stdout
+    )
     configure(cluster.nodes, drill_interval="1s")
     wait_for(lambda: status(leader)["proven_ms"], 30, "a drill of the new copy")
     wait_for(lambda: status(leader)["drill_node"] != cluster.leader().name, 30, "a follower's")

@@ -11,6 +11,7 @@ from functools import partial
 from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, run, taken_down, token, wait_for
 from harness.backups import Target, back_up, backing_up, refusal
 from harness.exit_codes import TRY_AGAIN, UNAVAILABLE
+from harness.processes import free_port
 from harness.small_disk import SmallDisk
 from harness.witness import Witness, witness_of
 
@@ -121,6 +122,32 @@ def test_a_stale_node_waits_for_the_holder_or_for_a_recovery(tmp_path):
         witness.add_to(stale)
 
 
+def test_a_witness_that_cannot_write_is_noticed_moved_and_replaced_during_an_outage(tmp_path):
+    """Rule 110. The holder is killed right after each change, and can write again only if it finds its witness."""
+    with two_nodes(tmp_path) as (holder, absent, _, witness):
+        with witness.unable_to_write():
+            refused = holder.ask_cli("member", "can-stop", absent.name, check=False)
+            assert "the witness cannot write" in refused.stdout + refused.stderr, refused
+        wait_until_it_may_go(holder, absent)
+        absent.stop(signal.SIGKILL)
+        holder.sql("app.db", "INSERT INTO t VALUES (2)")
+
+        for is_emptied in (False, True):
+            witness.stop()
+            if is_emptied:
+                shutil.rmtree(witness.data)
+                wait_for(lambda: "a restart of" in problems(holder), LONG, "the warning")
+            witness.address = f"127.0.0.1:{free_port()}"
+            assert witness.start().add_to(holder).stdout.endswith("was added\n")
+            holder.stop(signal.SIGKILL)
+            holder.start().sql("app.db", "INSERT INTO t VALUES (3)")
+
+        absent.start()
+        wait_until_it_may_go(absent, holder)
+        holder.stop(signal.SIGKILL)
+        assert absent.sql("app.db", "INSERT INTO t VALUES (4)", "SELECT count(*) FROM t") == [[5]]
+
+
 def give_small_disk(disks, machine):
     disks.append(SmallDisk(machine.folder / "disk", 256))
     machine.data = disks[-1].data
@@ -141,6 +168,17 @@ def test_a_full_disk_of_one_node_does_not_stop_small_files_on_the_other(tmp_path
         wait_until_it_may_go(full, writer)
         full.barrier()
         run("diff", "-r", writer.mount / "small", full.mount / "small")
+
+
+def test_a_node_whose_disk_is_full_leaves_the_vote_to_its_partner(tmp_path):
+    """Rule 101."""
+    disks = []
+    with two_nodes(tmp_path, partial(give_small_disk, disks)) as (intact, full, _, _):
+        disks[0].fill(free_share=0.02)
+        intact.stop()
+        full.wait_for_log("it is full; make room")
+        full.stop(signal.SIGKILL)
+        intact.start().sql("app.db", "INSERT INTO t VALUES (2)")
 
 
 def test_blocks_that_only_the_absent_node_has_are_not_lost(tmp_path):

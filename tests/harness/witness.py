@@ -1,6 +1,7 @@
 """A witness that a test starts itself, and what nodes report about theirs."""
 
 import signal
+from contextlib import contextmanager
 from pathlib import Path
 
 from harness.processes import LONG, end_process, free_port, run, spawn, wait_for
@@ -43,6 +44,21 @@ class Witness:
     @property
     def token(self):
         return (self.data / "token").read_text().strip()
+
+    @contextmanager
+    def unable_to_write(self):
+        """Its disk looks fine, and only a real write fails."""
+        obstacle = self.data / ".witness.json.tmp"
+
+        def is_placed():
+            # The witness has a file of this name while it writes.
+            return run("mkdir", obstacle, check=False).returncode == 0
+
+        wait_for(is_placed, LONG, "the end of a write")
+        try:
+            yield
+        finally:
+            obstacle.rmdir()
 
     def add_to(self, node, token=None, check=True, address=None):
         command = ["member", "add-witness", address or self.address, "--token", token or self.token]

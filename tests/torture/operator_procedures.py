@@ -1,15 +1,16 @@
 """The procedures of docs/operate and docs/install/witness.md. The operator waits only for what those pages say.
 
-A machine fails only when `member can-stop` says that the cluster can do without it, so nothing may ever be lost. There is
-a backup only for the restores, because it would hide blocks that the nodes have lost.
+A machine fails only when `member can-stop` says that the cluster can do without it, so nothing may ever be lost, and
+the others have to go on. There is a backup only for the restores, because it would hide blocks that the nodes have lost.
 """
 
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
 
+import operator_copies as copies
 from operator_site import PATIENCE, OperatedSite, Server
 from operator_uploads import DB, Uploads
 
@@ -22,8 +23,7 @@ from harness.witness import witness_of
 def wipe_in_turn(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     with uploads.arriving():
         for machine in rng.sample(site.members, len(site.members)):
-            site.wait_until_it_may_go(machine)
-            machine.stop()
+            uploads.take_away(machine, Server.stop)
             machine.wipe()
             machine.start(ready=False)
 
@@ -43,8 +43,7 @@ def replace_dead(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     """The new machine has the name and the address of the dead one."""
     dead = rng.choice(site.members)
     with uploads.arriving():
-        site.wait_until_it_may_go(dead)
-        dead.fail()
+        uploads.take_away(dead)
         dead.reinstall()
         site.remove(dead)
         site.wait_for_the_list()
@@ -98,10 +97,35 @@ def drop_diverged(uploads: Uploads, machines: list[Server]) -> None:
 def fail_in_turn(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
     """Each machine misses uploads, and is then the only one."""
     for machine in rng.sample(site.members, 2):
-        site.wait_until_it_may_go(machine)
-        machine.fail()
+        uploads.take_away(machine)
         uploads.add()
         machine.start(ready=False)
+
+
+def stop_beside_half_fault(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    """The witness cannot write, or the survivor has no room. A yes of `can-stop` has to be true all the same."""
+    machine, survivor = rng.sample(site.members, 2)
+    site.wait_until_it_may_go(machine)
+    with ExitStack() as fault:
+        if rng.random() < 0.5:
+            fault.enter_context(site.witness.unable_to_write())
+        else:
+            uploads.current(survivor).disk.fill(free_share=0.02)
+            fault.callback(survivor.disk.free)
+        if machine.ask_cli("member", "can-stop", machine.name, check=False).returncode == 0:
+            machine.fail()
+            uploads.check_survivor(survivor)
+            machine.start(ready=False)
+
+
+def replace_witness_during_outage(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
+    absent, holder = rng.sample(site.members, 2)
+    uploads.take_away(absent)
+    site.add_new_witness()
+    holder.fail()
+    holder.start(ready=False)
+    uploads.add()
+    absent.start(ready=False)
 
 
 def replace_witness(site: OperatedSite, uploads: Uploads, rng: Random) -> None:
@@ -162,7 +186,13 @@ def by_name(*procedures: Procedure) -> dict[str, Procedure]:
     return {procedure.__name__.replace("_", "-"): procedure for procedure in procedures}
 
 
-COMMON = (wipe_in_turn, replace_working, replace_dead, restore_in_place, restore_all_machines)
+COMMON = (
+    wipe_in_turn, replace_working, replace_dead, restore_in_place, restore_all_machines,
+    copies.restore_machine, copies.clone_machine, copies.long_absence,
+)  # fmt: skip
 WITH_THREE_NODES = by_name(*COMMON, replace_beside_full_disk, recover)
-WITH_WITNESS = by_name(*COMMON, fail_in_turn, replace_witness, recover_without_holder)
+WITH_WITNESS = by_name(
+    *COMMON, fail_in_turn, stop_beside_half_fault, replace_witness, replace_witness_during_outage,
+    recover_without_holder, copies.restore_after_power_cut, copies.restore_witness,
+)  # fmt: skip
 PROCEDURES = WITH_THREE_NODES | WITH_WITNESS

@@ -46,7 +46,7 @@ class OperatedSite:
     def __init__(self, folder: Path, program: Path, disk_mib: int, witness: bool) -> None:
         network = Network(["n1", "n2", "n3", "witness" if witness else "n4"])
         network.make()
-        self.folder = folder
+        self.folder, self.network = folder, network
         names = [name for name in network.names if name != "witness"]
         self.machines = [Server(folder, name, program, network, disk_mib) for name in names]
         self.witness = Witness.on(network, "witness", folder, program) if witness else None
@@ -55,6 +55,9 @@ class OperatedSite:
     def spare(self) -> Server:
         return next(one for one in self.machines if one not in self.members)
 
+    def running(self) -> list[Server]:
+        return [one for one in self.members if not one.killed]
+
     def ask(self, *words: str, good: tuple[int, ...] = (0,), until=lambda output: True) -> str:
         """Runs a command on any member, and repeats it until it succeeds with such an output."""
         attempts = []
@@ -62,7 +65,7 @@ class OperatedSite:
         def succeeds() -> bool:
             for member in self.members:
                 assert member.killed or member.is_alive(), f"{member} has ended by itself"
-            asked = random.choice([one for one in self.members if not one.killed])
+            asked = random.choice(self.running())
             attempts.append(done := asked.cli(*words, "--config", asked.config, deadline=PATIENCE))
             return done.returncode in good and until(done.stdout)
 

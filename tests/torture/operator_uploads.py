@@ -3,7 +3,7 @@
 import hashlib
 import itertools
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from threading import Event
@@ -11,16 +11,21 @@ from threading import Event
 from operator_site import PATIENCE, OperatedSite, Server
 
 from harness import run, shell, wait_for
+from harness.images import refuses_write
 
 DB = "app/app.db"
+# A row that only machines write which must not.
+REFUSED = "refused"
 # Older files are checked and removed, so that the disks last for a long run.
 FILES_MAX = 12
+# After a stop that `can-stop` has allowed, the others have to write again within this many seconds.
+TAKEOVER_TIMEOUT = 20
 
 
 class Uploads:
     def __init__(self, site: OperatedSite, seed: int, file_mib: int) -> None:
         self.site, self.rng, self.file_bytes = site, random.Random(seed), file_mib << 20
-        self.names = (f"file-{number}" for number in itertools.count())
+        self.names = map("file-{}".format, itertools.count())
         # The SHA-256 of each file that has to exist.
         self.files: dict[str, str] = {}
         self.rows: set[str] = set()
@@ -46,10 +51,31 @@ class Uploads:
         if run(*copy, check=False, deadline=PATIENCE).returncode:
             return False
         self.files[name] = hashlib.sha256(content).hexdigest()
+        self.insert(machine, name)
+        return True
+
+    def insert(self, machine: Server, name: str) -> bool:
         insert = f"INSERT INTO uploads VALUES ('{name}')"
         if shell(machine.db(DB), insert, check=False, deadline=PATIENCE).returncode == 0:
             self.rows.add(name)
-        return True
+        return name in self.rows
+
+    def take_away(self, machine: Server, stop: Callable[[Server], object] = Server.fail) -> None:
+        """Stops the machine as soon as `can-stop` allows that, and checks that the answer was true."""
+        self.site.wait_until_it_may_go(machine)
+        stop(machine)
+        self.check_survivor(self.rng.choice(self.site.running()))
+
+    def check_survivor(self, survivor: Server) -> None:
+        what = f"a write on {survivor}, which can-stop has promised"
+        wait_for(lambda: self.insert(survivor, next(self.names)), TAKEOVER_TIMEOUT, what)
+        self.check_file(self.current(survivor), list(self.files)[-1])
+
+    def check_refusal(self, machine: Server) -> None:
+        """The machine is an old copy or a clone, and must not write."""
+        wait_for(lambda: machine.ask("/cluster")[0] == 200, PATIENCE, f"the start of {machine}")
+        for _ in range(3):
+            assert refuses_write(machine, DB, f"INSERT INTO uploads VALUES ('{REFUSED}')"), machine
 
     def add(self) -> None:
         wait_for(self.attempt, PATIENCE, "an upload that succeeds")
@@ -82,12 +108,13 @@ class Uploads:
         rows = self.current(machine).sql(DB, "SELECT name FROM uploads", timeout=PATIENCE)
         lost = self.rows - {name for (name,) in rows}
         assert not lost, f"{machine} lacks the rows {sorted(lost)}"
+        assert [REFUSED] not in rows, f"{machine} has the row of a clone or an old copy"
         for name in self.files:
             self.check_file(machine, name)
 
     def remove_old(self) -> None:
         for name in list(self.files)[:-FILES_MAX]:
-            machine = self.current(self.rng.choice(self.site.members))
+            machine = self.current(self.rng.choice(self.site.running()))
             self.check_file(machine, name)
             run("rm", machine.mount / "app" / name)
             del self.files[name]

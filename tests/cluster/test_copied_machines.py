@@ -1,0 +1,102 @@
+"""Machines that were restored from an image, or cloned (docs/operate/machine-images.md).
+
+src/raft/tests/witness_copies.rs and src/witness/tests/copies.rs have the schedules of the single rules.
+"""
+
+from contextlib import contextmanager
+
+from harness import LONG, PROGRAM, wait_for
+from harness.images import (
+    boot_clone,
+    cut_power,
+    refuses_write,
+    restore_image,
+    take_image,
+)
+from harness.network import between
+from harness.site import Site, SiteMachine
+from harness.witness import wait_until_vote_is_free, witness_of
+
+DB = "app.db"
+
+
+@contextmanager
+def site_and_clone(folder, witness):
+    """Yields a site with a table, and a machine for a clone."""
+    site = Site(folder, witness=witness)
+    clone = SiteMachine(folder, "client", PROGRAM, site.network)
+    try:
+        site.start().nodes[0].sql(DB, "CREATE TABLE t(x)")
+        site.wait_caught_up()
+        yield site, clone
+    finally:
+        if clone.is_alive():
+            clone.power_off()
+        site.clear()
+
+
+def insert(value):
+    return f"INSERT INTO t VALUES ('{value}')"
+
+
+def rows(machine):
+    machine.barrier()
+    return [value for (value,) in machine.sql(DB, "SELECT x FROM t")]
+
+
+def wait_for_problem(machine, text):
+    wait_for(lambda: text in (witness_of(machine).get("problem") or ""), LONG, repr(text))
+
+
+def wait_until_it_may_go(machine):
+    machine.ask_cli("member", "can-stop", machine.name, "--wait")
+
+
+def test_a_restored_node_that_boots_first_does_not_lead(tmp_path):
+    """Rule 107, no-lost-ack."""
+    with site_and_clone(tmp_path, witness=True) as (site, _):
+        intact, restored = site.nodes
+        image = take_image(restored)
+        wait_until_vote_is_free(site.nodes)
+        intact.sql(DB, insert("later"))
+        # Both nodes report to the witness for this.
+        wait_until_it_may_go(restored)
+        cut_power(intact, restored)
+        restore_image(restored, image)
+
+        restored.repair()
+        wait_for_problem(restored, "old copy")
+        assert refuses_write(restored, DB, insert("alone"))
+        intact.repair()
+        site.wait_ready()
+        assert rows(restored) == rows(intact) == ["later"]
+
+
+def test_a_clone_that_reaches_only_the_witness_does_no_harm(tmp_path):
+    """Rule 108. Nothing is written after the image, so the clone's log is as good as the original's."""
+    with site_and_clone(tmp_path, witness=True) as (site, clone):
+        original, partner = site.nodes
+        site.network.cut(between([clone.name], [original.name, partner.name]))
+        boot_clone(original, take_image(original), clone)
+        wait_for_problem(clone, "switch the clone off")
+        assert refuses_write(clone, DB, insert("clone"))
+        wait_for(lambda: "clone" in (witness_of(original)["warning"] or ""), LONG, "the warning")
+
+        wait_until_it_may_go(original)
+        original.power_off()
+        partner.sql(DB, insert("real"))
+        assert refuses_write(clone, DB, insert("clone"))
+        assert rows(partner) == ["real"]
+
+
+def test_a_clone_that_reaches_all_but_its_original_does_not_write(tmp_path):
+    """Rule 108, with three full nodes."""
+    with site_and_clone(tmp_path, witness=False) as (site, clone):
+        original = site.followers()[0]
+        site.network.cut(between([clone.name], [original.name]))
+        boot_clone(original, take_image(original), clone)
+        wait_for(lambda: clone.databases(), LONG, "the clone's databases")
+        assert refuses_write(clone, DB, insert("clone"))
+        original.sql(DB, insert("real"))
+        assert [rows(machine) for machine in site.nodes] == [["real"]] * 3
+        clone.wait_for_log("this machine may be a clone")

@@ -1,0 +1,70 @@
+"""Images of a machine's disk, as a hypervisor takes and restores them, and clones that boot from them."""
+
+import shutil
+import signal
+import tempfile
+from pathlib import Path
+
+from harness import Machine, run, shell
+from harness.site import SiteMachine
+from harness.witness import Witness
+
+# How long a write that must fail waits for the lock, in seconds.
+REFUSAL_TIMEOUT = 2
+
+
+def parts_of(machine: Machine) -> dict[str, Path]:
+    return {"data": machine.data, "tls": machine.folder / "tls", "config": machine.config}
+
+
+def take_image(machine: SiteMachine) -> Path:
+    """The machine is paused meanwhile."""
+    image = Path(tempfile.mkdtemp(prefix="image-", dir=machine.folder))
+    machine.signal(signal.SIGSTOP)
+    try:
+        for name, path in parts_of(machine).items():
+            run("cp", "--archive", "--sparse=always", path, image / name)
+    finally:
+        machine.signal(signal.SIGCONT)
+    return image
+
+
+def restore_image(machine: Machine, image: Path) -> None:
+    """Uses the image up. The machine has to be off."""
+    for name, path in parts_of(machine).items():
+        run("rm", "-rf", path)
+        run("mv", image / name, path)
+    shutil.rmtree(image)
+
+
+def boot_clone(original: SiteMachine, image: Path, clone: SiteMachine) -> None:
+    """The clone has all files of the original, in its own directories."""
+    restore_image(clone, image)
+    config = clone.config.read_text().replace(f"{original.folder}/", f"{clone.folder}/")
+    clone.config.write_text(config)
+    clone.start(ready=False)
+
+
+def cut_power(*machines: SiteMachine) -> None:
+    """None of them notices that another one ends."""
+    pids = [pid for machine in machines for pid in machine.pids()]
+    machines[0].signal(signal.SIGSTOP, pids)
+    for machine in machines:
+        machine.power_off()
+
+
+def take_witness_image(witness: Witness) -> bytes:
+    return (witness.data / "witness.json").read_bytes()
+
+
+def restore_witness_image(witness: Witness, image: bytes) -> None:
+    witness.stop(signal.SIGKILL)
+    (witness.data / "witness.json").write_bytes(image)
+    witness.start()
+
+
+def refuses_write(machine: Machine, database: str, statement: str) -> bool:
+    assert machine.is_alive(), machine.log()[-2000:]
+    return bool(
+        shell(machine.db(database), statement, check=False, timeout=REFUSAL_TIMEOUT).returncode
+    )
