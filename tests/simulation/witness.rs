@@ -7,7 +7,7 @@ use std::time::Duration;
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_raft::links::Links;
-use litefs_py_witness::{Answer, Record, Witness, WitnessError};
+use litefs_py_witness::{Answer, Question, Witness, WitnessError};
 use tokio::time::{sleep, timeout};
 
 use crate::net::NetLinks;
@@ -21,9 +21,9 @@ pub const ADDRESS: usize = 3;
 pub struct SimWitness(pub Arc<NetLinks>);
 
 impl Witness for SimWitness {
-    fn ask(&self, swap: Option<Record>) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
+    fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
         Box::pin(async move {
-            let request = serde_json::to_vec(&swap).unwrap().into();
+            let request = serde_json::to_vec(&question.swap).unwrap().into();
             match self.0.call(ADDRESS as u64, 0, request, Duration::from_secs(1)).await {
                 Ok(answer) => Ok(serde_json::from_slice(&answer).unwrap()),
                 Err(error) => {

@@ -32,7 +32,13 @@ impl World {
         }
         let before = self.record.holder;
         let is_swapped = swap.is_some_and(|next| self.record.swap(next));
-        let answer = Answer { record: self.record.clone(), is_swapped, unix_ms: 0, fault: None };
+        let answer = Answer {
+            record: self.record.clone(),
+            is_swapped,
+            unix_ms: 0,
+            fault: None,
+            recognition: None,
+        };
         net.answers(ADDRESS, from, call, Ok(serde_json::to_vec(&answer).unwrap().into()));
         if is_swapped {
             self.tell(&format!("n{} has swapped: {:?}", from.node, self.record));
