@@ -102,6 +102,7 @@ fn primary() -> Status {
         not_ready: Vec::new(),
         stuck: None,
         config_differences: Vec::new(),
+        data_differences: Vec::new(),
         catch_up_failures: Vec::new(),
         applications: Vec::new(),
         drained: Vec::new(),
@@ -264,7 +265,7 @@ impl Engine for FakeEngine {
 
     fn check(&self, database: DatabaseName, _: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         let copies = self.copies.lock().unwrap().clone();
-        Box::pin(async move { CheckedDatabase { name: database, copies } })
+        Box::pin(async move { CheckedDatabase { name: database, copies, has_difference: false } })
     }
 }
 

@@ -9,7 +9,7 @@ use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus};
+use litefs_py_base::engine::{CheckedDatabase, Copy, DatabaseStatus, MemberStatus, Status};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -27,6 +27,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let names = args.names.iter().map(|path| mount_path::database(path, &args.target));
     let checked = block_on(check_all(args, names.collect::<Result<_, _>>()?))?;
     print(&if args.json { json(&checked)? } else { shown(&checked) })?;
+    // A difference may concern a database that this node does not have, and that was therefore not read.
+    let status: Status = block_on(async { args.target.client().await?.get("/cluster").await })?;
+    if let Some(difference) = status.data_differences.first() {
+        return Err(Failure::new(Exit::Software, difference.to_string()));
+    }
     outcome(&checked)
 }
 

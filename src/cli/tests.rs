@@ -382,7 +382,11 @@ fn the_exit_code_of_check_follows_its_findings() {
     use litefs_py_base::engine::{CheckedDatabase, Copy};
     let checked = |copy: Copy| {
         let copies = [("n1".to_owned(), Copy::Missing), ("n2".to_owned(), copy)].into();
-        vec![CheckedDatabase { name: DatabaseName::new("app.db").unwrap(), copies }]
+        vec![CheckedDatabase {
+            name: DatabaseName::new("app.db").unwrap(),
+            copies,
+            has_difference: false,
+        }]
     };
     let damaged = checked(Copy::Damaged { why: "page 7".into() });
     assert_eq!(check::outcome(&damaged).unwrap_err().exit, Exit::Software);

@@ -50,12 +50,9 @@ impl Peers {
         self.raft.membership().borrow().witness.is_some()
     }
 
-    /// For what a quorum keeps outside the log: whose answers this node needs, and the other voters that it can ask now.
-    pub fn quorum_to_ask(&self) -> (QuorumSet, Vec<NodeId>) {
-        let (me, known) = (self.me(), self.known());
-        let others = known.voters.iter().copied().filter(|node| *node != me && self.is_up(*node));
-        let quorum = if self.raft.works_alone() { QuorumSet::of([me]) } else { known.quorum_set() };
-        (quorum, others.collect())
+    /// Whose answers this node needs for what a quorum keeps outside the log.
+    pub fn quorum(&self) -> QuorumSet {
+        if self.raft.works_alone() { QuorumSet::of([self.me()]) } else { self.known().quorum_set() }
     }
 
     /// Whether the node is this one, or is connected to it.

@@ -23,7 +23,7 @@ mod engines;
 mod error;
 mod events;
 mod fd_store;
-mod fitness;
+mod health;
 mod machine;
 mod parts;
 mod recovery;
@@ -36,8 +36,8 @@ mod scrub;
 mod sd_status;
 mod services;
 mod settings;
+mod shared_state;
 mod signals;
-mod standing;
 pub mod wiring;
 mod witness;
 
@@ -91,7 +91,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node could not start, or a failure stopped it.
 pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeError> {
     let mut signals = StopSignals::new()?;
-    let has_files = standing::known_mount_mode(&config).unwrap_or(true);
+    let has_files = health::known_mount_mode(&config).unwrap_or(true);
     let inherited = fd_store::inherited(&config, has_files);
     let opened = restart::open_data_folder(&config, inherited.is_some()).await;
     let folder = opened
@@ -164,7 +164,7 @@ async fn start(
     let mesh = members::make_mesh(config, &roster, &certificates)?;
     let mut file = config.clone();
     file.mount.files =
-        Some(standing::decide_mount_mode(config, &mesh, roster.others(me), founded).await);
+        Some(health::decide_mount_mode(config, &mesh, roster.others(me), founded).await);
     let runtime_config = Arc::new(RuntimeConfig::open(&folder, file));
     let config = &runtime_config.running();
 

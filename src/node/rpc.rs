@@ -6,16 +6,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::applications::{ApplicationsCall, ApprovalsCall, LogCall};
+use super::applications::{ApplicationsCall, LogCall};
 use super::backup::BackupCall;
-use super::console::ReportCall;
-use super::events::{CursorsCall, EventsCall};
+use super::events::EventsCall;
+use super::health::{
+    ConditionCall, HealthCall, PositionsCall, ReportCall, StandingCall, own_report,
+};
 use super::parts::Parts;
-use super::safety::ConditionCall;
 use super::scrub::{CheckCall, PageCall};
 use super::services::Services;
-use super::standing::StandingCall;
+use super::shared_state::{ApprovalsCall, CursorsCall};
 use litefs_py_base::NodeId;
+use litefs_py_base::applications::ApplicationError;
 use litefs_py_commit::{Service, WriteCall};
 use litefs_py_litefs::{Litefs, LitefsCall};
 use litefs_py_members::Membership;
@@ -26,7 +28,7 @@ use litefs_py_mesh::{
 use litefs_py_raft::RaftHandlers;
 
 /// The numbers of the calls that [`answer`] answers.
-const METHODS: [u8; 11] = [
+const METHODS: [u8; 13] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
     <BackupCall>::NUMBER,
@@ -38,6 +40,8 @@ const METHODS: [u8; 11] = [
     ConditionCall::NUMBER,
     ApprovalsCall::NUMBER,
     LogCall::NUMBER,
+    HealthCall::NUMBER,
+    PositionsCall::NUMBER,
 ];
 
 struct Calls {
@@ -85,6 +89,7 @@ async fn answer(
     method: u8,
     request: &[u8],
 ) -> Result<Bytes, HandlerError> {
+    let own = &services.exchange.own;
     match method {
         CheckCall::NUMBER => {
             let (name, timeout_ms) = CheckCall::read_request(request)?;
@@ -102,15 +107,16 @@ async fn answer(
         }
         CursorsCall::NUMBER => {
             let theirs = CursorsCall::read_request(request)?;
-            let ours = services.webhooks.cursors.answer(&theirs).await;
+            let ours = services.shared.cursors.store(theirs).await;
             CursorsCall::write_answer(&ours.map_err(HandlerError::failed)?)
         }
         ReportCall::NUMBER => {
-            ReportCall::write_answer(&services.reports.own().await.map_err(HandlerError::failed)?)
+            ReportCall::write_answer(&own_report(own).await.map_err(HandlerError::failed)?)
         }
         StandingCall::NUMBER => {
             let theirs = StandingCall::read_request(request)?;
-            StandingCall::write_answer(&services.standings.answer(from, theirs).await)
+            services.exchange.hear_message(from, &theirs).await;
+            StandingCall::write_answer(&own.message())
         }
         ApplicationsCall::NUMBER => {
             let request = ApplicationsCall::read_request(request)?;
@@ -118,13 +124,21 @@ async fn answer(
         }
         ApprovalsCall::NUMBER => {
             let theirs = ApprovalsCall::read_request(request)?;
-            let machines = &services.applications.machines;
-            ApprovalsCall::write_answer(&machines.merge_approvals(theirs).await)
+            let ours = services.shared.approvals.store(theirs).await;
+            ApprovalsCall::write_answer(
+                &ours.map_err(|why| ApplicationError::Unavailable(why.to_string())),
+            )
         }
         LogCall::NUMBER => LogCall::write_answer(&LogCall::read_request(request)?.answer().await),
         ConditionCall::NUMBER => {
             let request = ConditionCall::read_request(request)?;
-            ConditionCall::write_answer(&services.survey.answer(request).await)
+            ConditionCall::write_answer(&own.condition(request.barrier).await)
+        }
+        HealthCall::NUMBER => {
+            HealthCall::write_answer(&own.answer(HealthCall::read_request(request)?).await)
+        }
+        PositionsCall::NUMBER => {
+            PositionsCall::write_answer(&services.exchange.comparison.positions())
         }
         _ => Err(HandlerError::UnknownMethod(method)),
     }
@@ -164,7 +178,7 @@ mod tests {
             [&METHODS[..], &Membership::METHODS, &[WriteCall::NUMBER, <LitefsCall>::NUMBER]]
                 .concat();
         all.sort_unstable();
-        assert_eq!(all, (64..=75).chain(80..=91).collect::<Vec<u8>>());
+        assert_eq!(all, (64..=75).chain(80..=93).collect::<Vec<u8>>());
     }
 
     #[test]
@@ -175,7 +189,8 @@ mod tests {
         EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);
         CursorsCall::assert_wire(84, br#"{"url":{"term":2,"id":9}}"#, b"{}");
         ReportCall::assert_wire(85, b"", REPORT.as_bytes());
-        let earlier = REPORT.replace(r#""witness":null,"#, "");
+        let earlier =
+            REPORT.replace(r#""witness":null,"#, "").replace(r#""data_differences":[],"#, "");
         assert_eq!(
             ReportCall::write_answer(&serde_json::from_str(&earlier).unwrap()).unwrap(),
             REPORT
@@ -188,6 +203,12 @@ mod tests {
         ApprovalsCall::assert_wire(89, approvals, br#"{"Ok":{}}"#);
         let log = br#"{"Ok":{"lines":[{"time_ms":1,"text":"up"}],"cursor":"c","is_kept":true}}"#;
         LogCall::assert_wire(91, br#"{"name":"web","request":{"after":null,"lines":5}}"#, log);
+        let unchanged = concat!(
+            r#"{"health":null,"stamp":7,"held_ms":4000,"sync_ms":1,"unix_ms":2,"witness_unix_ms":null,"#,
+            r#""data":{"entry":{"term":2,"index":9},"digest":5}}"#,
+        );
+        HealthCall::assert_wire(92, br#"{"Change":7}"#, unchanged.as_bytes());
+        PositionsCall::assert_wire(93, b"", b"\x09\x01\x04a.db\x03\x02\x07\x80\x20\x01\x08");
     }
 
     const REPORT: &str = concat!(
@@ -196,7 +217,7 @@ mod tests {
         r#""committed_index":9,"lag_ms":0,"serving":true,"not_ready":[],"stuck":null,"members":[],"#,
         r#""indeterminate":[],"snapshots":[],"backups":[],"unpublished_files":[],"unpublished_age_ms":0,"#,
         r#""blocks":{"format":2,"bytes":0,"missing_bytes":0,"lost_bytes":0,"under_replicated_bytes":0,"#,
-        r#""missing_bytes_by_member":{}},"webhooks":[],"config_differences":[],"catch_up_failures":[],"#,
+        r#""missing_bytes_by_member":{}},"webhooks":[],"config_differences":[],"data_differences":[],"catch_up_failures":[],"#,
         r#""applications":[],"drained":[],"witness":null,"safety":{"level":"safe","problems":[]}},"#,
         r#""disk_bytes":8,"disk_free_bytes":4,"certificates_expire_seconds":{"ca":7},"locked":[],"diverged":[]}"#,
     );

@@ -4,27 +4,23 @@ use std::sync::Arc;
 
 use super::applications::ApplicationService;
 use super::backup::Backups;
-use super::console::Reports;
 use super::events::{EventSource, Recorder, Webhooks};
-use super::fd_store;
-use super::fitness::Fitness;
+use super::health::{HealthExchange, HealthView, OwnHealth};
 use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
-use super::safety::Survey;
 use super::scrub::Scrubber;
-use super::standing::Standings;
+use super::shared_state::SharedState;
 
 #[derive(Clone)]
 pub struct Services {
     pub applications: Arc<ApplicationService>,
     pub backups: Arc<Backups>,
     pub events: Arc<EventSource>,
-    pub fitness: Arc<Fitness>,
+    pub health: Arc<HealthView>,
+    pub exchange: Arc<HealthExchange>,
     pub webhooks: Arc<Webhooks>,
-    pub reports: Arc<Reports>,
     pub scrubber: Scrubber,
-    pub standings: Arc<Standings>,
-    pub survey: Arc<Survey>,
+    pub shared: SharedState,
     pub runtime_config: Arc<RuntimeConfig>,
 }
 
@@ -35,18 +31,22 @@ impl Services {
         runtime_config: Arc<RuntimeConfig>,
     ) -> Self {
         let events = EventSource::new(parts, recorder);
-        let fitness = Fitness::start(parts, parts.folder.part("identity"));
-        let applications = ApplicationService::start(parts, &fitness);
+        let shared = SharedState::open(parts, &runtime_config);
+        let health = HealthView::start(parts);
+        let applications = ApplicationService::start(parts, &health, &shared.approvals);
+        let backups = Backups::new(parts, &health, &shared.claims);
+        let settings = &shared.settings.kind;
+        let own =
+            OwnHealth::new(parts, &health, &runtime_config, settings, &applications, &backups);
         Self {
-            backups: Backups::new(parts),
-            webhooks: Webhooks::new(parts, &events, parts.folder.part("webhook-cursors")),
-            events,
-            reports: Reports::new(parts.peers.clone()),
+            exchange: HealthExchange::start(parts, &health, own, &shared.settings),
+            webhooks: Webhooks::new(parts, &events, &shared.cursors),
             scrubber: Scrubber::new(parts),
-            survey: Survey::new(parts, &applications),
             applications,
-            standings: Standings::new(parts, &runtime_config, &fitness, fd_store::is_available()),
-            fitness,
+            backups,
+            events,
+            health,
+            shared,
             runtime_config,
         }
     }

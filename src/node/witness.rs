@@ -37,16 +37,14 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
 /// The proxy is stopped, so each of these exchanges needs the partner.
 async fn share(services: &Services, files: &LateFiles) -> bool {
     // Rule 99: the partner may be the next one to work alone.
-    let is_shared = services.backups.share_claims().await
-        && services.webhooks.cursors.exchange().await.is_ok()
-        && services.applications.machines.exchange_approvals().await.is_ok();
+    let is_shared = services.shared.exchange_all().await.is_ok();
     match files.get() {
         Some(files) if is_shared => files.outdate_sent_blocks().await.is_ok(),
         _ => is_shared,
     }
 }
 
-/// The survey of the members adds what they say about copies.
+/// `safety` adds what the members say about copies.
 pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
     let WitnessReport { address, votes, is_reachable, holder, problem, warning } =
         raft.witness()?;

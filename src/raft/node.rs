@@ -49,7 +49,7 @@ use crate::state_file::StateFile;
 use crate::transfer_progress::DatabaseTransfer;
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, panics};
-use litefs_py_logic::cluster::{Change, Command, Refused, State};
+use litefs_py_logic::cluster::{Change, Command, Fingerprint, Refused, State};
 use litefs_py_mesh::Mesh;
 use litefs_py_store::SyncTimer;
 
@@ -320,6 +320,15 @@ impl RaftNode {
     /// The replicated state as it is now. The copy is cheap.
     pub fn state(&self) -> Arc<State> {
         self.inner.machine.now().state
+    }
+
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.inner.machine.digests.lock().fingerprint()
+    }
+
+    /// Whether another node's data is what this one had at the same entry. `None`: this node cannot tell.
+    pub fn agrees_with(&self, theirs: Fingerprint) -> Option<bool> {
+        self.inner.machine.digests.lock().agrees_with(theirs)
     }
 
     /// Proposes a command on the leader, in its term and in no other (Rule 6). Returns when

@@ -1,5 +1,5 @@
 """A node whose clock is ten minutes off gets a warning, and the cluster keeps working. Only the expiry of
-certificates and tokens depends on clocks."""
+certificates and tokens, and the time of the backup, depend on clocks."""
 
 import re
 import shutil
@@ -8,9 +8,11 @@ import time
 
 import pytest
 
-from harness import LOG_SCHEMA, PROGRAM, Machine, Writer, taken_down, token, wait_for
+from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, Writer, taken_down, token, wait_for
 from harness.applications import Program
-from harness.exit_codes import UNAVAILABLE
+from harness.backups import Target, back_up, backing_up
+from harness.exit_codes import TRY_AGAIN, UNAVAILABLE
+from harness.witness import Witness, wait_until_vote_is_free
 
 OFF = 600
 
@@ -150,3 +152,31 @@ def test_blocks_expire_neither_early_nor_late(library, tmp_path, monkeypatch):
         ahead.barrier()
         (ahead.mount / "last").unlink()
         wait_for(lambda: not blocks(), 60, "the removal of all blocks")
+
+
+def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witness(
+    library, tmp_path
+):
+    """Rule 114."""
+    n1, n2 = Machine(tmp_path, "n1"), Machine(tmp_path, "n2")
+    late = ["env", *(f"{key}={value}" for key, value in moved(library, -OFF).items())]
+    with Witness(tmp_path / "witness", PROGRAM, inside=late) as witness, taken_down([n1, n2]):
+        n1.init().start()
+        witness.add_to(n1)
+        n2.become_member(n1)
+        wait_until_vote_is_free([n1, n2])
+        with backing_up([n1, n2], Target.in_folder(tmp_path / "backup")):
+            warning = "so the backup would stop without n1; set the clocks (NTP)"
+            wait_for(
+                lambda: warning in n2.ask_cli("status", check=False).stdout, LONG, "the warning"
+            )
+            refused = n2.ask_cli("member", "can-stop", "n1", check=False)
+            assert refused.returncode == TRY_AGAIN and "the clock of the witness" in refused.stderr
+
+            witness.stop()
+            witness.inside = []
+            witness.start()
+            n2.ask_cli("member", "can-stop", "n1", "--wait")
+            n1.stop()
+            n2.sql("app.db", "CREATE TABLE t(x)")
+            wait_for(lambda: back_up(n2, check=False).returncode == 0, LONG, "a backup")

@@ -116,6 +116,35 @@ def upgrade_and_downgrade(nodes):
 
 
 @since_applications
+def test_both_versions_share_their_health_and_the_settings(nodes, tmp_path):
+    """Version 0.2.0 reports no condition, so nothing is known to be safe beside it."""
+    start_all(nodes, EARLIER)
+    reports = not run(EARLIER, "member", "can-stop", "--help", check=False).returncode
+    new, old, _ = nodes
+    new.end()
+    new.run(PROGRAM)
+    for setter, other in ((new, old), (old, new)):
+        url = Target.in_folder(tmp_path / f"backup-{setter.name}").url
+        program = PROGRAM if setter is new else EARLIER
+        targets = json.dumps([{"url": url}])
+        run(program, "config", "set", "backup.targets", targets, "--config", setter.config)
+        make_leader(other, new)
+        wait_for(lambda: back_up(setter, check=False).returncode == 0, LONG, "a backup")  # noqa: B023
+        assert [target["url"] for target in other.ask("/cluster")[1]["backups"]] == [url]
+
+    def wait_for_level(node, level):
+        wait_for(lambda: node.ask("/cluster")[1]["safety"]["level"] == level, LONG, level)
+
+    wait_for_level(new, "safe" if reports else "unknown")
+    for asked in (new, old) if reports else ():
+        wait_for_level(asked, "safe")
+        assert all(member["disk"] for member in asked.ask("/members")[1])
+        assert all(node["report"] for node in asked.ask("/nodes")[1])
+        for node in (new, old):
+            asked.ask_cli("member", "can-stop", node.name, "--wipe", "--wait")
+
+
+@since_applications
 def test_an_application_moves_between_the_versions(nodes):
     """one-instance: each version takes the application over from the other, and forwards clients to it."""
     start_all(nodes, EARLIER)

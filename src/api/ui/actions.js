@@ -23,13 +23,13 @@ const TIME_EXAMPLES = "10 minutes ago, or 2026-11-29 12:00 UTC";
 const withZone = (time) => (/^\d+:[\d:]+$/.test(time) ? `${time} UTC` : time);
 
 // Null if every node has a sound copy, and the copies agree.
-function faultOf({ name, copies }) {
+function faultOf({ name, copies, has_difference }) {
   const sound = Object.values(copies).filter((copy) => copy.state === "sound");
   const isSameTransaction = (a, b) => a.incarnation === b.incarnation && txid(a) === txid(b);
   const faults = Object.entries(copies)
     .filter(([, copy]) => copy.state !== "sound")
     .map(([node, copy]) => `${copy.state} on ${node}${copy.why ? ` (${copy.why})` : ""}`);
-  if (sound.some((a) => sound.some((b) => isSameTransaction(a, b) && a.position !== b.position))) {
+  if (has_difference || sound.some((a) => sound.some((b) => isSameTransaction(a, b) && a.position !== b.position))) {
     faults.push("the copies differ");
   }
   return faults.length ? `${isolated(name)}: ${faults.join(", ")}` : null;

@@ -14,6 +14,9 @@ pub struct CheckedDatabase {
     pub name: DatabaseName,
     /// The copy on each node, by the node's name.
     pub copies: BTreeMap<String, Copy>,
+    /// The nodes have found that its copies differ, even if those are at different transactions.
+    #[serde(default)]
+    pub has_difference: bool,
 }
 
 /// The copy of a database on one node.
@@ -39,17 +42,19 @@ pub enum Copy {
 
 impl CheckedDatabase {
     /// Whether the same transaction led to different contents on two nodes (one-history). Copies at
-    /// different transactions cannot be compared.
+    /// different transactions are compared by the nodes.
     #[must_use]
     pub fn differs(&self) -> bool {
         let mut seen = BTreeMap::new();
-        self.copies.values().any(|copy| match copy {
-            Copy::Sound { incarnation, position, .. } => {
-                let known = *seen.entry((*incarnation, position.txid)).or_insert(position.checksum);
-                known != position.checksum
-            }
-            _ => false,
-        })
+        self.has_difference
+            || self.copies.values().any(|copy| match copy {
+                Copy::Sound { incarnation, position, .. } => {
+                    let known =
+                        *seen.entry((*incarnation, position.txid)).or_insert(position.checksum);
+                    known != position.checksum
+                }
+                _ => false,
+            })
     }
 
     /// Whether all copies that could be read are sound and equal.
@@ -75,9 +80,13 @@ mod tests {
         let checked = |copies: Vec<Copy>| CheckedDatabase {
             name: DatabaseName::new("app.db").unwrap(),
             copies: copies.into_iter().enumerate().map(|(n, copy)| (n.to_string(), copy)).collect(),
+            has_difference: false,
         };
         assert!(checked(vec![at(7, 1), at(7, 1), at(8, 2)]).is_sound(), "one is a step behind");
         assert!(checked(vec![at(7, 1), at(7, 2)]).differs());
+        assert!(
+            CheckedDatabase { has_difference: true, ..checked(vec![at(7, 1), at(8, 2)]) }.differs()
+        );
         let damaged = Copy::Damaged { why: String::new() };
         assert!(!checked(vec![at(7, 1), damaged]).is_sound());
         let unread = Copy::Unread { why: String::new() };

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::DatabaseName;
+
 /// Whether the data and the applications would survive the loss of any one machine, and are backed up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Safety {
@@ -26,7 +28,7 @@ pub enum SafetyLevel {
     Unknown,
     /// Everything works, but a copy, a standby or the backup is missing.
     AtRisk,
-    /// Writes wait, data cannot be read, or an application is down.
+    /// Writes wait, data cannot be read or differs between nodes, or an application is down.
     Failing,
 }
 
@@ -57,6 +59,38 @@ pub struct SafetyProblem {
     pub area: SafetyArea,
     pub level: SafetyLevel,
     pub text: String,
+}
+
+/// Two nodes have different data. That does not heal by itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DataDifference {
+    /// The names of the two nodes, sorted.
+    pub nodes: Vec<String>,
+    /// The first 100 databases that differ. The list is empty if they are not known.
+    pub databases: Vec<DatabaseName>,
+    /// The one of the two that has halted, to keep its data.
+    pub halted: Option<String>,
+}
+
+impl std::fmt::Display for DataDifference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} have different data", self.nodes.join(" and "))?;
+        if let Some(node) = &self.halted {
+            return write!(
+                f,
+                ", and {node} has halted to keep its committed transactions; its log says how to continue"
+            );
+        }
+        for (at, database) in self.databases.iter().enumerate() {
+            let is_tree = *database == DatabaseName::of_tree();
+            let name = if is_tree { "the ordinary files" } else { database.as_str() };
+            write!(f, "{}{name}", if at == 0 { " in " } else { ", " })?;
+        }
+        f.write_str(
+            "; save both copies (litefs-py export), then stop each node that differs from the leader, empty its data \
+             directory and start it again",
+        )
+    }
 }
 
 /// Whether a member's machine may go now.

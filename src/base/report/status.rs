@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationStatus;
 use super::backup::BackupStatus;
-use super::safety::Safety;
+use super::safety::{DataDifference, Safety};
 use crate::{DatabaseName, NodeId};
 
 /// A node's role, as health checks show it.
@@ -80,6 +80,9 @@ pub struct Status {
     /// Settings that have to be equal on all nodes, and are not.
     #[serde(default)]
     pub config_differences: Vec<ConfigDifference>,
+    /// Nodes whose databases differ although they have applied the same entries of the log.
+    #[serde(default)]
+    pub data_differences: Vec<DataDifference>,
     /// The nodes whose last snapshot failed. The leader reports all of them, and a follower only itself.
     #[serde(default)]
     pub catch_up_failures: Vec<CatchUpFailure>,

@@ -17,6 +17,7 @@ pub mod applications;
 mod authority;
 mod command;
 mod encoding;
+mod fingerprint;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 #[cfg(test)]
@@ -30,6 +31,7 @@ mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
 pub use command::{Command, Commit, Payload, Refusal, Refused, Verdict};
+pub use fingerprint::{Digests, Fingerprint, Positions};
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};
 pub(crate) use registry::Registry;
 pub use registry::{Change, Node, Part, Resize, TokenState};

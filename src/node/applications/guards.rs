@@ -169,7 +169,7 @@ impl Guards {
     fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
-        if is_ending && let Some(fault) = self.leader.fitness.blocking_fault() {
+        if is_ending && let Some(fault) = self.leader.health.disk.blocking_fault() {
             return Err(unavailable(&format!(
                 "the node does not renew the lease, because {fault}"
             )));
@@ -229,7 +229,7 @@ impl Guards {
             && !self.databases.is_catching_up()
             && !self.tasks.is_stopping()
             && self.group.lag().is_some_and(|lag| lag < LAG_MAX);
-        let (disk_fault, steady_for) = self.leader.fitness.steady_fault();
+        let (disk_fault, steady_for) = self.leader.health.disk.steady_fault();
         Ok(Report {
             name: name.to_owned(),
             node: self.me,

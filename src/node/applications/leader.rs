@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{Answer, Request, keeps_changing, unavailable};
-use crate::fitness::Fitness;
+use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
@@ -51,7 +51,7 @@ pub struct Leader {
     pub(super) raft: Arc<RaftNode>,
     group: Arc<NodeGroup>,
     databases: Arc<AllDatabases>,
-    pub fitness: Arc<Fitness>,
+    pub health: Arc<HealthView>,
     started: Instant,
     quorum_age_max: Duration,
     /// The last term for which this node was elected, and when.
@@ -69,7 +69,7 @@ fn leader_has_changed() -> ApplicationError {
 }
 
 impl Leader {
-    pub fn new(parts: &Parts, fitness: &Arc<Fitness>) -> Arc<Self> {
+    pub fn new(parts: &Parts, health: &Arc<HealthView>) -> Arc<Self> {
         let (elected, scheduler) = Default::default();
         Arc::new(Self {
             peers: parts.peers.clone(),
@@ -77,7 +77,7 @@ impl Leader {
             raft: Arc::clone(&parts.raft),
             group: Arc::clone(&parts.group),
             databases: Arc::clone(&parts.databases),
-            fitness: Arc::clone(fitness),
+            health: Arc::clone(health),
             started: Instant::now(),
             quorum_age_max: QUORUM_AGE_MAX.max(parts.config.raft.election_timeout_min),
             elected,

@@ -53,8 +53,7 @@ pub async fn follow_writes(leader: Arc<Leader>) {
         let Some((name, _)) = held.filter(|_| !all.drained().contains(&node)) else { continue };
         drop(state);
         // An election needs both disks, and a leader with a faulty one hands over by itself.
-        let has_fault =
-            |node| leader.fitness.disk_of(node).is_some_and(|disk| disk.fault.is_some());
+        let has_fault = |node| leader.health.disk_of(node).is_some_and(|disk| disk.fault.is_some());
         if has_fault(node) || has_fault(leader.peers.me()) {
             continue;
         }

@@ -3,7 +3,7 @@
 //! A guard reports to the node on its machine ([`guards`]), which passes the report to the leader ([`leader`]).
 //! Operators' requests take the same way ([`service`]). [`tunnels`] carry the connections of clients to the machine
 //! that runs the application, and [`leadership`] moves Raft's leader there. [`machines`] asks the members for
-//! approvals and logs.
+//! their logs.
 
 mod guards;
 mod journal;
@@ -18,6 +18,6 @@ mod status;
 mod tunnels;
 
 pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
-pub use machines::{ApprovalsCall, LogCall};
+pub use machines::LogCall;
 pub use messages::ApplicationsCall;
 pub use service::ApplicationService;

@@ -9,12 +9,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::guards::Guards;
 use super::leader::Leader;
 use super::leadership::follow_writes;
-use super::machines::{Machines, NamedLogRequest};
+use super::machines::{NamedLogRequest, read_log};
 use super::messages::{Answer, Request, unavailable};
 use super::spare_connections::SpareConnections;
 use super::{status, tunnels};
-use crate::fitness::Fitness;
+use crate::health::HealthView;
 use crate::parts::Parts;
+use crate::shared_state::{ApprovalsFile, SharedValue};
 use litefs_py_api::{self as api, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
@@ -36,7 +37,7 @@ pub struct ApplicationService {
     peers: Peers,
     membership: Arc<Membership>,
     databases: Arc<AllDatabases>,
-    pub machines: Machines,
+    approvals: SharedValue<ApprovalsFile>,
     spares: Arc<SpareConnections>,
     /// It is set when the mount is up.
     guards: OnceLock<Guards>,
@@ -53,8 +54,12 @@ fn is_settled(all: &Applications, application: &Application) -> bool {
 
 impl ApplicationService {
     /// The leader's tasks begin at once, so that a new leader's clock starts when it is elected.
-    pub fn start(parts: &Parts, fitness: &Arc<Fitness>) -> Arc<Self> {
-        let leader = Leader::new(parts, fitness);
+    pub fn start(
+        parts: &Parts,
+        health: &Arc<HealthView>,
+        approvals: &SharedValue<ApprovalsFile>,
+    ) -> Arc<Self> {
+        let leader = Leader::new(parts, health);
         parts.tasks.spawn(Arc::clone(&leader).run());
         parts.tasks.spawn(follow_writes(Arc::clone(&leader)));
         let spares = Arc::<SpareConnections>::default();
@@ -65,10 +70,7 @@ impl ApplicationService {
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
             databases: Arc::clone(&parts.databases),
-            machines: Machines {
-                peers: parts.peers.clone(),
-                data_dir: parts.config.data_dir.clone(),
-            },
+            approvals: approvals.clone(),
             guards: OnceLock::new(),
         })
     }
@@ -242,12 +244,12 @@ impl api::Applications for ApplicationService {
     ) -> BoxedFuture<'a, Result<ApplicationLog>> {
         Box::pin(async move {
             let node = member.map_or(Ok(self.peers.me()), |member| self.leader.member(member))?;
-            self.machines.log(node, NamedLogRequest { name: name.to_owned(), request }).await
+            read_log(&self.peers, node, NamedLogRequest { name: name.to_owned(), request }).await
         })
     }
 
     fn approvals(&self) -> BoxedFuture<'_, Result<Approvals>> {
-        Box::pin(self.machines.exchange_approvals())
+        Box::pin(async { self.approvals.exchange().await.map_err(|error| unavailable(&error)) })
     }
 
     fn connect<'a>(

@@ -3,25 +3,24 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::peers::{ANSWER_TIMEOUT, ClaimsFile, PeerError, Request, ask};
+use super::peers::{ANSWER_TIMEOUT, PeerError};
 use super::reader::Reader;
+use crate::health::HealthView;
 use crate::parts::Parts;
+use crate::safety::Clock;
+use crate::shared_state::{ClaimsFile, SharedValue};
 use litefs_py_backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
     agreed_offset_ms,
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::{DatabaseName, QuorumSet};
 use litefs_py_blocks::{Block, BlockError, Blocks, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
@@ -29,9 +28,6 @@ use litefs_py_files::{BlockRows, Files};
 use litefs_py_logic::cluster::DatabaseState;
 use litefs_py_members::{LateFiles, NodeGroup, Peers};
 use litefs_py_raft::RaftNode;
-
-/// How long the rest of the voters is waited for, once a majority has answered.
-const MINORITY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long a pause waits for the transactions in the log to be committed, for readers to see them, and for the
 /// backup's read transactions to begin. Each usually takes about a millisecond.
@@ -50,7 +46,8 @@ pub struct LedCluster {
     databases: Arc<AllDatabases>,
     blocks: Arc<Blocks>,
     files: LateFiles,
-    claims: Arc<ClaimsFile>,
+    health: Arc<HealthView>,
+    claims: SharedValue<ClaimsFile>,
     term: u64,
     runtime: Handle,
     /// The time that a quorum agreed on, and when it was measured. Setting the system clock does not affect it.
@@ -59,7 +56,7 @@ pub struct LedCluster {
 
 impl LedCluster {
     /// The cluster before this node has led it.
-    pub fn new(parts: &Parts, claims: &Arc<ClaimsFile>) -> Self {
+    pub fn new(parts: &Parts, health: &Arc<HealthView>, claims: &SharedValue<ClaimsFile>) -> Self {
         Self {
             name: parts.config.cluster.clone(),
             peers: parts.peers.clone(),
@@ -68,7 +65,8 @@ impl LedCluster {
             databases: Arc::clone(&parts.databases),
             blocks: Arc::clone(&parts.blocks),
             files: Arc::clone(&parts.files),
-            claims: Arc::clone(claims),
+            health: Arc::clone(health),
+            claims: claims.clone(),
             term: 0,
             runtime: Handle::current(),
             time: Arc::new(Mutex::new((0, Instant::now()))),
@@ -145,18 +143,16 @@ impl Cluster for LedCluster {
     }
 
     fn compare_clocks(&self) -> Result<(), BackupError> {
-        let peers = self.peers.clone();
-        let witness_ms = self.raft.witness_unix_ms().map(|ms| ms.saturating_sub(signed_unix_ms()));
-        let offset_ms = self.wait(async move {
-            let mut others_ms = Vec::from_iter(witness_ms);
-            let voters = peers.known().voters.len() + others_ms.len();
-            let take = |their_ms: i64| {
-                others_ms.push(their_ms - signed_unix_ms());
-                agreed_offset_ms(&others_ms, voters).is_some()
-            };
-            ask_majority(&peers, &Request::Time, take).await?;
-            Ok(agreed_offset_ms(&others_ms, voters))
-        })?;
+        let known = self.peers.known();
+        let others = known.voters.iter().filter(|node| **node != self.peers.me());
+        let witness = self.raft.witness_unix_ms().map(Clock::at);
+        let clocks = others.filter_map(|node| self.health.of(*node).clock).chain(witness);
+        let others_ms: Vec<_> = clocks.map(Clock::ahead_ms).collect();
+        let voters = known.voters.len() + usize::from(witness.is_some());
+        if others_ms.len() + 1 < QuorumSet::size(voters) {
+            return Err(BackupError::NoMajority("too few voters have told their time".to_owned()));
+        }
+        let offset_ms = agreed_offset_ms(&others_ms, voters);
         *self.time.lock() =
             (signed_unix_ms() + offset_ms.ok_or(BackupError::ClocksApart)?, Instant::now());
         Ok(())
@@ -171,7 +167,7 @@ impl Cluster for LedCluster {
             if !now.ready || now.term != this.term {
                 return Err(PeerError::NotLeading);
             }
-            exchange_claims(&this.peers, &this.claims, Claims::default()).await
+            Ok(this.claims.exchange().await?)
         })
     }
 
@@ -182,7 +178,10 @@ impl Cluster for LedCluster {
 
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
         let this = self.clone();
-        self.wait(async move { exchange_claims(&this.peers, &this.claims, claims).await.map(drop) })
+        self.wait(async move {
+            this.claims.store(claims).await?;
+            Ok(this.claims.exchange().await.map(drop)?)
+        })
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
@@ -230,50 +229,5 @@ async fn drain(raft: &RaftNode, databases: &AllDatabases) {
     };
     if let Ok(Some(index)) = timeout(DRAIN_TIMEOUT, applied).await {
         let _either = timeout(SHOW_TIMEOUT, databases.until_all_show(index)).await;
-    }
-}
-
-/// Sends these claims and this node's own to a quorum, and merges theirs.
-pub async fn exchange_claims(
-    peers: &Peers,
-    file: &Arc<ClaimsFile>,
-    more: Claims,
-) -> Result<Claims, PeerError> {
-    let mut claims = file.store(more).await?;
-    let request = Request::Claims(claims.clone());
-    // Wait for every node that answers in time, because one node of a bare quorum may have lost its disk.
-    let take = |theirs| {
-        claims.merge(&theirs);
-        false
-    };
-    ask_majority(peers, &request, take).await?;
-    file.store(claims).await
-}
-
-/// Asks the other voters, until `take` has enough or all have answered. Fails without a majority.
-async fn ask_majority<T: Serialize + DeserializeOwned>(
-    peers: &Peers,
-    request: &Request,
-    mut take: impl FnMut(T) -> bool,
-) -> Result<(), PeerError> {
-    let (me, (quorum, asked)) = (peers.me(), peers.quorum_to_ask());
-    let mut answers: FuturesUnordered<_> = asked
-        .into_iter()
-        .map(|node| async move { (node, ask(peers, node, request, ANSWER_TIMEOUT).await) })
-        .collect();
-    let is_quorum = |nodes: &[NodeId]| quorum.is_met(|node| nodes.contains(&node));
-    let (mut answered, mut why) = (vec![me], PeerError::NoQuorum);
-    loop {
-        let limit = if is_quorum(&answered) { MINORITY_TIMEOUT } else { ANSWER_TIMEOUT };
-        match timeout(limit, answers.next()).await {
-            Ok(Some((node, Ok(answer)))) => {
-                answered.push(node);
-                if take(answer) && is_quorum(&answered) {
-                    return Ok(());
-                }
-            }
-            Ok(Some((_, Err(error)))) => why = error,
-            Ok(None) | Err(_) => return if is_quorum(&answered) { Ok(()) } else { Err(why) },
-        }
     }
 }

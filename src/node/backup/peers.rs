@@ -1,15 +1,13 @@
 //! What nodes ask each other about the backup, in JSON.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use litefs_py_backup::{BackupError, Claim, Claims};
+use crate::shared_state::ShareError;
+use litefs_py_backup::{Claim, Claims};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_members::Peers;
 use litefs_py_mesh::{CallError, Endpoint, Json};
@@ -24,7 +22,7 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Request {
     /// Store these claims, and answer with all that you know.
     Claims(Claims),
-    /// What does your clock say?
+    /// What does your clock say? Since version 0.4.0, the health of a node tells that.
     Time,
     /// To the leader: how far is each target, and which claims do they have?
     Status,
@@ -58,8 +56,6 @@ pub enum PeerError {
     NoLeader,
     #[error("this node no longer leads")]
     NotLeading,
-    #[error("too few voters can be reached")]
-    NoQuorum,
     #[error("the node is stopping")]
     Stopping,
     /// This node has not applied everything that is committed.
@@ -69,9 +65,7 @@ pub enum PeerError {
     Call(CallError),
 
     #[error(transparent)]
-    ClaimsFile(#[from] Box<BackupError>),
-    #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
+    Claims(#[from] ShareError),
 }
 
 pub async fn ask<T: Serialize + DeserializeOwned>(
@@ -84,27 +78,4 @@ pub async fn ask<T: Serialize + DeserializeOwned>(
         CallError::UnknownMethod { .. } => PeerError::EarlierVersion,
         error => PeerError::Call(error),
     })
-}
-
-/// The claims that this node knows.
-pub struct ClaimsFile {
-    data_dir: PathBuf,
-    /// Held while the file is changed.
-    lock: Mutex<()>,
-}
-
-impl ClaimsFile {
-    pub fn new(data_dir: PathBuf) -> Arc<Self> {
-        Arc::new(Self { data_dir, lock: Mutex::default() })
-    }
-
-    /// Stores claims on this node, and returns all that it knows.
-    pub async fn store(self: &Arc<Self>, more: Claims) -> Result<Claims, PeerError> {
-        let me = Arc::clone(self);
-        let stored = tokio::task::spawn_blocking(move || {
-            let _alone = me.lock.lock();
-            Claims::update(&me.data_dir, |claims| claims.merge(&more))
-        });
-        Ok(stored.await?.map_err(Box::new)?)
-    }
 }

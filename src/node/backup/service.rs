@@ -9,12 +9,14 @@ use futures::future::{join_all, select_ok};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::cluster::{LedCluster, exchange_claims};
+use super::cluster::LedCluster;
 use super::drills::Drills;
-use super::peers::{ANSWER_TIMEOUT, BackupCall, ClaimsFile, PeerError, Request, ask};
+use super::peers::{ANSWER_TIMEOUT, BackupCall, PeerError, Request, ask};
 use super::repair::read_from_any;
+use crate::health::HealthView;
 use crate::parts::Parts;
-use litefs_py_backup::{Claim, Claims, Progress, Uploader};
+use crate::shared_state::{ClaimsFile, SharedValue};
+use litefs_py_backup::{Claim, Claims, Progress, Target, Uploader};
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
@@ -36,7 +38,7 @@ pub struct Backups {
     group: Arc<NodeGroup>,
     databases: Arc<AllDatabases>,
     cluster: LedCluster,
-    claims: Arc<ClaimsFile>,
+    claims: SharedValue<ClaimsFile>,
     /// The directory for files on their way to or from a target.
     scratch: PathBuf,
     settings: watch::Sender<BackupSettings>,
@@ -49,9 +51,12 @@ pub struct Backups {
 }
 
 impl Backups {
-    pub fn new(parts: &Parts) -> Arc<Self> {
+    pub fn new(
+        parts: &Parts,
+        health: &Arc<HealthView>,
+        claims: &SharedValue<ClaimsFile>,
+    ) -> Arc<Self> {
         let settings = watch::Sender::<BackupSettings>::default();
-        let claims = ClaimsFile::new(parts.config.data_dir.clone());
         let scratch = parts.config.data_dir.join("backup");
         // The previous daemon may have ended during a drill. A failure to clean up does no harm.
         let _ = std::fs::remove_dir_all(&scratch);
@@ -67,8 +72,8 @@ impl Backups {
             membership: Arc::clone(&parts.membership),
             group: Arc::clone(&parts.group),
             databases: Arc::clone(&parts.databases),
-            cluster: LedCluster::new(parts, &claims),
-            claims,
+            cluster: LedCluster::new(parts, health, claims),
+            claims: claims.clone(),
             scratch,
             settings,
             drills,
@@ -146,9 +151,15 @@ impl Backups {
         .await;
     }
 
-    /// Gives a quorum the claims that this node knows. Returns whether that has succeeded.
-    pub async fn share_claims(&self) -> bool {
-        exchange_claims(&self.peers, &self.claims, Claims::default()).await.is_ok()
+    /// Why this node could not continue the backup as the leader. It reads the targets' secrets, and blocks.
+    pub fn obstacle(&self) -> Option<String> {
+        let targets = self.settings.borrow().targets.clone();
+        if targets.is_empty() {
+            return Some(
+                "it has no target; litefs-py config set gives one to all nodes".to_owned(),
+            );
+        }
+        targets.iter().find_map(|target| Some(Target::open(target).err()?.to_string()))
     }
 
     /// Also learns the leader's claims, which a node that has joined since would lack.

@@ -1,43 +1,41 @@
 //! What the API offers on top of either engine ([`Console`]).
 
 mod commands;
-mod reports;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use commands::Commands;
-pub use reports::{ReportCall, Reports};
 
 use crate::events::{EventSource, subscribe};
+use crate::health::{HealthExchange, collect_reports};
 use crate::parts::Parts;
-use crate::safety::Survey;
 use crate::services::Services;
 use litefs_py_base::console::{
     BackupContents, Check, Console, ContentsRequest, EventFilter, EventStart, EventStream,
     ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
 };
 use litefs_py_base::engine::{BoxedFuture, Engine, StopCheck, Unavailable};
+use litefs_py_members::Peers;
 
 pub struct NodeConsole {
     engine: Arc<dyn Engine>,
     events: Arc<EventSource>,
-    reports: Arc<Reports>,
-    survey: Arc<Survey>,
+    peers: Peers,
+    exchange: Arc<HealthExchange>,
     commands: Commands,
 }
 
 impl NodeConsole {
     /// From now on the other nodes get this one's report and condition.
     pub fn new(engine: Arc<dyn Engine>, parts: &Parts, services: &Services) -> Arc<Self> {
-        let Services { events, reports, survey, .. } = services;
-        reports.set_engine(&engine);
-        survey.start(&engine);
+        let Services { events, exchange, .. } = services;
+        exchange.own.start(parts, &engine);
         Arc::new(Self {
             engine,
             events: Arc::clone(events),
-            reports: Arc::clone(reports),
-            survey: Arc::clone(survey),
+            peers: parts.peers.clone(),
+            exchange: Arc::clone(exchange),
             commands: Commands::new(&parts.config.api.socket, parts.tasks.clone()),
         })
     }
@@ -49,11 +47,11 @@ impl Console for NodeConsole {
     }
 
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>> {
-        Box::pin(self.reports.collect())
+        Box::pin(collect_reports(&self.peers, &self.exchange.own))
     }
 
     fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>> {
-        Box::pin(async move { self.survey.check_stop(self.engine.as_ref(), &name, wipe).await })
+        Box::pin(async move { self.exchange.check_stop(self.engine.as_ref(), &name, wipe).await })
     }
 
     fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>> {

@@ -3,13 +3,11 @@
 
 mod polling;
 mod recorder;
-mod shared_cursors;
 mod source;
 mod subscription;
 mod webhooks;
 
 pub use recorder::Recorder;
-pub use shared_cursors::CursorsCall;
 pub use source::{EventSource, EventsCall};
 pub use subscription::subscribe;
 pub use webhooks::Webhooks;

@@ -5,7 +5,6 @@
 //! preceding one.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,28 +13,31 @@ use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::shared_cursors::SharedCursors;
 use super::source::EventSource;
 use super::subscription::subscribe;
 use crate::parts::Parts;
+use crate::shared_state::{CursorsFile, ShareError, SharedValue};
 use litefs_py_base::Backoff;
 use litefs_py_base::config::{WebhookSettings, without_tokens};
 use litefs_py_base::console::{Event, EventFilter, EventStart};
 use litefs_py_base::engine::{Engine, WebhookStatus};
 use litefs_py_commit::peers::Group;
-use litefs_py_events::{Cursor, Webhook, WebhookError};
+use litefs_py_events::{Cursor, Cursors, Webhook, WebhookError};
 use litefs_py_members::NodeGroup;
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
+/// How often a leader shares the cursors that have moved. The next leader repeats the events of this time.
+const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+
 pub struct Webhooks {
     /// The name of the cluster.
     cluster: String,
     group: Arc<NodeGroup>,
     source: Arc<EventSource>,
-    pub cursors: Arc<SharedCursors>,
+    cursors: SharedValue<CursorsFile>,
     /// Each webhook, with the last event id at the time when this node learned of it. A new webhook begins there.
     settings: watch::Sender<Vec<(WebhookSettings, u64)>>,
     /// The progress of each webhook by URL, while this node leads.
@@ -49,13 +51,16 @@ struct Progress {
 }
 
 impl Webhooks {
-    /// `path`: the file of the cursors.
-    pub fn new(parts: &Parts, source: &Arc<EventSource>, path: PathBuf) -> Arc<Self> {
+    pub fn new(
+        parts: &Parts,
+        source: &Arc<EventSource>,
+        cursors: &SharedValue<CursorsFile>,
+    ) -> Arc<Self> {
         let webhooks = Arc::new(Self {
             cluster: parts.config.cluster.clone(),
             group: Arc::clone(&parts.group),
             source: Arc::clone(source),
-            cursors: SharedCursors::open(parts.peers.clone(), path),
+            cursors: cursors.clone(),
             settings: watch::Sender::default(),
             progress: Mutex::default(),
         });
@@ -92,7 +97,7 @@ impl Webhooks {
             let deliveries = all.iter().map(|(webhook, id)| {
                 self.deliver(&engine, webhook, Cursor { term: now.term, id: *id })
             });
-            let lead = join(join_all(deliveries), self.cursors.share());
+            let lead = join(join_all(deliveries), self.share_cursors());
             let goes_on = tokio::select! {
                 _ = lead, if now.ready && !all.is_empty() => false,
                 changed = settings.wait_for(|new| *new != all) => changed.is_ok(),
@@ -107,7 +112,7 @@ impl Webhooks {
     /// `new`: its cursor, if it has none yet.
     async fn deliver(&self, engine: &Arc<dyn Engine>, settings: &WebhookSettings, new: Cursor) {
         let WebhookSettings { url, databases, types, .. } = settings;
-        let id = self.retry(url, || self.cursors.agree(url, new)).await;
+        let id = self.retry(url, || self.agree(url, new)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches = subscribe(&self.source, engine, EventStart::AfterId(id), filter).await;
         let webhook = Webhook::new(&self.cluster, settings);
@@ -118,7 +123,27 @@ impl Webhooks {
                 sent += self.retry(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
             }
             if let Some(id) = batch.cursor {
-                self.cursors.advance(url, Cursor { id, ..new });
+                self.cursors.kind.newest.lock().advance(url, Cursor { id, ..new });
+            }
+        }
+    }
+
+    /// Returns the id after which a webhook continues, which is that of `new` if it has no cursor yet. A quorum has the
+    /// cursor when this returns, so no later leader treats the webhook as new and skips events.
+    async fn agree(&self, url: &str, new: Cursor) -> Result<u64, ShareError> {
+        let id = self.cursors.exchange().await?.get(url).unwrap_or(new).id;
+        self.cursors.kind.newest.lock().advance(url, Cursor { id, ..new });
+        self.cursors.exchange().await.map(|_| id)
+    }
+
+    /// Runs for as long as this node leads.
+    async fn share_cursors(&self) {
+        let mut shared = Cursors::default();
+        loop {
+            tokio::time::sleep(SHARE_INTERVAL).await;
+            let newest = self.cursors.kind.newest.lock().clone();
+            if newest != shared && self.cursors.exchange().await.is_ok() {
+                shared = newest;
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::condition::{Conditions, NoCondition};
-use super::witness;
+use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
@@ -16,16 +16,24 @@ const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 
 type Finding = (SafetyLevel, String);
 
+/// Completes a status that has only this node's own blocks, and no verdict.
+pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
+    witness::count_copies(&mut status, conditions);
+    status.safety = assess(&status, conditions);
+    status.blocks = count_copies(&status, conditions);
+    status
+}
+
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     let applications = status.applications.iter().filter_map(|one| application(one, conditions));
-    let warnings = conditions.0.values().flatten().flat_map(|one| &one.warnings);
+    let warnings = conditions.all().flat_map(|one| &one.warnings);
     let applications = applications.chain(warnings.map(|text| (AtRisk, text.clone())));
     let mut problems = Vec::new();
     for (area, findings) in [
         (SafetyArea::Quorum, quorum(status, conditions)),
         (SafetyArea::Files, files(status, conditions)),
         (SafetyArea::Applications, applications.collect()),
-        (SafetyArea::Backup, backup(status)),
+        (SafetyArea::Backup, backup(status, conditions)),
     ] {
         let findings = findings.into_iter();
         problems.extend(findings.map(|(level, text)| SafetyProblem { area, level, text }));
@@ -55,7 +63,9 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
 }
 
 fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
-    let mut found = witness::assess(status, conditions);
+    let differences = status.data_differences.iter();
+    let mut found: Vec<_> = differences.map(|one| (Failing, one.to_string())).collect();
+    found.extend(witness::assess(status, conditions));
     if status.leader.is_none() || !status.quorum.ok {
         found.push((Failing, format!("{} reaches no leader with a quorum", status.name)));
     }
@@ -66,14 +76,16 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
         let text = "with fewer than three voters, the loss of one machine stops all writes";
         found.push((AtRisk, text.to_owned()));
     }
-    let working = voters.filter(|one| !one.disk.as_ref().is_some_and(DiskCondition::is_stalled));
+    let working =
+        voters.filter(|one| !conditions.disk(&one.name).is_some_and(DiskCondition::is_stalled));
     if voter_count > 0 && working.count() + witnesses < QuorumSet::size(voter_count) {
         found.push((Failing, "the voters whose disks work are no quorum".to_owned()));
     }
     for member in &status.members {
-        if let Some(fault) = member.disk.as_ref().and_then(|disk| disk.fault.as_ref()) {
-            found.push((AtRisk, format!("{} is unfit: {fault}", member.name)));
-        }
+        found.extend(conditions.describe_unfit(&member.name).map(|why| (AtRisk, why)));
+        let others = status.members.iter().filter(|other| other.id > member.id && other.reachable);
+        let cuts = others.filter_map(|other| conditions.describe_cut(&member.name, &other.name));
+        found.extend(cuts.filter(|_| member.reachable).map(|why| (AtRisk, why)));
         let level = match conditions.of(&member.name) {
             Ok(_) | Err(NoCondition::Unreachable) => AtRisk,
             Err(_) => Unknown,
@@ -110,17 +122,21 @@ fn application(application: &ApplicationStatus, conditions: &Conditions) -> Opti
         ApplicationState::Starting | ApplicationState::Stopping => {
             (Failing, format!("{name} is {}, and serves no clients", state.word()))
         }
-        ApplicationState::Running if standbys.iter().any(|on| conditions.ready(on).is_ok()) => {
+        ApplicationState::Running if standbys.iter().any(|on| conditions.fit(on).is_ok()) => {
             return None;
         }
         ApplicationState::Running => (AtRisk, format!("{name} has no standby that is ready")),
     })
 }
 
-fn backup(status: &Status) -> Vec<Finding> {
+fn backup(status: &Status, conditions: &Conditions) -> Vec<Finding> {
     let mut found: Vec<_> = status.backups.iter().filter_map(target).collect();
     if status.backups.is_empty() {
         found.push((AtRisk, "there is no backup, so deleted data cannot be restored".to_owned()));
+    } else {
+        let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
+        let obstacles = voters.filter_map(|one| clocks::obstacle(status, conditions, &one.name));
+        found.extend(obstacles.map(|why| (AtRisk, why)));
     }
     let differences = status.config_differences.iter().filter(|one| one.key.starts_with("backup"));
     found.extend(differences.map(|one| (AtRisk, one.to_string())));
@@ -131,7 +147,7 @@ fn target(target: &BackupStatus) -> Option<Finding> {
     let (level, why) = if let Some(why) = &target.failure {
         (AtRisk, why.clone())
     } else if let Some(why) = &target.drill_failure {
-        (AtRisk, format!("the last drill failed: {why}"))
+        (AtRisk, format!("the last test restore failed: {why}"))
     } else if target.behind_ms > BACKUP_BEHIND_MAX_MS {
         (AtRisk, format!("the backup is {} s behind", target.behind_ms / 1000))
     } else if target.stored_ms.is_none() {

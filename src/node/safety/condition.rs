@@ -1,11 +1,16 @@
 //! What a member reports of itself.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use litefs_py_base::engine::{BlockStatus, UpgradeStage, WitnessStatus};
+use super::clocks::Clock;
+use litefs_py_base::engine::{
+    BlockStatus, DataDifference, DiskCondition, UpgradeStage, WitnessStatus,
+};
 use litefs_py_base::report::size;
+use litefs_py_mesh::CallError;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Condition {
@@ -23,6 +28,15 @@ pub struct Condition {
     pub upgrade: Option<UpgradeStage>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub witness: Option<WitnessStatus>,
+    /// The members to which it has no connection.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<String>,
+    /// The differences that it has found between its data and that of other members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_differences: Vec<DataDifference>,
+    /// Why it could not continue the backup as the leader. Only an exercise finds that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_obstacle: Option<String>,
 }
 
 impl Condition {
@@ -51,13 +65,68 @@ pub enum NoCondition {
     Failed(String),
 }
 
+impl NoCondition {
+    pub fn failed(error: impl std::fmt::Display) -> Self {
+        Self::Failed(format!("{error}"))
+    }
+}
+
+impl From<CallError> for NoCondition {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::UnknownMethod { .. } => Self::EarlierVersion,
+            CallError::Malformed { why, .. } => Self::Failed(why),
+            _ => Self::NoAnswer,
+        }
+    }
+}
+
+/// What this node knows of a member. Its disk and its clock may be known although its condition is not.
+#[derive(Debug, Clone)]
+pub struct MemberHealth {
+    pub condition: Result<Condition, NoCondition>,
+    pub disk: Option<DiskCondition>,
+    pub round_trip: Option<Duration>,
+    pub clock: Option<Clock>,
+    /// The clock of a witness that votes, as the member knows it.
+    pub witness_clock: Option<Clock>,
+}
+
+impl MemberHealth {
+    pub fn unknown(why: NoCondition) -> Self {
+        Self { condition: Err(why), disk: None, round_trip: None, clock: None, witness_clock: None }
+    }
+}
+
 /// By the members' names.
 #[derive(Debug, Clone, Default)]
-pub struct Conditions(pub BTreeMap<String, Result<Condition, NoCondition>>);
+pub struct Conditions(pub BTreeMap<String, MemberHealth>);
 
 impl Conditions {
     pub fn of(&self, name: &str) -> Result<&Condition, &NoCondition> {
-        self.0.get(name).map_or(Err(&NoCondition::NoAnswer), Result::as_ref)
+        self.0.get(name).map_or(Err(&NoCondition::NoAnswer), |one| one.condition.as_ref())
+    }
+
+    /// The conditions that are known.
+    pub fn all(&self) -> impl Iterator<Item = &Condition> {
+        self.0.values().filter_map(|one| one.condition.as_ref().ok())
+    }
+
+    pub fn disk(&self, name: &str) -> Option<&DiskCondition> {
+        self.0.get(name)?.disk.as_ref()
+    }
+
+    pub fn describe_unfit(&self, name: &str) -> Option<String> {
+        Some(format!("{name} is unfit: {}", self.disk(name)?.fault.as_ref()?))
+    }
+
+    /// Returns a sentence if one of the two members has no connection to the other.
+    pub fn describe_cut(&self, one: &str, other: &str) -> Option<String> {
+        let misses = |from: &str, to: &str| {
+            let is_missing = self.of(from).ok()?.unreachable.iter().any(|name| name == to);
+            is_missing.then(|| format!("{from} cannot reach {to}"))
+        };
+        misses(one, other).or_else(|| misses(other, one))
     }
 
     /// The condition of a member on which the cluster can rely, or else a sentence that says why it cannot.
@@ -71,14 +140,18 @@ impl Conditions {
         }
     }
 
+    /// Like [`Self::ready`], for a member that has to take over the work of another (Rule 113).
+    pub fn fit(&self, name: &str) -> Result<&Condition, String> {
+        self.describe_unfit(name).map_or_else(|| self.ready(name), Err)
+    }
+
     pub fn upgrades(&self) -> BTreeMap<String, UpgradeStage> {
-        let stages =
-            self.0.iter().map(|(name, one)| Some((name.clone(), one.as_ref().ok()?.upgrade?)));
+        let stages = self.0.keys().map(|name| Some((name.clone(), self.of(name).ok()?.upgrade?)));
         stages.flatten().collect()
     }
 
     /// The largest size that any member reports.
     pub fn most_bytes(&self, of: impl Fn(&BlockStatus) -> u64) -> u64 {
-        self.0.values().flatten().map(|one| of(&one.blocks)).max().unwrap_or(0)
+        self.all().map(|one| of(&one.blocks)).max().unwrap_or(0)
     }
 }

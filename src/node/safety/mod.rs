@@ -2,11 +2,14 @@
 //! reports of itself. Rule 76: a member whose condition is unknown counts as having nothing.
 
 mod assessment;
+mod clocks;
 mod condition;
 mod stop_check;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod witness;
 
-pub use survey::{ConditionCall, Survey};
+pub use assessment::complete;
+pub use clocks::Clock;
+pub use condition::{Condition, Conditions, MemberHealth, NoCondition};
+pub use stop_check::check_stop;

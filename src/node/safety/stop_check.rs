@@ -1,7 +1,7 @@
 //! Decides whether the cluster can do without a member.
 
 use super::condition::{Condition, Conditions};
-use super::witness;
+use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{MemberRole, Status, StopCheck};
@@ -13,14 +13,17 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
     let needs_witness = witness::votes(status) && voters.contains(&name);
     let quorum = if needs_witness { 1 } else { QuorumSet::size(voters.len()) };
-    let (mut ready, mut not_ready) = (Vec::new(), Vec::new());
+    let mut ready: Vec<(&str, &Condition)> = Vec::new();
+    let mut not_ready = Vec::new();
     for other in voters.iter().copied().filter(|voter| *voter != name) {
-        match conditions.ready(other) {
+        // Voters that reach this node may still not reach each other.
+        let cut = ready.iter().find_map(|(counted, _)| conditions.describe_cut(other, counted));
+        match conditions.fit(other).and_then(|condition| cut.map_or(Ok(condition), Err)) {
             Ok(condition) => ready.push((other, condition)),
             Err(why) => not_ready.push(why),
         }
     }
-    let mut reasons = Vec::new();
+    let mut reasons: Vec<_> = status.data_differences.iter().map(ToString::to_string).collect();
     if ready.len() < quorum {
         reasons.push(format!("without {name}, the voters that are ready would be no quorum"));
         reasons.extend(not_ready);
@@ -32,6 +35,9 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     }
     if needs_witness {
         reasons.extend(ready.iter().filter_map(|(other, one)| witness::obstacle(other, one)));
+    }
+    if voters.contains(&name) {
+        reasons.extend(backup_obstacles(status, conditions, name, &ready));
     }
     if wipe {
         reasons.extend(conditions.of(name).ok().and_then(|own| own.describe_unpublished(name)));
@@ -55,6 +61,31 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     StopCheck { can_stop: reasons.is_empty(), reasons, needs_more_members, upgrades, unknown }
 }
 
+/// Why the backup would not go on without this voter.
+fn backup_obstacles(
+    status: &Status,
+    conditions: &Conditions,
+    name: &str,
+    ready: &[(&str, &Condition)],
+) -> Vec<String> {
+    let differs = status.config_differences.iter().any(|one| one.key == "backup.targets");
+    if status.backups.is_empty() && !differs {
+        return Vec::new();
+    }
+    let mut reasons = Vec::from_iter(clocks::obstacle(status, conditions, name));
+    let can_back_up = conditions.of(name).is_ok_and(|own| own.backup_obstacle.is_none());
+    // Any voter may become the next leader.
+    if status.leader.as_deref() == Some(name) && can_back_up {
+        reasons.extend(ready.iter().filter_map(|(other, one)| {
+            Some(format!(
+                "{other} could not continue the backup: {}",
+                one.backup_obstacle.as_ref()?
+            ))
+        }));
+    }
+    reasons
+}
+
 /// Describes what the voters lack, unless `copies` of them have every block that is not lost.
 fn lacking(ready: &[(&str, &Condition)], copies: usize) -> Vec<String> {
     let lacking = ready.iter().filter(|(_, one)| one.blocks.missing_bytes > one.blocks.lost_bytes);
@@ -66,5 +97,5 @@ fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &s
     let machines = || application.node.iter().chain(&application.standbys);
     application.state != ApplicationState::Stopped
         && machines().any(|machine| machine == name)
-        && !machines().any(|machine| machine != name && conditions.ready(machine).is_ok())
+        && !machines().any(|machine| machine != name && conditions.fit(machine).is_ok())
 }

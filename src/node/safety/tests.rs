@@ -1,13 +1,16 @@
 use serde_json::json;
 
 use super::assessment::{assess, count_copies};
-use super::condition::{Condition, Conditions, NoCondition};
+use super::clocks::Clock;
+use super::condition::{Condition, Conditions, MemberHealth, NoCondition};
 use super::stop_check::check_stop;
 use litefs_py_base::applications::ApplicationState;
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::SafetyArea::{Applications, Backup, Files, Quorum};
 use litefs_py_base::engine::SafetyLevel::{AtRisk, Failing, Safe, Unknown};
 use litefs_py_base::engine::{
-    BlockStatus, DiskCondition, MemberRole, SafetyLevel, Status, UpgradeStage, WitnessStatus,
+    BlockStatus, DataDifference, DiskCondition, MemberRole, SafetyLevel, Status, UpgradeStage,
+    WitnessStatus,
 };
 
 struct Cluster {
@@ -31,20 +34,44 @@ impl Cluster {
             "members": (1..=voters).map(member).collect::<Vec<_>>(), "applications": [application],
             "backups": [{"url": "file:///backup", "behind_ms": 0, "stored_ms": 1}],
         });
-        let condition = Condition { blocks, ..Condition::default() };
-        let conditions = (1..=voters).map(|id| (format!("n{id}"), Ok(condition.clone())));
+        let health = MemberHealth {
+            condition: Ok(Condition { blocks, ..Condition::default() }),
+            clock: Some(Clock::at(signed_unix_ms())),
+            ..MemberHealth::unknown(NoCondition::NoAnswer)
+        };
+        let conditions = (1..=voters).map(|id| (format!("n{id}"), health.clone()));
         Self {
             status: serde_json::from_value(status).unwrap(),
             conditions: Conditions(conditions.collect()),
         }
     }
 
+    fn health(&mut self, name: &str) -> &mut MemberHealth {
+        self.conditions.0.get_mut(name).unwrap()
+    }
+
     fn member(&mut self, name: &str) -> &mut Condition {
-        self.conditions.0.get_mut(name).unwrap().as_mut().unwrap()
+        self.health(name).condition.as_mut().unwrap()
+    }
+
+    fn fill_disk(&mut self, name: &str) {
+        self.health(name).disk = Some(DiskCondition { sync_ms: 1, fault: Some("full".into()) });
+    }
+
+    fn set_clock(&mut self, name: &str, ahead_seconds: i64) {
+        self.health(name).clock = Some(Clock::at(signed_unix_ms() + ahead_seconds * 1000));
+    }
+
+    fn level(&self) -> SafetyLevel {
+        assess(&self.status, &self.conditions).level
+    }
+
+    fn reasons(&self, name: &str) -> Vec<String> {
+        check_stop(&self.status, &self.conditions, name, false).reasons
     }
 
     fn silence(&mut self, name: &str, why: NoCondition) {
-        self.conditions.0.insert(name.to_owned(), Err(why));
+        self.conditions.0.insert(name.to_owned(), MemberHealth::unknown(why));
     }
 
     /// Whether it may stop, and whether it may be wiped.
@@ -56,15 +83,15 @@ impl Cluster {
 #[test]
 fn a_faulty_disk_is_named_and_a_stalled_quorum_is_failing() {
     let mut cluster = Cluster::of(3);
-    let mut fail = |member: usize, sync_ms| {
+    let mut fail = |name: &str, sync_ms| {
         let fault = Some("its disk fails".to_owned());
-        cluster.status.members[member].disk = Some(DiskCondition { sync_ms, fault });
+        cluster.health(name).disk = Some(DiskCondition { sync_ms, fault });
         assess(&cluster.status, &cluster.conditions)
     };
-    let one = fail(1, 60_000);
+    let one = fail("n2", 60_000);
     assert_eq!((one.level, &*one.problems[0].text), (AtRisk, "n2 is unfit: its disk fails"));
-    assert_eq!(fail(2, 1500).level, AtRisk);
-    assert_eq!(fail(2, 60_000).level, Failing);
+    assert_eq!(fail("n3", 1500).level, AtRisk);
+    assert_eq!(fail("n3", 60_000).level, Failing);
 }
 
 #[test]
@@ -233,4 +260,85 @@ fn a_stale_node_says_what_the_operator_can_do() {
     cluster.status.leader = None;
     let (level, text, has_one_copy) = cluster.verdict();
     assert!(level == Failing && text.ends_with("litefs-py recover") && has_one_copy, "{text}");
+}
+
+#[test]
+fn a_difference_of_the_data_is_failing_and_no_member_may_stop() {
+    let mut cluster = Cluster::of(5);
+    let difference: DataDifference =
+        serde_json::from_value(json!({"nodes": ["n1", "n3"], "databases": ["app.db"]})).unwrap();
+    cluster.status.data_differences.push(difference);
+    let safety = assess(&cluster.status, &cluster.conditions);
+    assert_eq!(safety.level, Failing);
+    assert!(safety.problems[0].text.starts_with("n1 and n3 have different data in app.db"));
+    assert_eq!([cluster.can_stop("n3"), cluster.can_stop("n5")], [[false; 2]; 2]);
+}
+
+#[test]
+fn rule_113_a_member_whose_disk_has_a_fault_replaces_no_other() {
+    let mut two = Cluster::with_witness();
+    two.verdict();
+    for mut cluster in [two, Cluster::of(3)] {
+        cluster.fill_disk("n2");
+        assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false; 2], [true; 2]]);
+        assert!(cluster.reasons("n1").contains(&"n2 is unfit: full".to_owned()));
+    }
+    let mut five = Cluster::of(5);
+    five.fill_disk("n2");
+    assert_eq!(five.can_stop("n1"), [false; 2], "n2 is the only standby");
+    assert_eq!(five.can_stop("n3"), [true; 2]);
+    five.fill_disk("n4");
+    assert_eq!([five.can_stop("n3"), five.can_stop("n4")], [[false; 2], [true; 2]]);
+}
+
+#[test]
+fn rule_113_the_voters_that_stay_have_to_reach_each_other() {
+    let mut three = Cluster::of(3);
+    three.member("n2").unreachable.push("n3".into());
+    assert_eq!(three.level(), AtRisk);
+    assert!(three.reasons("n1").contains(&"n2 cannot reach n3".to_owned()));
+    assert_eq!([three.can_stop("n2"), three.can_stop("n3")], [[true; 2]; 2]);
+    let mut five = Cluster::of(5);
+    five.member("n2").unreachable.push("n3".into());
+    assert_eq!(five.can_stop("n1"), [true; 2]);
+    five.member("n5").unreachable.push("n4".into());
+    assert_eq!(five.can_stop("n1"), [false; 2]);
+}
+
+#[test]
+fn rule_113_the_leader_stays_while_a_successor_could_not_continue_the_backup() {
+    let mut cluster = Cluster::of(3);
+    cluster.member("n3").backup_obstacle = Some("no key".into());
+    assert_eq!(cluster.reasons("n1"), ["n3 could not continue the backup: no key"]);
+    assert_eq!(cluster.can_stop("n2"), [true; 2]);
+    cluster.status.backups.clear();
+    assert_eq!(cluster.can_stop("n1"), [true; 2]);
+}
+
+#[test]
+fn rule_114_the_clocks_that_stay_have_to_agree_while_there_is_a_backup() {
+    let mut three = Cluster::of(3);
+    three.set_clock("n3", 8);
+    assert_eq!(three.level(), Safe);
+    three.set_clock("n3", 60);
+    assert_eq!(three.level(), AtRisk);
+    assert_eq!([three.can_stop("n2"), three.can_stop("n3")], [[false; 2], [true; 2]]);
+    three.status.backups.clear();
+    assert_eq!(three.can_stop("n2"), [true; 2]);
+
+    let mut five = Cluster::of(5);
+    five.set_clock("n3", 60);
+    assert_eq!((five.level(), five.can_stop("n4")), (Safe, [true; 2]));
+    five.set_clock("n5", -60);
+    assert_eq!((five.level(), five.can_stop("n4")), (AtRisk, [false; 2]));
+}
+
+#[test]
+fn rule_114_the_clock_of_the_witness_counts() {
+    let mut cluster = Cluster::with_witness();
+    cluster.health("n2").witness_clock = Some(Clock::at(signed_unix_ms() - 3_600_000));
+    let (level, text, _) = cluster.verdict();
+    assert_eq!(level, AtRisk);
+    assert!(text.starts_with("the clock of the witness is 3600 s behind that of n2"), "{text}");
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false; 2]; 2]);
 }

@@ -26,7 +26,7 @@ use crate::types::{
 };
 use crate::wire::WireMeta;
 use litefs_py_base::EntryId;
-use litefs_py_logic::cluster::{Change, State};
+use litefs_py_logic::cluster::{Change, Digests, State};
 
 /// The pause before the state is made durable again, if an application kept a database busy.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -53,6 +53,8 @@ impl Now {
 /// The state machine, as openraft and the rest of the node share it.
 pub struct SharedMachine {
     now: Mutex<Now>,
+    /// Rule 112. It is locked after `now`.
+    pub digests: Mutex<Digests>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<EntryId>>,
     pub replica: Arc<dyn Replica>,
@@ -65,7 +67,8 @@ pub struct SharedMachine {
 impl SharedMachine {
     pub fn new(replica: Arc<dyn Replica>, file: StateFile, log: Log, now: Now) -> Self {
         let applied = watch::Sender::new(now.applied.as_ref().map(entry_id));
-        Self { now: Mutex::new(now), applied, replica, file, log, waits_for_log: true }
+        let digests = Mutex::new(Digests::of(&now.state));
+        Self { now: Mutex::new(now), digests, applied, replica, file, log, waits_for_log: true }
     }
 
     #[cfg(test)]
@@ -121,6 +124,7 @@ impl Machine {
         let (mut membership, mut applications, mut learners) = (None, None, None);
         let (command, effect) = {
             let mut now = self.0.now.lock();
+            let mut digests = self.0.digests.lock();
             let state = Arc::make_mut(&mut now.state);
             let applied = match entry.payload {
                 Payload::Blank => {
@@ -134,7 +138,7 @@ impl Machine {
                     (None, None)
                 }
                 Payload::Normal(Proposal::Command(command)) => {
-                    let effect = state.apply(id, &command);
+                    let effect = digests.apply(state, id, &command);
                     (Some(command), Some(effect))
                 }
                 Payload::Normal(Proposal::Change(change)) => {
@@ -148,6 +152,7 @@ impl Machine {
                 }
             };
             now.applied = Some(entry.log_id);
+            digests.pass(id);
             applied
         };
         let applied = Applied { entry: id, command, effect, membership, applications, learners };
@@ -203,6 +208,7 @@ impl RaftStateMachine<Types> for Machine {
             Ok(())
         })
         .await?;
+        *self.0.digests.lock() = Digests::of(&now.state);
         *self.0.now.lock() = now;
         self.0.applied.send_replace(Some(applied));
         // The log waits for this before it drops the entries that the snapshot replaces.

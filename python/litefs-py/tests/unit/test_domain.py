@@ -52,6 +52,7 @@ def test_joined_tokens_keep_the_higher_position(one, other):
         (status.Snapshot, "SnapshotProgress"),
         (status.Backup, "BackupStatus"),
         (status.ConfigDifference, "ConfigDifference"),
+        (status.DataDifference, "DataDifference"),
         (status.CatchUpFailure, "CatchUpFailure"),
         (status.Witness, "WitnessStatus"),
         (status.Safety, "Safety"),

@@ -6,13 +6,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::lag_watch::LAG_MAX_MS;
-use crate::fitness::StateReader;
+use crate::health::StateReader;
 use crate::machine::MachineWatch;
 use crate::parts::Parts;
+use crate::safety;
 use crate::scrub::CheckCall;
 use crate::services::Services;
 use crate::witness;
-use litefs_py_base::config::{ChangeError, Config, ConfigView};
+use litefs_py_base::config::{ChangeError, Config, ConfigView, shared_digests};
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
     CheckedDatabase, Copy, DatabaseStatus, Engine, JournalMode, MemberRole, MemberStatus, Metrics,
@@ -101,7 +102,7 @@ impl EmbeddedEngine {
     fn inspect<T: Default + Send + 'static>(&self, read: fn(&Self) -> T) -> Result<T, Unavailable> {
         let me = self.me.upgrade();
         let read = move || me.as_deref().map(read).unwrap_or_default();
-        self.reader.read(|| self.services.fitness.blocking_fault(), read)
+        self.reader.read(|| self.services.health.disk.blocking_fault(), read)
     }
 
     pub fn name_of(&self, id: NodeId) -> String {
@@ -127,7 +128,7 @@ impl EmbeddedEngine {
 
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.raft.status();
-        let (known, fitness) = (self.peers.known(), &self.services.fitness);
+        let known = self.peers.known();
         // The list of a new node is from its configuration, in which every member votes.
         let me = self.peers.me();
         let is_new = known.index.is_none() && !self.raft.membership().borrow().voters.contains(&me);
@@ -143,6 +144,7 @@ impl EmbeddedEngine {
             .map(|(id, Named { name, address })| {
                 let progress = raft.peers.get(id);
                 let matched = progress.and_then(|progress| progress.matched);
+                let health = self.services.health.of(*id);
                 MemberStatus {
                     id: *id,
                     name: name.clone(),
@@ -152,8 +154,8 @@ impl EmbeddedEngine {
                     matched: matched.map(|entry| entry.index),
                     lag: progress.map(|progress| progress.lag),
                     waiting: self.membership.waiting_change(*id),
-                    round_trip_ms: fitness.round_trip_to(*id).map(|time| time.as_millis() as u64),
-                    disk: fitness.disk_of(*id),
+                    round_trip_ms: health.round_trip.map(|time| time.as_millis() as u64),
+                    disk: health.disk,
                 }
             })
             .collect()
@@ -242,7 +244,7 @@ impl EmbeddedEngine {
         } else if leading && !quorum.ok {
             not_ready.push("no quorum answers".to_owned());
         }
-        let disk = self.services.fitness.own_disk();
+        let disk = self.services.health.disk.condition();
         if disk.is_stalled() {
             not_ready.extend(disk.fault);
         }
@@ -272,6 +274,7 @@ impl EmbeddedEngine {
         if let Some(behind @ LAG_MAX_MS..) = lag_ms.filter(|_| !leading) {
             not_ready.push(format!("this node is {} s behind its leader", behind / 1000));
         }
+        let digests = shared_digests(&self.services.runtime_config.running());
         Status {
             cluster: self.cluster.clone(),
             id: self.id,
@@ -305,7 +308,8 @@ impl EmbeddedEngine {
             unpublished_age_ms: local.unpublished_age.as_millis() as u64,
             blocks: self.files.as_deref().map(Files::block_status).unwrap_or_default(),
             webhooks: self.services.webhooks.status(),
-            config_differences: self.services.standings.differences(),
+            config_differences: self.services.health.config_differences(&digests, raft.leader),
+            data_differences: self.services.health.data_differences(),
             catch_up_failures,
             applications: self.services.applications.list(),
             drained: self.services.applications.drained(),
@@ -317,7 +321,7 @@ impl EmbeddedEngine {
 
 impl Engine for EmbeddedEngine {
     fn status(&self) -> Status {
-        self.services.survey.complete(self.own_status())
+        safety::complete(self.own_status(), &self.services.health.conditions())
     }
 
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
@@ -375,7 +379,7 @@ impl Engine for EmbeddedEngine {
         patch: serde_json::Value,
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         Box::pin(async move {
-            self.services.standings.change_everywhere(patch).await?;
+            self.services.exchange.change_everywhere(patch).await?;
             Ok(self.services.runtime_config.view())
         })
     }
@@ -460,7 +464,9 @@ impl Engine for EmbeddedEngine {
                 (name.clone(), copy)
             });
             let copies = futures::future::join_all(copies).await.into_iter().collect();
-            CheckedDatabase { name: database, copies }
+            let differences = self.services.health.data_differences();
+            let has_difference = differences.iter().any(|one| one.databases.contains(&database));
+            CheckedDatabase { name: database, copies, has_difference }
         })
     }
 }

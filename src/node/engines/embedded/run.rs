@@ -14,7 +14,7 @@ use crate::console::NodeConsole;
 use crate::engines::Ended;
 use crate::error::{NodeError, run_blocking};
 use crate::fd_store;
-use crate::fitness::Handover;
+use crate::health::Handover;
 use crate::parts::Parts;
 use crate::sd_status;
 use crate::services::Services;
@@ -79,7 +79,7 @@ pub async fn run(
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
     let (mut mount_ended, mount_watch) = (mount.ended(), MountWatch::of(&mount));
-    parts.tasks.spawn(Arc::clone(&services.fitness).watch_mount(mount_watch.clone()));
+    parts.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
     let mount_is_gone = async {
         tokio::select! {
             _ = mount_ended.wait_for(|ended| *ended) => {}
@@ -116,7 +116,7 @@ pub async fn run(
     }
     parts.tasks.announce_stop();
     if matches!(outcome, Ended::Restart) {
-        services.standings.announce_restart().await;
+        services.exchange.announce_restart().await;
         parts.hand_over().await;
         api.stop(API_TIMEOUT).await;
         wiring::pause_for_restart(databases, move || mount.leave()).await?;
@@ -148,7 +148,7 @@ pub async fn run(
     })
 }
 
-/// Starts the backup, the webhooks and the exchange with the other nodes, and then the API.
+/// Starts the backup and the webhooks, and then the API.
 async fn start_services(
     config: &Config,
     parts: &Parts,
@@ -160,7 +160,7 @@ async fn start_services(
     let mut options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
     let (raft, writes) = (Arc::clone(&parts.raft), engine.databases.shared().settings.clone());
-    let Services { backups, fitness, webhooks, standings, applications, .. } = services.clone();
+    let Services { backups, health, webhooks, applications, .. } = services.clone();
     options.applications = engine.files.is_some().then_some(applications as _);
     parts.tasks.spawn(Arc::clone(&backups).run());
     parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(engine) as _));
@@ -172,8 +172,7 @@ async fn start_services(
         backups.set(&config.backup);
         webhooks.set(&config.webhooks);
     });
-    parts.tasks.spawn(standings.run());
-    parts.tasks.spawn(Handover::new(parts, fitness).leave_faulty_disk());
+    parts.tasks.spawn(Handover::new(parts, health).leave_faulty_disk());
     let console = NodeConsole::new(Arc::clone(engine) as _, parts, services);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
 }

@@ -16,6 +16,7 @@ use super::import::LitefsIntake;
 use crate::engines::embedded::EmbeddedEngine;
 use crate::error::NodeError;
 use crate::parts::Parts;
+use crate::safety;
 use crate::services::Services;
 use litefs_py_base::config::{ChangeError, Config, ConfigView, JournalPolicy};
 use litefs_py_base::engine::{
@@ -139,7 +140,7 @@ impl Engine for LitefsEngine {
             status.not_ready.push("LiteFS is not attached to the primary".to_owned());
         }
         status.serving = seen.running && mounted && !self.tasks.is_stopping();
-        self.common.services.survey.complete(status)
+        safety::complete(status, &self.common.services.health.conditions())
     }
 
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
@@ -259,7 +260,7 @@ impl Engine for LitefsEngine {
         Box::pin(async move {
             let copies = self.litefs.copies_of(database.as_str(), timeout).await;
             let copies = copies.into_iter().map(|(node, copy)| (self.common.name_of(node), copy));
-            CheckedDatabase { name: database, copies: copies.collect() }
+            CheckedDatabase { name: database, copies: copies.collect(), has_difference: false }
         })
     }
 }

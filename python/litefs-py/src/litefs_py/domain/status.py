@@ -203,6 +203,15 @@ class Application:
 
 
 @dataclass(frozen=True)
+class DataDifference:
+    """Two nodes that have different data, and the databases in which they differ."""
+
+    nodes: list[str]
+    databases: list[str]
+    halted: str | None = None
+
+
+@dataclass(frozen=True)
 class SafetyProblem:
     """One reason why the cluster is not safe."""
 
@@ -266,6 +275,7 @@ class Status:
     blocks: Blocks = field(default_factory=Blocks)
     safety: Safety = field(default_factory=Safety)
     witness: Witness | None = None
+    data_differences: list[DataDifference] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:
@@ -344,12 +354,14 @@ class Checked:
 
     name: str
     copies: dict[str, Copy]
+    has_difference: bool = False
 
     @property
     def sound(self) -> bool:
-        """Whether every node has an intact copy of the same incarnation."""
+        """Whether every node has an intact copy of the same incarnation, and the nodes have found no difference."""
         copies = list(self.copies.values())
-        return all(c.state == "sound" for c in copies) and len({c.incarnation for c in copies}) == 1
+        is_intact = all(c.state == "sound" for c in copies)
+        return is_intact and len({c.incarnation for c in copies}) == 1 and not self.has_difference
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::reports::Fitness;
+use super::view::HealthView;
 use crate::parts::Parts;
 use litefs_py_base::history::Cause;
 use litefs_py_base::{NodeId, QuorumSet};
@@ -22,7 +22,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 pub struct Handover {
     name: String,
     data_dir: PathBuf,
-    fitness: Arc<Fitness>,
+    health: Arc<HealthView>,
     peers: Peers,
     membership: Arc<Membership>,
     raft: Arc<RaftNode>,
@@ -30,11 +30,11 @@ pub struct Handover {
 }
 
 impl Handover {
-    pub fn new(parts: &Parts, fitness: Arc<Fitness>) -> Self {
+    pub fn new(parts: &Parts, health: Arc<HealthView>) -> Self {
         Self {
             name: parts.config.node.name.clone(),
             data_dir: parts.config.data_dir.clone(),
-            fitness,
+            health,
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
             raft: Arc::clone(&parts.raft),
@@ -47,7 +47,7 @@ impl Handover {
         let mut is_logged = false;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let (fault, steady_for) = self.fitness.steady_fault();
+            let (fault, steady_for) = self.health.disk.steady_fault();
             let Some(fault) = fault else {
                 if std::mem::take(&mut is_logged) {
                     tracing::info!("this node is fit again");
@@ -73,11 +73,11 @@ impl Handover {
 
     /// The best voter whose disk is known to have no fault.
     fn successor(&self) -> Option<NodeId> {
-        let fitness = &self.fitness;
+        let health = &self.health;
         let (raft, state) = (self.raft.status(), self.raft.state());
         // An election waits for the disks of a quorum, while this leader renews grants without any disk.
         let syncs_promptly = |node: NodeId| {
-            self.peers.is_up(node) && fitness.disk_of(node).is_none_or(|disk| !disk.is_slow())
+            self.peers.is_up(node) && health.disk_of(node).is_none_or(|disk| !disk.is_slow())
         };
         let can_borrow = self.raft.witness().is_some_and(|witness| {
             witness.votes && witness.problem.is_none() && witness.holder != Some(self.peers.me())
@@ -85,12 +85,12 @@ impl Handover {
         if !can_borrow && !QuorumSet::of(raft.voters.iter().copied()).is_met(syncs_promptly) {
             return None;
         }
-        let is_fit = |node: NodeId| fitness.disk_of(node).is_some_and(|disk| disk.fault.is_none());
+        let is_fit = |node: NodeId| health.disk_of(node).is_some_and(|disk| disk.fault.is_none());
         let voters = raft.peers.iter().filter(|(node, _)| raft.voters.contains(node));
         let fit = voters.filter(|(node, _)| self.peers.is_up(**node) && is_fit(**node));
         let is_drained = |node: &NodeId| state.applications().drained().contains(node);
         let best = fit.min_by_key(|(node, peer)| {
-            (is_drained(node), peer.lag, fitness.round_trip_to(**node).unwrap_or(Duration::MAX))
+            (is_drained(node), peer.lag, health.of(**node).round_trip.unwrap_or(Duration::MAX))
         });
         best.map(|(node, _)| *node)
     }

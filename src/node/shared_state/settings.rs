@@ -6,16 +6,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::message::Setting;
+use super::value::{ANSWER_TIMEOUT, Kind, StoreError};
+use crate::health::{Message, StandingCall};
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
 use litefs_py_base::durable;
+use litefs_py_members::Peers;
 
-type Settings = BTreeMap<String, Setting>;
+pub type Settings = BTreeMap<String, Setting>;
+
+/// The last change of a setting that was made for all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Setting {
+    /// Null means that the change was reverted.
+    value: Value,
+    /// A time in milliseconds, always above that of the previous version, and the node that made the change. The higher
+    /// version wins.
+    version: (u64, NodeId),
+}
 
 pub struct ClusterSettings {
     path: PathBuf,
@@ -26,12 +39,12 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    pub fn open(path: PathBuf, config: Arc<RuntimeConfig>) -> Self {
+    pub fn open(path: PathBuf, config: &Arc<RuntimeConfig>) -> Self {
         // A damaged file counts as empty, because the other nodes have the same settings.
         let known = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Self {
             path,
-            config,
+            config: Arc::clone(config),
             known: Mutex::new(known.unwrap_or_default()),
             changing: Mutex::default(),
         }
@@ -62,11 +75,11 @@ impl ClusterSettings {
                 );
             }
         }
-        self.store(known)
+        self.write(known)
     }
 
     /// Applies what another node has heard of and this one has not. Blocks.
-    pub fn learn(&self, theirs: Settings) -> Result<(), ChangeError> {
+    fn learn(&self, theirs: Settings) -> Result<(), ChangeError> {
         let _alone = self.changing.lock();
         let mut known = self.known();
         for (key, setting) in theirs {
@@ -83,16 +96,33 @@ impl ClusterSettings {
             }
             known.insert(key, setting);
         }
-        self.store(known)
+        self.write(known)
     }
 
-    fn store(&self, known: Settings) -> Result<(), ChangeError> {
+    fn write(&self, known: Settings) -> Result<(), ChangeError> {
         let bytes = serde_json::to_vec_pretty(&known).map_err(std::io::Error::from);
         bytes.and_then(|bytes| durable::write(&self.path, &bytes)).map_err(|error| {
             ChangeError::Failed(format!("cannot write {}: {error}", self.path.display()))
         })?;
         *self.known.lock() = known;
         Ok(())
+    }
+}
+
+impl Kind for ClusterSettings {
+    type Value = Settings;
+    const NAME: &'static str = "the cluster's settings";
+
+    fn store(&self, offered: Settings) -> Result<Settings, StoreError> {
+        if self.has_news(&offered) {
+            self.learn(offered)?;
+        }
+        Ok(self.known())
+    }
+
+    async fn send(peers: &Peers, node: NodeId, value: &Settings) -> Option<Settings> {
+        let message = Message { standing: None, settings: value.clone() };
+        Some(StandingCall::call(peers, node, &message, ANSWER_TIMEOUT).await.ok()?.settings)
     }
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use super::message::{Message, NoAnswer};
+use super::messages::{Message, StandingCall};
 use litefs_py_base::NodeId;
 use litefs_py_base::config::Config;
 use litefs_py_base::durable;
-use litefs_py_mesh::Mesh;
+use litefs_py_mesh::{CallError, Mesh};
 use litefs_py_raft::has_log;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,12 +52,13 @@ pub async fn decide_mount_mode(
 
 async fn ask(mesh: &Mesh, others: Vec<NodeId>) -> Option<bool> {
     let question = Message::default();
-    let asked = others.into_iter().map(|node| question.exchange(mesh, node, ANSWER_TIMEOUT));
+    let asked =
+        others.into_iter().map(|node| StandingCall::call(mesh, node, &question, ANSWER_TIMEOUT));
     let (mut answers, mut of_earlier_version) = (asked.collect::<FuturesUnordered<_>>(), None);
     while let Some(answer) = answers.next().await {
         match answer {
             Ok(Message { standing: Some(standing), .. }) => return Some(standing.has_files),
-            Err(NoAnswer::EarlierVersion) => of_earlier_version = Some(false),
+            Err(CallError::UnknownMethod { .. }) => of_earlier_version = Some(false),
             _ => {}
         }
     }

@@ -1,0 +1,70 @@
+//! Rule 112: compares the data of each member with this node's, whenever the member answers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::view::HealthView;
+use crate::parts::Parts;
+use litefs_py_base::NodeId;
+use litefs_py_base::engine::DataDifference;
+use litefs_py_logic::cluster::{Fingerprint, Positions};
+use litefs_py_members::Peers;
+use litefs_py_mesh::{Empty, Endpoint, Postcard};
+use litefs_py_raft::RaftNode;
+
+/// Send me the positions of all your databases. Earlier versions do not know this call.
+pub type PositionsCall = Endpoint<93, Empty, Postcard<Positions>>;
+
+/// How long this node may take to reach a member's entry. If it lags more, the member makes the comparison.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most databases that a difference names.
+const DATABASES_MAX: usize = 100;
+
+pub struct Comparison {
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    view: Arc<HealthView>,
+}
+
+impl Comparison {
+    pub(super) fn new(parts: &Parts, view: &Arc<HealthView>) -> Self {
+        Self { peers: parts.peers.clone(), raft: Arc::clone(&parts.raft), view: Arc::clone(view) }
+    }
+
+    pub fn positions(&self) -> Positions {
+        Positions::of(&self.raft.state())
+    }
+
+    pub(super) async fn compare(&self, node: NodeId, theirs: Fingerprint) {
+        let mut applied = self.raft.applied();
+        let reached =
+            applied.wait_for(|ours| ours.is_some_and(|it| it.index >= theirs.entry.index));
+        let _in_time = timeout(CATCH_UP_TIMEOUT, reached).await.is_ok();
+        let Some(agrees) = self.raft.agrees_with(theirs) else { return };
+        let found = if agrees { None } else { Some(self.describe(node).await) };
+        if self.view.note_difference(node, found.clone()) {
+            if let Some(difference) = found {
+                tracing::error!("{difference}");
+            } else {
+                tracing::info!(
+                    node = self.peers.name_of(node),
+                    "its data equals this node's again"
+                );
+            }
+        }
+    }
+
+    async fn describe(&self, node: NodeId) -> DataDifference {
+        let theirs = PositionsCall::call(&self.peers, node, &(), ANSWER_TIMEOUT).await;
+        let mut databases =
+            theirs.map(|theirs| self.positions().differences(&theirs)).unwrap_or_default();
+        databases.truncate(DATABASES_MAX);
+        let mut nodes = [self.peers.me(), node].map(|node| self.peers.name_of(node)).to_vec();
+        nodes.sort();
+        DataDifference { nodes, databases, halted: None }
+    }
+}

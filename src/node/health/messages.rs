@@ -1,0 +1,154 @@
+//! What nodes tell each other about their health, in JSON.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::safety::{Condition, NoCondition};
+use crate::shared_state::Settings;
+use litefs_py_base::engine::DiskCondition;
+use litefs_py_logic::cluster::Fingerprint;
+use litefs_py_mesh::{Endpoint, Json};
+
+/// How are you? Earlier versions do not know this call.
+pub type HealthCall = Endpoint<92, Json<Question>, Json<Answer>>;
+
+/// Here are my standing and the cluster's settings; answer with yours. It announces a restart and spreads a setting.
+/// Versions 0.2.0 and 0.3.0 also poll by it.
+pub type StandingCall = Endpoint<86, Json<Message>, Json<Message>>;
+
+/// Version 0.3.0 polls by this call.
+pub type ConditionCall = Endpoint<88, Json<ConditionRequest>, Json<Result<Condition, NoCondition>>>;
+
+/// A node whose health does not change answers after this time, which shows that it is not silent.
+pub const HOLD_TIME: Duration = Duration::from_secs(4);
+
+/// A smaller change of a node's room is no news.
+const ROOM_STEP_BYTES: u64 = 256 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    Now,
+    /// Hold the question until your health no longer has this stamp.
+    Change(u64),
+    /// First catch up, write to your disk, have the witness write, and open the backup's targets.
+    Exercise,
+}
+
+/// The fields beside `health` change all the time, so each answer has them.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Answer {
+    /// `None`: it has not changed.
+    pub health: Option<Health>,
+    pub stamp: u64,
+    /// How long the node has taken to answer.
+    pub held_ms: u64,
+    pub sync_ms: u64,
+    pub unix_ms: i64,
+    pub witness_unix_ms: Option<i64>,
+    pub data: Fingerprint,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Health {
+    pub message: Message,
+    pub condition: Result<Condition, NoCondition>,
+}
+
+impl Health {
+    /// A hash of all that is worth sending. Only the node that has made it compares it.
+    pub fn stamp(&self) -> u64 {
+        let mut health = self.clone();
+        if let Some(Standing { room, disk, .. }) = &mut health.message.standing {
+            if let Some(room) = room {
+                room.tree_bytes_max /= ROOM_STEP_BYTES;
+            }
+            if let Some(disk) = disk {
+                disk.sync_ms = 0;
+            }
+        }
+        let mut hasher = DefaultHasher::new();
+        // These types have no value that JSON refuses.
+        hasher.write(&serde_json::to_vec(&health).unwrap_or_default());
+        hasher.finish()
+    }
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct ConditionRequest {
+    /// As [`Question::Exercise`].
+    pub barrier: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Message {
+    /// `None`: the node only asks, or only spreads settings.
+    pub standing: Option<Standing>,
+    pub settings: Settings,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Standing {
+    /// A digest of each setting that has to be equal on all nodes.
+    pub digests: BTreeMap<String, String>,
+    pub has_files: bool,
+    #[serde(rename = "successor")]
+    pub restart: Restart,
+    /// `None` if the file system does not report its size.
+    pub room: Option<Room>,
+    /// Version 0.2.0 does not report this.
+    pub disk: Option<DiskCondition>,
+    /// How many bytes of blocks it lacks. Only version 0.2.0 reads this.
+    #[serde(default)]
+    pub missing_block_bytes: u64,
+}
+
+/// Whether a next daemon can resume the node's applications when this one ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Restart {
+    /// The node has no fd store.
+    Impossible,
+    Possible,
+    /// The daemon is restarting now.
+    Announced,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Room {
+    /// The tree may grow to this size before the node's disk is down to its reserve.
+    pub tree_bytes_max: u64,
+    /// Something other than files has used up most of the reserve.
+    pub is_exhausted: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stamp(change: fn(&mut Standing, &mut Condition)) -> u64 {
+        let mut standing = Standing {
+            digests: BTreeMap::new(),
+            has_files: true,
+            restart: Restart::Possible,
+            room: Some(Room { tree_bytes_max: 1 << 30, is_exhausted: false }),
+            disk: Some(DiskCondition { sync_ms: 3, fault: None }),
+            missing_block_bytes: 0,
+        };
+        let mut condition = Condition::default();
+        change(&mut standing, &mut condition);
+        let message = Message { standing: Some(standing), settings: Settings::new() };
+        Health { message, condition: Ok(condition) }.stamp()
+    }
+
+    #[test]
+    fn a_fault_is_news_and_noise_is_not() {
+        let usual = stamp(|_, _| {});
+        assert_eq!(usual, stamp(|it, _| it.disk.as_mut().unwrap().sync_ms = 9));
+        assert_eq!(usual, stamp(|it, _| it.room.as_mut().unwrap().tree_bytes_max += 4096));
+        assert_ne!(usual, stamp(|it, _| it.room.as_mut().unwrap().tree_bytes_max -= 1 << 20));
+        assert_ne!(usual, stamp(|it, _| it.disk.as_mut().unwrap().fault = Some("full".into())));
+        assert_ne!(usual, stamp(|_, it| it.blocks.missing_bytes = 1));
+    }
+}

@@ -1,0 +1,28 @@
+//! The members' health. The scheduler of the applications, the choice of a leader, the backup's time, `status`, `can-stop`
+//! and the web page all rest on the one [`HealthView`].
+//!
+//! [`own`] measures this node, and answers the others. [`exchange`] follows their health, which they send when it changes,
+//! and [`comparison`] compares their data with this node's. [`handover`] moves the leadership off a faulty [`disk`], and
+//! [`reader`] lets the API answer meanwhile (Rule 78, route-around). `safety` derives the verdicts.
+
+mod comparison;
+mod disk;
+mod exchange;
+mod handover;
+mod messages;
+mod mount_mode;
+mod own;
+mod reader;
+mod reports;
+mod room;
+mod view;
+
+pub use comparison::PositionsCall;
+pub use exchange::HealthExchange;
+pub use handover::Handover;
+pub use messages::{ConditionCall, HealthCall, Message, StandingCall};
+pub use mount_mode::{decide_mount_mode, known_mount_mode};
+pub use own::OwnHealth;
+pub use reader::StateReader;
+pub use reports::{ReportCall, collect_reports, own_report};
+pub use view::HealthView;

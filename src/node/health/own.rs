@@ -1,0 +1,235 @@
+//! Measures this node's health, and tells it to the members that ask.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::messages::{Answer, HOLD_TIME, Health, Message, Question, Restart, Room, Standing};
+use super::room::{MemberRoom, RoomMeter, size_limit};
+use super::view::HealthView;
+use crate::applications::ApplicationService;
+use crate::backup::Backups;
+use crate::fd_store;
+use crate::parts::Parts;
+use crate::runtime_config::RuntimeConfig;
+use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
+use crate::shared_state::ClusterSettings;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::config::shared_digests;
+use litefs_py_base::engine::{BlockStatus, Disk, Engine};
+use litefs_py_base::upgrade::Turn;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::AllDatabases;
+use litefs_py_members::{LateFiles, Peers};
+use litefs_py_raft::RaftNode;
+
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often a question that is held looks for a change.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The steps of an exercise run side by side, with these limits.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub struct OwnHealth {
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    databases: Arc<AllDatabases>,
+    files: LateFiles,
+    data_dir: PathBuf,
+    view: Arc<HealthView>,
+    config: Arc<RuntimeConfig>,
+    settings: Arc<ClusterSettings>,
+    applications: Arc<ApplicationService>,
+    backups: Arc<Backups>,
+    /// The other nodes can ask before there is an engine.
+    engine: OnceLock<Weak<dyn Engine>>,
+    restart: Mutex<Restart>,
+    /// With this lock, a disk that hangs blocks one thread instead of one for each measurement.
+    meter: Arc<tokio::sync::Mutex<RoomMeter>>,
+    room: Mutex<Option<Room>>,
+}
+
+impl OwnHealth {
+    pub fn new(
+        parts: &Parts,
+        view: &Arc<HealthView>,
+        config: &Arc<RuntimeConfig>,
+        settings: &Arc<ClusterSettings>,
+        applications: &Arc<ApplicationService>,
+        backups: &Arc<Backups>,
+    ) -> Arc<Self> {
+        let can_restart = fd_store::is_available();
+        Arc::new(Self {
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            databases: Arc::clone(&parts.databases),
+            files: Arc::clone(&parts.files),
+            data_dir: parts.config.data_dir.clone(),
+            view: Arc::clone(view),
+            config: Arc::clone(config),
+            settings: Arc::clone(settings),
+            applications: Arc::clone(applications),
+            backups: Arc::clone(backups),
+            engine: OnceLock::new(),
+            restart: Mutex::new(if can_restart { Restart::Possible } else { Restart::Impossible }),
+            meter: Arc::default(),
+            room: Mutex::default(),
+        })
+    }
+
+    /// Measures this node until it stops.
+    pub fn start(self: &Arc<Self>, parts: &Parts, engine: &Arc<dyn Engine>) {
+        self.engine.get_or_init(|| Arc::downgrade(engine));
+        let this = Arc::clone(self);
+        parts.tasks.spawn(async move {
+            loop {
+                let condition = this.measure(false).await;
+                let health = MemberHealth {
+                    condition,
+                    clock: Some(Clock::at(signed_unix_ms())),
+                    witness_clock: this.raft.witness_unix_ms().map(Clock::at),
+                    ..MemberHealth::unknown(NoCondition::NoAnswer)
+                };
+                this.view.note(this.peers.me(), health, this.message().standing);
+                this.limit_files();
+                sleep(MEASURE_INTERVAL).await;
+            }
+        });
+    }
+
+    pub fn engine(&self) -> Option<Arc<dyn Engine>> {
+        self.engine.get()?.upgrade()
+    }
+
+    pub(super) fn begin_restart(&self) {
+        *self.restart.lock() = Restart::Announced;
+    }
+
+    pub async fn answer(self: &Arc<Self>, question: Question) -> Answer {
+        let began = Instant::now();
+        let seen = if let Question::Change(stamp) = question { Some(stamp) } else { None };
+        loop {
+            let condition = self.condition(question == Question::Exercise).await;
+            let health = Health { message: self.message(), condition };
+            let stamp = health.stamp();
+            let is_news = seen != Some(stamp);
+            if is_news || began.elapsed() >= HOLD_TIME {
+                return Answer {
+                    health: is_news.then_some(health),
+                    stamp,
+                    held_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                    sync_ms: self.view.disk.condition().sync_ms,
+                    unix_ms: signed_unix_ms(),
+                    witness_unix_ms: self.raft.witness_unix_ms(),
+                    data: self.raft.fingerprint(),
+                };
+            }
+            sleep(CHANGE_INTERVAL).await;
+        }
+    }
+
+    /// It never waits for the disk.
+    pub fn message(&self) -> Message {
+        let config = self.config.running();
+        let blocks = self.files.get().map(|files| files.block_status());
+        let standing = Standing {
+            digests: shared_digests(&config),
+            has_files: config.has_files(),
+            restart: *self.restart.lock(),
+            room: *self.room.lock(),
+            disk: Some(self.view.disk.condition()),
+            missing_block_bytes: blocks.map_or(0, |blocks| blocks.missing_bytes),
+        };
+        Message { standing: Some(standing), settings: self.settings.known() }
+    }
+
+    /// The condition as it was last measured, or as it is after an exercise.
+    pub async fn condition(self: &Arc<Self>, exercises: bool) -> Result<Condition, NoCondition> {
+        if !exercises {
+            return self.view.of(self.peers.me()).condition;
+        }
+        // Rule 113: the node does now what it will have to do when another one has stopped.
+        let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
+        let (barrier, witness, _slow_disk_has_a_fault) = tokio::join!(
+            engine.barrier(BARRIER_TIMEOUT),
+            timeout(WRITE_TIMEOUT, self.raft.refresh_witness()),
+            timeout(WRITE_TIMEOUT, self.view.disk.inspect(true)),
+        );
+        let mut condition = self.measure(true).await?;
+        condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));
+        if let Some(status) = condition.witness.as_mut().filter(|_| witness.is_err()) {
+            status.problem = Some("the witness does not answer".to_owned());
+        }
+        Ok(condition)
+    }
+
+    async fn measure(self: &Arc<Self>, opens_backup: bool) -> Result<Condition, NoCondition> {
+        let this = Arc::clone(self);
+        let measured = async move {
+            let mut meter = Arc::clone(&this.meter).lock_owned().await;
+            let measure = move || {
+                let room = this.measure_room(&mut meter);
+                *this.room.lock() = room;
+                this.measure_condition(opens_backup)
+            };
+            tokio::task::spawn_blocking(measure).await.map_err(NoCondition::failed)?
+        };
+        timeout(MEASURE_TIMEOUT, measured).await.unwrap_or(Err(NoCondition::NoAnswer))
+    }
+
+    fn measure_condition(&self, opens_backup: bool) -> Result<Condition, NoCondition> {
+        let status = self.engine().ok_or(NoCondition::NoAnswer)?.status();
+        let joining = || "it began without a log, and may not vote yet".to_owned();
+        let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
+            .or_else(|| (!self.raft.may_vote()).then(joining));
+        let blocks = match self.files.get() {
+            Some(files) => files.count_blocks().map_err(NoCondition::failed)?,
+            None => BlockStatus::default(),
+        };
+        let unreachable = status.members.into_iter().filter(|member| !member.reachable);
+        Ok(Condition {
+            not_ready,
+            blocks,
+            unpublished_files: status.unpublished_files.len(),
+            warnings: self.applications.warnings(),
+            witness: status.witness,
+            upgrade: Turn::read(&self.data_dir)
+                .map_err(NoCondition::failed)?
+                .map(|turn| turn.stage),
+            unreachable: unreachable.map(|member| member.name).collect(),
+            data_differences: self.view.own_data_differences(),
+            backup_obstacle: opens_backup.then(|| self.backups.obstacle()).flatten(),
+        })
+    }
+
+    fn measure_room(&self, meter: &mut RoomMeter) -> Option<Room> {
+        // The size comes first, so that what is applied in between counts as used twice rather than never.
+        let tree = self.databases.find(&DatabaseName::of_tree());
+        let tree_bytes = tree.map_or(0, |tree| {
+            u64::from(tree.store().pages()) * u64::from(tree.store().page_size())
+        });
+        let disk = rustix::fs::statvfs(&self.data_dir).ok().filter(|disk| disk.f_blocks > 0)?;
+        let [bytes, free] =
+            [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+        Some(meter.measure(Disk { bytes, free }, tree_bytes))
+    }
+
+    pub(super) fn limit_files(&self) {
+        let Some(files) = self.files.get() else { return };
+        let known = self.peers.known();
+        let member = |id: &NodeId| MemberRoom {
+            name: known.name_of(*id),
+            is_voter: known.voters.contains(id),
+            is_up: self.peers.is_up(*id),
+            room: self.view.last_room(*id),
+        };
+        let members: Vec<_> = known.members.keys().map(member).collect();
+        files.set_size_limit(size_limit(&members, self.peers.witness_votes()));
+    }
+}

@@ -1,0 +1,134 @@
+//! What this node knows of each member's health, its own included.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::disk::DiskWatch;
+use super::messages::{Room, Standing};
+use crate::parts::Parts;
+use crate::safety::{Conditions, MemberHealth, NoCondition};
+use litefs_py_base::NodeId;
+use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
+use litefs_py_members::Peers;
+
+/// An older report is not used. A silent member is given up sooner, so this matters only if this node has been paused.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
+
+pub struct HealthView {
+    peers: Peers,
+    /// This node's disk and mount.
+    pub disk: Arc<DiskWatch>,
+    members: Mutex<BTreeMap<NodeId, Member>>,
+}
+
+#[derive(Default)]
+struct Member {
+    /// It holds only for the present connection (Rule 76).
+    health: Option<(MemberHealth, Instant)>,
+    /// The last one is kept while the member is away.
+    standing: Option<Standing>,
+    /// How its data differed from this node's at the last comparison. That is kept too (Rule 112).
+    difference: Option<DataDifference>,
+}
+
+impl HealthView {
+    pub fn start(parts: &Parts) -> Arc<Self> {
+        let disk = Arc::new(DiskWatch::new(parts));
+        parts.tasks.spawn(Arc::clone(&disk).run());
+        Arc::new(Self { peers: parts.peers.clone(), disk, members: Mutex::default() })
+    }
+
+    pub(super) fn note(&self, node: NodeId, health: MemberHealth, standing: Option<Standing>) {
+        let mut members = self.members.lock();
+        let member = members.entry(node).or_default();
+        member.health = Some((health, Instant::now()));
+        member.standing = standing.or(member.standing.take());
+    }
+
+    /// Returns whether that is news.
+    pub(super) fn note_difference(&self, node: NodeId, found: Option<DataDifference>) -> bool {
+        let mut members = self.members.lock();
+        let known = &mut members.entry(node).or_default().difference;
+        std::mem::replace(known, found).is_some() != known.is_some()
+    }
+
+    pub fn of(&self, node: NodeId) -> MemberHealth {
+        if !self.peers.is_up(node) {
+            return MemberHealth::unknown(NoCondition::Unreachable);
+        }
+        let heard = self.members.lock().get(&node).and_then(|member| member.health.clone());
+        let mut health = match heard {
+            Some((health, at)) if at.elapsed() < REPORT_AGE_MAX => health,
+            _ => MemberHealth::unknown(NoCondition::NoAnswer),
+        };
+        if node == self.peers.me() {
+            health.disk = Some(self.disk.condition());
+        }
+        health
+    }
+
+    /// Returns `None` if the member has not reported lately, or runs a version that does not report.
+    pub fn disk_of(&self, node: NodeId) -> Option<DiskCondition> {
+        self.of(node).disk
+    }
+
+    pub fn conditions(&self) -> Conditions {
+        let known = self.peers.known();
+        Conditions(known.members.iter().map(|(id, one)| (one.name.clone(), self.of(*id))).collect())
+    }
+
+    pub(super) fn last_room(&self, node: NodeId) -> Option<Room> {
+        self.members.lock().get(&node)?.standing.as_ref()?.room
+    }
+
+    /// The differences that this node has found itself.
+    pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
+        let others = self.peers.others();
+        let members = self.members.lock();
+        others.iter().filter_map(|node| members.get(node)?.difference.clone()).collect()
+    }
+
+    /// The differences that any member has found, one for each pair of nodes.
+    pub fn data_differences(&self) -> Vec<DataDifference> {
+        let mut all = self.own_data_differences();
+        let conditions = self.peers.others().into_iter().flat_map(|node| self.of(node).condition);
+        all.extend(conditions.flat_map(|condition| condition.data_differences));
+        all.sort_by(|one, other| one.nodes.cmp(&other.nodes));
+        all.dedup_by(|one, other| one.nodes == other.nodes);
+        all
+    }
+
+    /// The shared settings that are not equal on the nodes that can be reached. `own` has this node's digests.
+    pub fn config_differences(
+        &self,
+        own: &BTreeMap<String, String>,
+        leader: Option<NodeId>,
+    ) -> Vec<ConfigDifference> {
+        let known = self.peers.known();
+        let others = self.peers.others().into_iter().filter(|node| self.peers.is_up(*node));
+        let members = self.members.lock();
+        let all: Vec<_> = others
+            .filter_map(|node| Some((node, &members.get(&node)?.standing.as_ref()?.digests)))
+            .chain([(self.peers.me(), own)])
+            .collect();
+        let difference = |key: &String| {
+            let mut groups = BTreeMap::<_, BTreeSet<NodeId>>::new();
+            for (id, digest) in
+                all.iter().filter_map(|(id, digests)| Some((*id, digests.get(key)?)))
+            {
+                groups.entry(digest).or_default().insert(id);
+            }
+            let mut groups: Vec<_> = groups.into_values().collect();
+            // The usual value is that of most nodes, and else the leader's.
+            groups
+                .sort_by_key(|ids| (ids.len(), leader.is_some_and(|leader| ids.contains(&leader))));
+            groups.pop();
+            let nodes: Vec<_> = groups.into_iter().flatten().map(|id| known.name_of(id)).collect();
+            (!nodes.is_empty()).then(|| ConfigDifference { key: key.clone(), nodes })
+        };
+        own.keys().filter_map(difference).collect()
+    }
+}

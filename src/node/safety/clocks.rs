@@ -1,0 +1,59 @@
+//! Rule 114: whether the backup would have a time after the loss of a voter. It needs a quorum of clocks that agree
+//! (Rule 27), and the clock of a witness counts.
+
+use std::time::Instant;
+
+use super::condition::Conditions;
+use super::witness;
+use litefs_py_backup::agreed_offset_ms;
+use litefs_py_base::QuorumSet;
+use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::engine::{MemberRole, Status};
+
+/// The clock of another machine. Setting this machine's clock does not affect it.
+#[derive(Debug, Clone, Copy)]
+pub struct Clock {
+    unix_ms: i64,
+    read: Instant,
+}
+
+impl Clock {
+    /// A clock that shows this time now.
+    pub fn at(unix_ms: i64) -> Self {
+        Self { unix_ms, read: Instant::now() }
+    }
+
+    /// How far it is ahead of this machine's clock.
+    pub fn ahead_ms(self) -> i64 {
+        let now_ms = self.unix_ms.saturating_add(self.read.elapsed().as_millis() as i64);
+        now_ms.saturating_sub(signed_unix_ms())
+    }
+}
+
+/// Why the backup would stop without this member. With too few known clocks, it is the quorum that is in doubt.
+pub fn obstacle(status: &Status, conditions: &Conditions, without: &str) -> Option<String> {
+    let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
+    let mut clocks: Vec<_> = voters
+        .map(|voter| (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|it| it.clock)))
+        .collect();
+    if witness::votes(status) {
+        let own = conditions.0.get(&status.name).into_iter();
+        let clock = own.chain(conditions.0.values()).find_map(|one| one.witness_clock);
+        clocks.push(("the witness", clock));
+    }
+    let voter_count = clocks.len();
+    let left = clocks.into_iter().filter(|(name, _)| *name != without);
+    let mut left: Vec<_> = left.filter_map(|(name, it)| Some((it?.ahead_ms(), name))).collect();
+    left.sort_unstable();
+    let ((first_ms, first), others) = left.split_first()?;
+    let others_ms: Vec<_> = others.iter().map(|(ms, _)| ms.saturating_sub(*first_ms)).collect();
+    let is_quorum = left.len() >= QuorumSet::size(voter_count);
+    if !is_quorum || agreed_offset_ms(&others_ms, voter_count).is_some() {
+        return None;
+    }
+    let (_, last) = others.last()?;
+    Some(format!(
+        "the clock of {first} is {} s behind that of {last}, so the backup would stop without {without}; set the clocks (NTP)",
+        others_ms.last()?.saturating_add(500) / 1000
+    ))
+}

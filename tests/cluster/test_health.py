@@ -1,0 +1,217 @@
+"""`safe` and `can-stop` rest on what the members have just exercised, and on data that they have compared."""
+
+import os
+import shutil
+
+import pytest
+
+from harness import LONG, PROGRAM, Machine, isolation, run, taken_down, wait_for
+from harness.backups import Target, backing_up
+from harness.exit_codes import SOFTWARE, TRY_AGAIN
+from harness.network import Network, between
+from harness.small_disk import SmallDisk
+from harness.witness import Witness, witness_of
+
+
+def safety(node):
+    return node.by_socket("/cluster")[1]["safety"]
+
+
+def problems(node):
+    return "\n".join(one["text"] for one in safety(node)["problems"])
+
+
+def wait_for_problem(node, text):
+    wait_for(lambda: text in problems(node), LONG, f"{text!r} on {node}")
+
+
+def refusal_to_stop(asked, node):
+    done = asked.ask_cli("member", "can-stop", node.name, check=False)
+    assert done.returncode == TRY_AGAIN, done
+    return done.stderr
+
+
+def wait_until_it_may_stop(asked, node):
+    asked.ask_cli("member", "can-stop", node.name, "--wipe", "--wait")
+
+
+def lead(node):
+    switch = ["switchover", "--to", node.name]
+    wait_for(lambda: node.is_primary() or not node.ask_cli(*switch, check=False), LONG, node)
+
+
+def use_up_inodes(folder):
+    """Returns the files that have them. The directory is on a tmpfs, which can be given fewer."""
+    run("mount", "-o", "remount,nr_inodes=500", folder)
+    files = [folder / f"inode-{number}" for number in range(os.statvfs(folder).f_favail)]
+    for file in files:
+        file.touch()
+    return files
+
+
+def test_nodes_with_different_data_are_failing(tmp_path):
+    """Rule 112. n3 has another history with the same terms, so Raft takes its log for a part of the leader's."""
+    with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as nodes:
+        n1, n2, n3 = nodes
+        n1.init().start()
+        n2.become_member(n1)
+        n3.become_member(n1)
+        for name in ("app.db", "same.db"):
+            n1.sql(name, "CREATE TABLE t(x)")
+        wait_until_it_may_stop(n1, n2)
+        term = n1.term() + 5
+        for node in nodes:
+            node.stop()
+        run("cp", "-a", n1.data, tmp_path / "image")
+
+        def write_with(partner, rows):
+            partner.start(ready=False)
+            n1.start()
+            while n1.term() < term:
+                lead(partner if n1.is_primary() else n1)
+            assert n1.term() == term
+            n1.sql("app.db", *[f"INSERT INTO t VALUES ('{partner.name}')"] * rows)
+            partner.barrier()
+
+        write_with(n3, 50)
+        n3.stop()
+        n1.stop()
+        shutil.rmtree(n1.data)
+        (tmp_path / "image").rename(n1.data)
+        write_with(n2, 100)
+        lead(n2 if n1.is_primary() else n1)
+        n3.start()
+
+        for node in nodes:
+            wait_for_problem(node, "n1 and n3 have different data in app.db; save both copies")
+            assert safety(node)["level"] == "failing"
+        assert "n1 and n2" not in problems(n1)
+        assert "different data in app.db" in refusal_to_stop(n1, n2)
+        checked = n2.ask_cli("check", check=False)
+        assert checked.returncode == SOFTWARE and "different data" in checked.stderr, checked
+        differing = {line.split()[0] for line in checked.stdout.splitlines() if "DIFFERS" in line}
+        assert differing == {"app.db"}
+
+        n3.ask_cli("export", "app.db", tmp_path / "saved.db")
+        n3.stop()
+        assert "different data" in problems(n1)
+        shutil.rmtree(n3.data)
+        n3.start()
+        wait_until_it_may_stop(n1, n2)
+        n2.ask_cli("check")
+        assert n3.sql("app.db", "SELECT x, count(*) FROM t GROUP BY x") == [["n2", 100]]
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory):
+    """Three nodes in a network. n3 has a small disk."""
+    folder, network = tmp_path_factory.mktemp("three"), Network(["n1", "n2", "n3"], "health-")
+    try:
+        network.make()
+        with taken_down(
+            [Machine(folder, name, network=network) for name in network.names]
+        ) as nodes:
+            n1, n2, n3 = nodes
+            n3.disk = SmallDisk(n3.folder / "disk")
+            n3.data = n3.disk.data
+            n1.init().start()
+            n2.become_member(n1)
+            n3.become_member(n1)
+            yield nodes
+    finally:
+        network.clear()
+
+
+def test_no_node_may_stop_while_another_has_no_room_or_no_inodes(three):
+    """Rule 113."""
+    n1, n2, n3 = three
+    wait_until_it_may_stop(n1, n2)
+    n3.disk.fill(0.05)
+    assert "n3 is unfit: its disk has less than" in refusal_to_stop(n1, n2)
+    wait_until_it_may_stop(n1, n3)
+    n3.disk.free()
+    wait_until_it_may_stop(n1, n2)
+    files = use_up_inodes(n3.data.parent)
+    assert "free inodes" in refusal_to_stop(n1, n2)
+    for file in files:
+        file.unlink()
+
+
+def test_no_node_may_stop_while_another_cannot_write(three):
+    """Rule 113. The disk has room, and the files that exist can be synced."""
+    n1, n2, n3 = three
+    wait_until_it_may_stop(n1, n2)
+    (obstacle := n3.data / "disk-probe").mkdir()
+    assert "n3 is unfit: its disk fails" in refusal_to_stop(n1, n2)
+    wait_for_problem(n2, "n3 is unfit: its disk fails")
+    obstacle.rmdir()
+    wait_for(lambda: "unfit" not in problems(n2), LONG, "the end of the fault")
+    assert not obstacle.exists()
+
+
+def test_no_node_may_stop_while_the_others_do_not_reach_each_other(three):
+    """Rule 113."""
+    n1, n2, n3 = three
+    lead(n1)
+    n1.network.cut(between([n2.name], [n3.name]))
+    try:
+        wait_for(lambda: not reaches(n2, n3), LONG, "the cut")
+        assert "cannot reach" in refusal_to_stop(n1, n1)
+        wait_for_problem(n1, "n2 cannot reach n3")
+    finally:
+        n1.network.heal()
+    wait_until_it_may_stop(n1, n1)
+
+
+def reaches(node, other):
+    return any(it["reachable"] for it in node.by_socket("/members")[1] if it["name"] == other.name)
+
+
+def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
+    """Rule 113."""
+    n1, n2, n3 = three
+    lead(n1)
+    target = Target.in_folder(tmp_path / "backup")
+    with backing_up([n1, n2], target):
+        assert "n3 could not continue the backup" in refusal_to_stop(n1, n1)
+        with backing_up([n3], target):
+            wait_until_it_may_stop(n1, n1)
+
+
+def test_a_member_that_is_connected_but_cannot_measure_itself_is_unknown(three):
+    """Opening a pipe waits for its other end, as opening a file waits for a disk that hangs."""
+    n1, _, n3 = three
+    wait_until_it_may_stop(n1, n1)
+    os.mkfifo(pipe := n3.data / "upgrade.json")
+    try:
+        wait_for_problem(n1, "n3: it has not reported its condition")
+        assert reaches(n1, n3)
+    finally:
+        other_end = os.open(pipe, os.O_RDWR)
+        pipe.unlink()
+        os.close(other_end)
+    wait_for(lambda: "n3" not in problems(n1), LONG, "its report")
+
+
+def test_one_of_two_nodes_may_stop_only_if_the_other_and_the_witness_can_write(tmp_path):
+    """Rule 113."""
+    (card := tmp_path / "witness").mkdir()
+    isolation.mount("tmpfs", card, "tmpfs", data="size=16m")
+    n1, n2 = Machine(tmp_path, "n1"), Machine(tmp_path, "n2")
+    with Witness(card, PROGRAM) as witness, taken_down([n1, n2]):
+        n2.disk = SmallDisk(n2.folder / "disk")
+        n2.data = n2.disk.data
+        n1.init().start()
+        witness.add_to(n1)
+        n2.become_member(n1)
+        wait_for(lambda: witness_of(n2).get("votes"), LONG, "the witness's vote")
+        wait_until_it_may_stop(n2, n1)
+
+        n2.disk.fill(0.05)
+        assert "n2 is unfit: its disk has less than" in refusal_to_stop(n1, n1)
+        n2.disk.free()
+        wait_until_it_may_stop(n2, n1)
+
+        use_up_inodes(card)
+        assert "witness" in refusal_to_stop(n2, n1)
+    isolation.end_mount(card)
