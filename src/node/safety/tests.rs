@@ -253,6 +253,24 @@ fn data_has_one_copy_until_the_partner_has_the_log_and_the_blocks() {
 }
 
 #[test]
+fn a_clone_is_a_risk_that_keeps_no_node_from_stopping() {
+    let mut cluster = Cluster::with_witness();
+    cluster.witness_of("n2").warning = Some("a clone".into());
+    assert_eq!(cluster.verdict(), (AtRisk, "a clone".into(), false));
+    assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[true; 2]; 2]);
+}
+
+#[test]
+fn a_node_that_has_lost_its_partner_and_the_witness_names_the_way_out() {
+    let mut cluster = Cluster::with_witness();
+    cluster.silence("n2", NoCondition::Unreachable);
+    cluster.witness_of("n1").reachable = false;
+    cluster.status.leader = None;
+    let (level, text, _) = cluster.verdict();
+    assert!(level == Failing && text.ends_with("alone with litefs-py recover"), "{text}");
+}
+
+#[test]
 fn a_stale_node_says_what_the_operator_can_do() {
     let mut cluster = Cluster::with_witness();
     cluster.witness_of("n1").holder = Some("n2".into());

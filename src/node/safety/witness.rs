@@ -69,6 +69,14 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<(SafetyLevel, Str
             AtRisk,
             format!("{holder} has not returned the witness's vote yet, so its loss would stop all writes"),
         )),
+        (None, None) if !has_quorum && status.witness.as_ref().is_some_and(|it| !it.reachable) => {
+            found.push((
+                Failing,
+                "the witness cannot be replaced without a quorum; bring it or the other node back, or continue alone \
+                 with litefs-py recover"
+                    .to_owned(),
+            ));
+        }
         (None, None) if status.witness.as_ref().is_some_and(|it| it.has_one_copy) => {
             found.push((AtRisk, "some large files have one copy".to_owned()));
         }
@@ -76,14 +84,24 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<(SafetyLevel, Str
     }
     for (name, witness) in views(status, conditions) {
         found.extend(match witness.filter(|witness| witness.votes) {
-            Some(witness) => witness
-                .problem
-                .as_ref()
-                .map(|why| (AtRisk, format!("{name} cannot borrow a vote: {why}"))),
+            Some(witness) => describe_problem(name, witness).map(|text| (AtRisk, text)),
             None => Some((Unknown, format!("{name} has not reported that the witness votes"))),
         });
     }
+    let warning = views(status, conditions).find_map(|(_, witness)| witness?.warning.clone());
+    found.extend(warning.map(|text| (AtRisk, text)));
     found
+}
+
+fn describe_problem(name: &str, witness: &WitnessStatus) -> Option<String> {
+    let why = witness.problem.as_ref()?;
+    Some(if witness.works_alone {
+        format!(
+            "a restart of {name} would stop all writes, because it cannot borrow a vote again: {why}"
+        )
+    } else {
+        format!("{name} cannot borrow a vote: {why}")
+    })
 }
 
 /// Why this node could not go on without its partner.
@@ -97,5 +115,5 @@ pub fn obstacle(name: &str, condition: &Condition) -> Option<String> {
     if let Some(holder) = witness.holder.as_ref().filter(|holder| *holder != name) {
         return Some(format!("{holder} holds the witness's vote until {name} has caught up"));
     }
-    witness.problem.as_ref().map(|why| format!("{name} cannot borrow a vote: {why}"))
+    describe_problem(name, witness)
 }

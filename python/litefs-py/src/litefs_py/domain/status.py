@@ -239,6 +239,7 @@ class Witness:
     works_alone: bool
     problem: str | None
     has_one_copy: bool
+    warning: str | None = None
 
 
 @dataclass(frozen=True)
