@@ -1,4 +1,4 @@
-"""Machines that were restored from an image, or cloned (docs/operate/machine-images.md).
+"""Machines that were restored from an image, or cloned (docs/operate/failures.md).
 
 src/raft/tests/witness_copies.rs and src/witness/tests/copies.rs have the schedules of the single rules.
 """
