@@ -5,6 +5,8 @@ src/raft/tests/witness_copies.rs and src/witness/tests/copies.rs have the schedu
 
 from contextlib import contextmanager
 
+import pytest
+
 from harness import LONG, PROGRAM, wait_for
 from harness.images import (
     boot_clone,
@@ -18,12 +20,13 @@ from harness.site import Site, SiteMachine
 from harness.witness import wait_until_vote_is_free, witness_of
 
 DB = "app.db"
+FULL_NODES = [3, pytest.param(5, marks=pytest.mark.slow)]
 
 
 @contextmanager
-def site_and_clone(folder, witness):
+def site_and_clone(folder, witness=False, machines=3):
     """Yields a site with a table, and a machine for a clone."""
-    site = Site(folder, witness=witness)
+    site = Site(folder, witness=witness, names=[f"n{number + 1}" for number in range(machines)])
     clone = SiteMachine(folder, "client", PROGRAM, site.network)
     try:
         site.start().nodes[0].sql(DB, "CREATE TABLE t(x)")
@@ -88,15 +91,58 @@ def test_a_clone_that_reaches_only_the_witness_does_no_harm(tmp_path):
         assert refuses_write(clone, DB, insert("clone"))
         assert rows(partner) == ["real"]
 
+        # The connection of the former process stays open at the witness, as it may behind NAT or a proxy.
+        partner.power_off()
+        partner.repair()
+        wait_for(partner.serves, LONG, "the holder's return")
+        partner.sql(DB, insert("again"))
+        assert rows(partner) == ["real", "again"]
 
-def test_a_clone_that_reaches_all_but_its_original_does_not_write(tmp_path):
-    """Rule 108, with three full nodes."""
-    with site_and_clone(tmp_path, witness=False) as (site, clone):
-        original = site.followers()[0]
-        site.network.cut(between([clone.name], [original.name]))
-        boot_clone(original, take_image(original), clone)
-        wait_for(lambda: clone.databases(), LONG, "the clone's databases")
-        assert refuses_write(clone, DB, insert("clone"))
-        original.sql(DB, insert("real"))
-        assert [rows(machine) for machine in site.nodes] == [["real"]] * 3
-        clone.wait_for_log("this machine may be a clone")
+
+def test_a_recovery_behind_a_cut_link_stops_the_holder(tmp_path):
+    """Rule 111."""
+    with site_and_clone(tmp_path, witness=True) as (site, _):
+        holder, recovered = site.nodes
+        recovered.stop()
+        site.network.cut(between([holder.name], [recovered.name]))
+        holder.sql(DB, insert("alone"))
+        recovered.ask_cli("recover", "--i-accept-data-loss")
+        wait_for_problem(holder, "recover has removed this one")
+        assert refuses_write(holder, DB, insert("split"))
+        recovered.start().sql(DB, insert("recovered"))
+
+
+@pytest.mark.parametrize("machines", FULL_NODES)
+def test_a_clone_that_reaches_all_but_its_original_does_not_write(tmp_path, machines):
+    """Rule 108. The clone of the leader wakes up as the leader of the present term."""
+    with site_and_clone(tmp_path, machines=machines) as (site, clone):
+        for count, original in enumerate([site.followers()[0], site.leader()], 1):
+            site.network.cut(between([clone.name], [original.name]))
+            boot_clone(original, take_image(original), clone)
+            wait_for(clone.databases, LONG, "the clone's databases")
+            assert refuses_write(clone, DB, insert("clone"))
+            original.sql(DB, insert("real"))
+            assert [rows(machine) for machine in site.nodes] == [["real"] * count] * machines
+            clone.wait_for_log("this machine may be a clone")
+            clone.power_off()
+            clone.set_link("master br0")
+
+
+@pytest.mark.parametrize("machines", FULL_NODES)
+def test_restored_nodes_that_boot_first_follow_one_that_has_everything(tmp_path, machines):
+    """no-lost-ack. The former leader is among them."""
+    with site_and_clone(tmp_path, machines=machines) as (site, _):
+        *restored, intact = [site.leader(), *site.followers()][: machines // 2 + 1]
+        images = [take_image(machine) for machine in restored]
+        intact.sql(DB, insert("later"))
+        site.wait_caught_up()
+        cut_power(*site.nodes)
+        for machine, image in zip(restored, images, strict=True):
+            restore_image(machine, image)
+            machine.repair()
+        wait_for(restored[0].databases, LONG, "the restored databases")
+        assert refuses_write(restored[0], DB, insert("alone"))
+        intact.repair()
+        for machine in (*restored, intact):
+            wait_for(machine.serves, LONG, machine)
+            assert rows(machine) == ["later"]

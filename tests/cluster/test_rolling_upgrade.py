@@ -5,13 +5,14 @@ LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    `make torture PART=upgrade` b
 
 import json
 import os
+import signal
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, wait_for
+from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, taken_down, wait_for
 from harness.backups import Target, back_up, configure, refusal
 from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
 from harness.witness import Witness, witness_of
@@ -32,6 +33,19 @@ before_applications = pytest.mark.skipif(
 )
 since_applications = pytest.mark.skipif(
     bool(EARLIER) and not has_applications(EARLIER),
+    reason="make torture PART=upgrade-previous runs this",
+)
+
+
+def has_witness(program):
+    return not run(program, "witness", "--help", check=False).returncode
+
+
+before_witness = pytest.mark.skipif(
+    bool(EARLIER) and has_witness(EARLIER), reason="make torture PART=upgrade runs this"
+)
+with_witness = pytest.mark.skipif(
+    bool(EARLIER) and not has_witness(EARLIER),
     reason="make torture PART=upgrade-previous runs this",
 )
 
@@ -246,6 +260,7 @@ def test_no_application_starts_while_a_member_is_too_old(nodes):
     assert not any(status_of(node, "web") for node in newer)
 
 
+@before_witness
 def test_no_witness_is_added_while_a_member_is_too_old(nodes, tmp_path):
     *newer, older = nodes
     older.spawn(EARLIER)
@@ -256,3 +271,22 @@ def test_no_witness_is_added_while_a_member_is_too_old(nodes, tmp_path):
             make_leader(leader, newer[0])
             assert "upgrade" in refusal(witness.add_to(newer[1], check=False))
     assert not any(map(witness_of, newer))
+
+
+@with_witness
+@pytest.mark.parametrize("is_witness_upgraded", [False, True])
+def test_either_version_borrows_the_vote_of_either_witness(tmp_path, is_witness_upgraded):
+    old, new = pair = [Machine(tmp_path, "n1", EARLIER), Machine(tmp_path, "n2", PROGRAM)]
+    program = PROGRAM if is_witness_upgraded else EARLIER
+    with Witness(tmp_path / "witness", program) as witness, taken_down(pair):
+        new.become_member(old.init().start())
+        witness.add_to(old)
+        old.sql("app.db", "CREATE TABLE t(x)")
+        for failed, survivor in (pair, reversed(pair)):
+            survivor.ask_cli("member", "can-stop", failed.name, "--wait")
+            failed.stop(signal.SIGKILL)
+            survivor.sql("app.db", "INSERT INTO t VALUES (1)")
+            failed.start()
+        old.ask_cli("member", "can-stop", new.name, "--wait")
+        assert old.sql("app.db", "SELECT count(*) FROM t") == [[2]]
+        assert bool(witness_of(new)["warning"]) != is_witness_upgraded

@@ -81,19 +81,19 @@ class SiteMachine(Machine):
 class Site(Cluster):
     """Use it in a mount namespace of its own."""
 
-    def __init__(self, folder, program=PROGRAM, witness=False, disk_mib=None):
+    def __init__(self, folder, program=PROGRAM, witness=False, disk_mib=None, names=NAMES):
         """With `witness`, the last machine runs a witness instead of a node. With `disk_mib`, each node has its data
         directory on a `FaultyDisk` of this size."""
-        self.network = Network([*NAMES, "client"])
-        names = NAMES[:-1] if witness else NAMES
+        self.network = Network([*names, "client"])
+        nodes = names[:-1] if witness else names
         super().__init__(
-            folder, [SiteMachine(folder, name, program, self.network) for name in names]
+            folder, [SiteMachine(folder, name, program, self.network) for name in nodes]
         )
         self.guards, self.disks = [], {}
         for machine in self.nodes if disk_mib else ():
             self.disks[machine] = FaultyDisk(machine.folder / "disk", disk_mib)
             machine.data = self.disks[machine].folder / "data"
-        self.witness = Witness.on(self.network, NAMES[-1], folder, program) if witness else None
+        self.witness = Witness.on(self.network, names[-1], folder, program) if witness else None
 
     def start(self):
         self.network.make()
