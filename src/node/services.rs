@@ -34,16 +34,14 @@ impl Services {
         let shared = SharedState::open(parts, &runtime_config);
         let health = HealthView::start(parts);
         let applications = ApplicationService::start(parts, &health, &shared.approvals);
-        let backups = Backups::new(parts, &health, &shared.claims);
         let settings = &shared.settings.kind;
-        let own =
-            OwnHealth::new(parts, &health, &runtime_config, settings, &applications, &backups);
+        let own = OwnHealth::new(parts, &health, &runtime_config, settings, &applications);
         Self {
             exchange: HealthExchange::start(parts, &health, own, &shared.settings),
+            backups: Backups::new(parts, &health, &shared.claims),
             webhooks: Webhooks::new(parts, &events, &shared.cursors),
             scrubber: Scrubber::new(parts),
             applications,
-            backups,
             events,
             health,
             shared,

@@ -154,6 +154,22 @@ def test_blocks_expire_neither_early_nor_late(library, tmp_path, monkeypatch):
         wait_for(lambda: not blocks(), 60, "the removal of all blocks")
 
 
+@pytest.mark.parametrize("three", [OFF], indirect=True)
+def test_of_three_nodes_with_a_backup_only_the_one_with_the_wrong_clock_may_stop(three, tmp_path):
+    """Rule 114."""
+    n1, n2, n3 = three
+    n1.ask_cli("member", "can-stop", "n2", "--wait")
+    with backing_up(three, Target.in_folder(tmp_path / "backup")):
+        warning = "behind that of n3, so the backup would stop without n2"
+        wait_for(lambda: warning in n1.ask_cli("status").stdout, LONG, "the warning")
+        refused = n1.ask_cli("member", "can-stop", "n2", check=False)
+        assert refused.returncode == TRY_AGAIN and warning in refused.stderr
+        n1.ask_cli("member", "can-stop", "n3", "--wait")
+        n3.stop()
+        n2.sql("app.db", "CREATE TABLE t(x)")
+        wait_for(lambda: back_up(n2, check=False).returncode == 0, LONG, "a backup")
+
+
 def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witness(
     library, tmp_path
 ):

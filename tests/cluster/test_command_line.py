@@ -87,7 +87,13 @@ def test_each_example_of_the_help_runs(examples, tmp_path):
                     meant["'5 minutes ago'"] = f"@{time.time():.3f}"
                     type_in("rm /litefs/shop/logo.png")
         assert run("cat", mount / "shop/logo.png").stdout == "logo\n"
-        run("ls", mount / "new.db", mount / "old-shop/app.db", tmp_path / "restored.db", tmp_path / "web")
+        run(
+            "ls",
+            mount / "new.db",
+            mount / "old-shop/app.db",
+            tmp_path / "restored.db",
+            tmp_path / "web",
+        )
         for line in of_dev:
             type_in(line)
     finally:

@@ -17,7 +17,9 @@ SAYS = 'echo "{word} on $LITEFS_PY_APP_NODE" | tee {file}; exec sleep 100000'
 @pytest.fixture
 def app(cluster):
     def ask(verb, *arguments, check=True):
-        return cluster.command("app", verb, "--dir", cluster.folder, *arguments, check=check, deadline=90)
+        return cluster.command(
+            "app", verb, "--dir", cluster.folder, *arguments, check=check, deadline=90
+        )
 
     return ask
 

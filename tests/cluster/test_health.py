@@ -1,5 +1,6 @@
 """`safe` and `can-stop` rest on what the members have just exercised, and on data that they have compared."""
 
+import base64
 import os
 import shutil
 
@@ -50,7 +51,7 @@ def use_up_inodes(folder):
 
 
 def test_nodes_with_different_data_are_failing(tmp_path):
-    """Rule 112. n3 has another history with the same terms, so Raft takes its log for a part of the leader's."""
+    """Rule 112. n3 has another history with the same terms. At first its log shows that, and then only its data."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as nodes:
         n1, n2, n3 = nodes
         n1.init().start()
@@ -80,8 +81,19 @@ def test_nodes_with_different_data_are_failing(tmp_path):
         (tmp_path / "image").rename(n1.data)
         write_with(n2, 100)
         lead(n2 if n1.is_primary() else n1)
-        n3.start()
+        n3.start(ready=False).ends()
+        for node in (n1, n2):
+            wait_for_problem(node, "and n3 have different data, and n3 has halted")
+            assert safety(node)["level"] == "failing"
+        assert "n3 has halted" in refusal_to_stop(n1, n3)
+        assert n1.ask_cli("check", check=False).returncode == SOFTWARE
 
+        # Version 0.3.0 did not halt. It took the leader's log, and kept its own state and databases.
+        state = (n3.data / "raft/state").read_bytes()
+        shutil.rmtree(n3.data / "raft")
+        run("cp", "-a", n2.data / "raft", n3.data / "raft")
+        (n3.data / "raft/state").write_bytes(state)
+        n3.start()
         for node in nodes:
             wait_for_problem(node, "n1 and n3 have different data in app.db; save both copies")
             assert safety(node)["level"] == "failing"
@@ -178,6 +190,32 @@ def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
             wait_until_it_may_stop(n1, n1)
 
 
+def test_a_follower_that_cannot_read_the_backup_is_a_risk(three, tmp_path):
+    """Rule 113. The setting is the same everywhere, but n3 sees another key, and then no directory."""
+    n1, _, n3 = three
+    lead(n1)
+    (keys := tmp_path / "keys").mkdir()
+    (keys / "key").write_bytes(base64.b64encode(os.urandom(32)))
+    (tmp_path / "other-key").write_bytes(base64.b64encode(os.urandom(32)))
+    (tmp_path / "nas").mkdir()
+    target = Target.in_folder(tmp_path / "nas/backup", key_file=keys / "key")
+    n3.stop()
+    n3.start(inside=["unshare", "--mount", "--propagation=unchanged"])
+    on_n3 = ["nsenter", f"--target={n3.pid}", "--mount"]
+    with backing_up(three, target):
+        for mount, why in (
+            (["--bind", tmp_path / "other-key", keys / "key"], "cannot be decrypted with this key"),
+            (["-t", "tmpfs", "empty", tmp_path / "nas"], str(target.folder)),
+        ):
+            wait_for(lambda: safety(n1)["level"] == "safe", LONG, "safety")
+            run(*on_n3, "mount", *mount)
+            refusal = refusal_to_stop(n1, n1)
+            assert "n3 could not continue the backup" in refusal and why in refusal
+            wait_for_problem(n1, why)
+            run(*on_n3, "umount", mount[-1])
+        wait_until_it_may_stop(n1, n1)
+
+
 def test_a_member_that_is_connected_but_cannot_measure_itself_is_unknown(three):
     """Opening a pipe waits for its other end, as opening a file waits for a disk that hangs."""
     n1, _, n3 = three
@@ -213,5 +251,30 @@ def test_one_of_two_nodes_may_stop_only_if_the_other_and_the_witness_can_write(t
         wait_until_it_may_stop(n2, n1)
 
         use_up_inodes(card)
+        wait_for_problem(n1, "cannot borrow a vote")
         assert "witness" in refusal_to_stop(n2, n1)
     isolation.end_mount(card)
+
+
+def test_five_nodes_spare_a_member_only_while_three_others_can_write(tmp_path):
+    """Rule 113."""
+    with taken_down([Machine(tmp_path, f"n{number}") for number in range(1, 6)]) as nodes:
+        n1, n2, _, n4, n5 = nodes
+        n1.init().start()
+        for node in nodes[1:]:
+            node.become_member(n1)
+        wait_for(
+            lambda: all(it["role"] != "learner" for it in n2.by_socket("/members")[1]),
+            LONG,
+            "five voters",
+        )
+        for node in (n4, n5):
+            wait_until_it_may_stop(n2, n1)
+            (node.data / "disk-probe").mkdir()
+        refusal = refusal_to_stop(n2, n1)
+        assert "n4 is unfit" in refusal and "n5 is unfit" in refusal
+        (n4.data / "disk-probe").rmdir()
+        wait_until_it_may_stop(n2, n1)
+        n1.stop()
+        n5.stop()
+        n2.sql("app.db", "CREATE TABLE t(x)")

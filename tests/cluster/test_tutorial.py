@@ -54,7 +54,9 @@ def test_the_tutorial_works_as_it_is_written(tmp_path):
     shutil.copy(ROOT / "docs/start/notes.py", repository / "docs/start")
     (repository / "target/demo/litefs-py").touch()
     (home / "you/.curlrc").write_text(CURLRC)
-    typed = [step.text + WAIT * step.text.endswith("&\n") + f"printf -- '{END}'\n" for step in steps]
+    typed = [
+        step.text + WAIT * step.text.endswith("&\n") + f"printf -- '{END}'\n" for step in steps
+    ]
     (home / "you/typed").write_text("".join(typed))
     for path in [home, *home.rglob("*")]:
         os.chown(path, NOBODY, NOBODY)

@@ -116,6 +116,11 @@ impl Catalog {
         Ok(Self { summary: newest.summary, databases, next: last + 1, unwritten: BTreeSet::new() })
     }
 
+    /// Fails unless the target can be read with its credentials and its key. It takes at most three requests.
+    pub fn check_access(target: &Target) -> Result<(), BackupError> {
+        revisions(target)?.last().map_or(Ok(()), |last| target.check_key(&path(*last)))
+    }
+
     pub fn databases(&self) -> &BTreeMap<DatabaseName, History> {
         &self.databases
     }

@@ -16,7 +16,7 @@ use super::repair::read_from_any;
 use crate::health::HealthView;
 use crate::parts::Parts;
 use crate::shared_state::{ClaimsFile, SharedValue};
-use litefs_py_backup::{Claim, Claims, Progress, Target, Uploader};
+use litefs_py_backup::{Claim, Claims, Progress, Uploader};
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
@@ -149,17 +149,6 @@ impl Backups {
                 .map(|(target, uploader)| self.drills.schedule(&target.url, uploader, &*cluster)),
         )
         .await;
-    }
-
-    /// Why this node could not continue the backup as the leader. It reads the targets' secrets, and blocks.
-    pub fn obstacle(&self) -> Option<String> {
-        let targets = self.settings.borrow().targets.clone();
-        if targets.is_empty() {
-            return Some(
-                "it has no target; litefs-py config set gives one to all nodes".to_owned(),
-            );
-        }
-        targets.iter().find_map(|target| Some(Target::open(target).err()?.to_string()))
     }
 
     /// Also learns the leader's claims, which a node that has joined since would lack.

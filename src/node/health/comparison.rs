@@ -63,8 +63,6 @@ impl Comparison {
         let mut databases =
             theirs.map(|theirs| self.positions().differences(&theirs)).unwrap_or_default();
         databases.truncate(DATABASES_MAX);
-        let mut nodes = [self.peers.me(), node].map(|node| self.peers.name_of(node)).to_vec();
-        nodes.sort();
-        DataDifference { nodes, databases, halted: None }
+        DataDifference { databases, ..self.view.difference_from(node) }
     }
 }

@@ -160,7 +160,8 @@ impl HealthExchange {
         let answer = if node == self.peers.me() {
             Ok(self.own.answer(question).await)
         } else {
-            HealthCall::call(&self.peers, node, &question, HOLD_TIME + ANSWER_TIMEOUT).await
+            let held = if question == Question::Now { Duration::ZERO } else { HOLD_TIME };
+            HealthCall::call(&self.peers, node, &question, held + ANSWER_TIMEOUT).await
         };
         match answer {
             Ok(answer) => Heard::of(answer, sent.elapsed(), last),

@@ -33,7 +33,7 @@ pub enum Question {
     Now,
     /// Hold the question until your health no longer has this stamp.
     Change(u64),
-    /// First catch up, write to your disk, have the witness write, and open the backup's targets.
+    /// First catch up, write to your disk, have the witness write, and read the backup's targets.
     Exercise,
 }
 

@@ -9,9 +9,9 @@ use tokio::time::{sleep, timeout};
 
 use super::messages::{Answer, HOLD_TIME, Health, Message, Question, Restart, Room, Standing};
 use super::room::{MemberRoom, RoomMeter, size_limit};
+use super::targets::{NO_ANSWER, TargetWatch};
 use super::view::HealthView;
 use crate::applications::ApplicationService;
-use crate::backup::Backups;
 use crate::fd_store;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
@@ -34,7 +34,7 @@ const CHANGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The steps of an exercise run side by side, with these limits.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub struct OwnHealth {
     peers: Peers,
@@ -46,7 +46,7 @@ pub struct OwnHealth {
     config: Arc<RuntimeConfig>,
     settings: Arc<ClusterSettings>,
     applications: Arc<ApplicationService>,
-    backups: Arc<Backups>,
+    targets: Arc<TargetWatch>,
     /// The other nodes can ask before there is an engine.
     engine: OnceLock<Weak<dyn Engine>>,
     restart: Mutex<Restart>,
@@ -62,7 +62,6 @@ impl OwnHealth {
         config: &Arc<RuntimeConfig>,
         settings: &Arc<ClusterSettings>,
         applications: &Arc<ApplicationService>,
-        backups: &Arc<Backups>,
     ) -> Arc<Self> {
         let can_restart = fd_store::is_available();
         Arc::new(Self {
@@ -75,7 +74,7 @@ impl OwnHealth {
             config: Arc::clone(config),
             settings: Arc::clone(settings),
             applications: Arc::clone(applications),
-            backups: Arc::clone(backups),
+            targets: TargetWatch::new(parts, config),
             engine: OnceLock::new(),
             restart: Mutex::new(if can_restart { Restart::Possible } else { Restart::Impossible }),
             meter: Arc::default(),
@@ -86,10 +85,11 @@ impl OwnHealth {
     /// Measures this node until it stops.
     pub fn start(self: &Arc<Self>, parts: &Parts, engine: &Arc<dyn Engine>) {
         self.engine.get_or_init(|| Arc::downgrade(engine));
+        parts.tasks.spawn(Arc::clone(&self.targets).run());
         let this = Arc::clone(self);
         parts.tasks.spawn(async move {
             loop {
-                let condition = this.measure(false).await;
+                let condition = this.measure().await;
                 let health = MemberHealth {
                     condition,
                     clock: Some(Clock::at(signed_unix_ms())),
@@ -156,34 +156,36 @@ impl OwnHealth {
         }
         // Rule 113: the node does now what it will have to do when another one has stopped.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
-        let (barrier, witness, _slow_disk_has_a_fault) = tokio::join!(
+        let (barrier, witness, targets, _slow_disk_has_a_fault) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
-            timeout(WRITE_TIMEOUT, self.raft.refresh_witness()),
-            timeout(WRITE_TIMEOUT, self.view.disk.inspect(true)),
+            timeout(STEP_TIMEOUT, self.raft.refresh_witness()),
+            timeout(STEP_TIMEOUT, self.targets.inspect(true)),
+            timeout(STEP_TIMEOUT, self.view.disk.inspect(true)),
         );
-        let mut condition = self.measure(true).await?;
+        let mut condition = self.measure().await?;
         condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));
+        condition.backup_obstacle = targets.unwrap_or_else(|_| Some(NO_ANSWER.to_owned()));
         if let Some(status) = condition.witness.as_mut().filter(|_| witness.is_err()) {
             status.problem = Some("the witness does not answer".to_owned());
         }
         Ok(condition)
     }
 
-    async fn measure(self: &Arc<Self>, opens_backup: bool) -> Result<Condition, NoCondition> {
+    async fn measure(self: &Arc<Self>) -> Result<Condition, NoCondition> {
         let this = Arc::clone(self);
         let measured = async move {
             let mut meter = Arc::clone(&this.meter).lock_owned().await;
             let measure = move || {
                 let room = this.measure_room(&mut meter);
                 *this.room.lock() = room;
-                this.measure_condition(opens_backup)
+                this.measure_condition()
             };
             tokio::task::spawn_blocking(measure).await.map_err(NoCondition::failed)?
         };
         timeout(MEASURE_TIMEOUT, measured).await.unwrap_or(Err(NoCondition::NoAnswer))
     }
 
-    fn measure_condition(&self, opens_backup: bool) -> Result<Condition, NoCondition> {
+    fn measure_condition(&self) -> Result<Condition, NoCondition> {
         let status = self.engine().ok_or(NoCondition::NoAnswer)?.status();
         let joining = || "it began without a log, and may not vote yet".to_owned();
         let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
@@ -204,7 +206,7 @@ impl OwnHealth {
                 .map(|turn| turn.stage),
             unreachable: unreachable.map(|member| member.name).collect(),
             data_differences: self.view.own_data_differences(),
-            backup_obstacle: opens_backup.then(|| self.backups.obstacle()).flatten(),
+            backup_obstacle: self.targets.obstacle(),
         })
     }
 

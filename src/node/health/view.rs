@@ -13,12 +13,14 @@ use crate::safety::{Conditions, MemberHealth, NoCondition};
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
 use litefs_py_members::Peers;
+use litefs_py_raft::RaftNode;
 
 /// An older report is not used. A silent member is given up sooner, so this matters only if this node has been paused.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
 pub struct HealthView {
     peers: Peers,
+    raft: Arc<RaftNode>,
     /// This node's disk and mount.
     pub disk: Arc<DiskWatch>,
     members: Mutex<BTreeMap<NodeId, Member>>,
@@ -38,7 +40,12 @@ impl HealthView {
     pub fn start(parts: &Parts) -> Arc<Self> {
         let disk = Arc::new(DiskWatch::new(parts));
         parts.tasks.spawn(Arc::clone(&disk).run());
-        Arc::new(Self { peers: parts.peers.clone(), disk, members: Mutex::default() })
+        Arc::new(Self {
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            disk,
+            members: Mutex::default(),
+        })
     }
 
     pub(super) fn note(&self, node: NodeId, health: MemberHealth, standing: Option<Standing>) {
@@ -84,11 +91,24 @@ impl HealthView {
         self.members.lock().get(&node)?.standing.as_ref()?.room
     }
 
-    /// The differences that this node has found itself.
+    /// A difference between this node and another one, without details.
+    pub(super) fn difference_from(&self, node: NodeId) -> DataDifference {
+        let mut nodes = vec![self.peers.name_of(self.peers.me()), self.peers.name_of(node)];
+        nodes.sort();
+        DataDifference { nodes, databases: Vec::new(), halted: None }
+    }
+
+    /// The differences that this node has found itself. A member that Raft has halted (Rule 103) answers no more.
     pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
-        let others = self.peers.others();
-        let members = self.members.lock();
-        others.iter().filter_map(|node| members.get(node)?.difference.clone()).collect()
+        let halted = self.raft.halted_peers();
+        let difference = |node: NodeId| {
+            if halted.contains(&node) {
+                let halted = Some(self.peers.name_of(node));
+                return Some(DataDifference { halted, ..self.difference_from(node) });
+            }
+            self.members.lock().get(&node)?.difference.clone()
+        };
+        self.peers.others().into_iter().filter_map(difference).collect()
     }
 
     /// The differences that any member has found, one for each pair of nodes.

@@ -135,8 +135,14 @@ fn backup(status: &Status, conditions: &Conditions) -> Vec<Finding> {
         found.push((AtRisk, "there is no backup, so deleted data cannot be restored".to_owned()));
     } else {
         let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
-        let obstacles = voters.filter_map(|one| clocks::obstacle(status, conditions, &one.name));
-        found.extend(obstacles.map(|why| (AtRisk, why)));
+        for name in voters.map(|one| &one.name) {
+            found.extend(clocks::obstacle(status, conditions, name).map(|why| (AtRisk, why)));
+            // The state of each target tells what keeps the leader from it.
+            let follower =
+                conditions.of(name).ok().filter(|_| status.leader.as_ref() != Some(name));
+            let obstacle = follower.and_then(|one| one.describe_backup_obstacle(name));
+            found.extend(obstacle.map(|why| (AtRisk, why)));
+        }
     }
     let differences = status.config_differences.iter().filter(|one| one.key.starts_with("backup"));
     found.extend(differences.map(|one| (AtRisk, one.to_string())));

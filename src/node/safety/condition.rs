@@ -34,7 +34,7 @@ pub struct Condition {
     /// The differences that it has found between its data and that of other members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_differences: Vec<DataDifference>,
-    /// Why it could not continue the backup as the leader. Only an exercise finds that.
+    /// Why it could not continue the backup as the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_obstacle: Option<String>,
 }
@@ -43,6 +43,10 @@ impl Condition {
     pub fn describe_missing(&self, name: &str) -> String {
         let BlockStatus { missing_bytes, bytes, .. } = self.blocks;
         format!("{name} lacks {} of {} in large files", size(missing_bytes), size(bytes))
+    }
+
+    pub fn describe_backup_obstacle(&self, name: &str) -> Option<String> {
+        Some(format!("{name} could not continue the backup: {}", self.backup_obstacle.as_ref()?))
     }
 
     pub fn describe_unpublished(&self, name: &str) -> Option<String> {

@@ -76,12 +76,7 @@ fn backup_obstacles(
     let can_back_up = conditions.of(name).is_ok_and(|own| own.backup_obstacle.is_none());
     // Any voter may become the next leader.
     if status.leader.as_deref() == Some(name) && can_back_up {
-        reasons.extend(ready.iter().filter_map(|(other, one)| {
-            Some(format!(
-                "{other} could not continue the backup: {}",
-                one.backup_obstacle.as_ref()?
-            ))
-        }));
+        reasons.extend(ready.iter().filter_map(|(other, one)| one.describe_backup_obstacle(other)));
     }
     reasons
 }

@@ -328,7 +328,10 @@ fn rule_113_the_leader_stays_while_a_successor_could_not_continue_the_backup() {
     let mut cluster = Cluster::of(3);
     cluster.member("n3").backup_obstacle = Some("no key".into());
     assert_eq!(cluster.reasons("n1"), ["n3 could not continue the backup: no key"]);
-    assert_eq!(cluster.can_stop("n2"), [true; 2]);
+    assert_eq!((cluster.level(), cluster.can_stop("n2")), (AtRisk, [true; 2]));
+    cluster.member("n1").backup_obstacle = Some("no key".into());
+    assert_eq!(cluster.can_stop("n1"), [true; 2], "its stop changes nothing");
+    cluster.member("n1").backup_obstacle = None;
     cluster.status.backups.clear();
     assert_eq!(cluster.can_stop("n1"), [true; 2]);
 }

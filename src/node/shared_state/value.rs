@@ -75,12 +75,12 @@ impl<K: Kind> SharedValue<K> {
         stored.map_err(|why| ShareError::Store(K::NAME, why))
     }
 
-    /// Gives all members in reach what this node knows, and stores what they know. It fails unless a quorum has taken
-    /// part. So what this node knew before survives the loss of a machine, and no later exchange misses it.
+    /// Rule 115: gives all members in reach what this node knows, and stores what they know. It fails unless a quorum has
+    /// taken part. So what this node knew before survives the loss of a machine, and no later exchange misses it.
     pub async fn exchange(&self) -> Result<K::Value, ShareError> {
         let ours = self.store(K::Value::default()).await?;
         let quorum = self.peers.quorum();
-        let mut asked = FuturesUnordered::new();
+        let asked = FuturesUnordered::new();
         for node in self.peers.others().into_iter().filter(|node| self.peers.is_up(*node)) {
             let answer = K::send(&self.peers, node, &ours);
             asked.push(async move { Some((node, answer.await?)) });
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_exchange_needs_a_quorum_and_gives_the_others_some_time() {
+    async fn rule_115_an_exchange_needs_a_quorum_and_gives_the_others_some_time() {
         assert_eq!(ask([Soon, Late, Failure], Duration::from_mins(1)).await, (vec![2, 3], true));
         assert_eq!(ask([Never, Late, Never], Duration::ZERO).await, (vec![3], true));
         assert_eq!(ask([Failure, Failure, Soon], Duration::ZERO).await, (vec![4], false));
