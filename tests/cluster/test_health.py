@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from harness import LONG, PROGRAM, Machine, isolation, run, taken_down, wait_for
-from harness.backups import Target, backing_up
+from harness.backups import Target, back_up, backing_up
 from harness.exit_codes import SOFTWARE, TRY_AGAIN
 from harness.network import Network, between
 from harness.small_disk import SmallDisk
@@ -191,29 +191,23 @@ def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
 
 
 def test_a_follower_that_cannot_read_the_backup_is_a_risk(three, tmp_path):
-    """Rule 113. The setting is the same everywhere, but n3 sees another key, and then no directory."""
-    n1, _, n3 = three
+    """Rule 113. n3 has another key from the start, and later its key changes."""
+    n1, n2, n3 = three
     lead(n1)
-    (keys := tmp_path / "keys").mkdir()
-    (keys / "key").write_bytes(base64.b64encode(os.urandom(32)))
-    (tmp_path / "other-key").write_bytes(base64.b64encode(os.urandom(32)))
-    (tmp_path / "nas").mkdir()
-    target = Target.in_folder(tmp_path / "nas/backup", key_file=keys / "key")
-    n3.stop()
-    n3.start(inside=["unshare", "--mount", "--propagation=unchanged"])
-    on_n3 = ["nsenter", f"--target={n3.pid}", "--mount"]
-    with backing_up(three, target):
-        for mount, why in (
-            (["--bind", tmp_path / "other-key", keys / "key"], "cannot be decrypted with this key"),
-            (["-t", "tmpfs", "empty", tmp_path / "nas"], str(target.folder)),
-        ):
-            wait_for(lambda: safety(n1)["level"] == "safe", LONG, "safety")
-            run(*on_n3, "mount", *mount)
-            refusal = refusal_to_stop(n1, n1)
-            assert "n3 could not continue the backup" in refusal and why in refusal
-            wait_for_problem(n1, why)
-            run(*on_n3, "umount", mount[-1])
-        wait_until_it_may_stop(n1, n1)
+    right, wrong = (base64.b64encode(os.urandom(32)) for _ in range(2))
+    (key := tmp_path / "key").write_bytes(right)
+    (key_of_n3 := tmp_path / "key-of-n3").write_bytes(wrong)
+    obstacle = f"n3 could not continue the backup: file://{tmp_path}"
+    with backing_up([n1, n2], Target.in_folder(tmp_path / "backup", key_file=key)):
+        back_up(n1)
+        with backing_up([n3], Target.in_folder(tmp_path / "backup", key_file=key_of_n3)):
+            wait_for_problem(n1, obstacle)
+            key_of_n3.write_bytes(right)
+            wait_for(lambda: "could not continue" not in problems(n1), LONG, "the right key")
+            wait_until_it_may_stop(n1, n1)
+            key_of_n3.write_bytes(wrong)
+            assert "cannot be decrypted with this key" in refusal_to_stop(n1, n1)
+            wait_for_problem(n2, obstacle)
 
 
 def test_a_member_that_is_connected_but_cannot_measure_itself_is_unknown(three):
