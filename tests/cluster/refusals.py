@@ -3,6 +3,7 @@
 import pytest
 
 from harness import run, wait_for
+from harness.tiers import slow
 
 
 @pytest.fixture
@@ -13,7 +14,7 @@ def filled(cluster, db):
     return db
 
 
-@pytest.fixture(params=["leader", "follower"])
+@pytest.fixture(params=[slow("leader"), "follower"])
 def node(cluster, request):
     return cluster.leader() if request.param == "leader" else cluster.followers()[0]
 

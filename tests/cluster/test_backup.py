@@ -26,6 +26,7 @@ from harness.backups import (
     status,
 )
 from harness.fixtures import SCALED_UNLINK_TIMEOUT
+from harness.tiers import slow
 
 COUNT = "SELECT count(*) FROM t"
 
@@ -62,7 +63,7 @@ def test_changes_reach_every_target_automatically(cluster, db, tmp_path, file):
             assert target.lines("cache.db") == []
 
 
-@pytest.mark.parametrize("version", LITESTREAMS)
+@pytest.mark.parametrize("version", [LITESTREAMS[0], *map(slow, LITESTREAMS[1:])])
 def test_litestream_restores_the_backup(cluster, db, target, tmp_path, version):
     program = litestream(version)
     compare_with_litestream(program, cluster, target, db, tmp_path)

@@ -23,6 +23,7 @@ from harness.backups import (
 )
 from harness.guards import running, status_of, wait_for_state
 from harness.s3 import SECRET, Minio, Relay, find_minio
+from harness.tiers import slow
 
 WAL = "PRAGMA journal_mode = wal"
 
@@ -55,7 +56,7 @@ def recovers(node, target, db, file):
     assert target.restore(db, file)["position"] == node.position(db)
 
 
-@pytest.mark.parametrize("version", LITESTREAMS)
+@pytest.mark.parametrize("version", [*map(slow, LITESTREAMS[:-1]), LITESTREAMS[-1]])
 def test_litestream_restores_the_backup(cluster, db, s3, tmp_path, version):
     program = litestream(version)
     target = s3.target(f"backups/{db}")
@@ -321,7 +322,7 @@ def test_a_repeated_restore_starts_the_application_that_it_stopped(photos, s3, r
         assert status_of(node, "shop")["state"] == "stopped"
 
 
-@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("is_encrypted", [slow(False), True])
 def test_an_interrupted_restore_resumes(node, db, s3, relay, tmp_path, is_encrypted):
     (tmp_path / "key").write_text("k" * 32)
     key = {"key_file": tmp_path / "key"} if is_encrypted else {}
@@ -345,6 +346,7 @@ def test_an_interrupted_restore_resumes(node, db, s3, relay, tmp_path, is_encryp
     assert rows(file) == 41 and list(tmp_path.glob("restored*")) == [file]
 
 
+@pytest.mark.slow
 def test_a_large_database_is_sent_and_copied_in_parts(node, db, s3, relay, tmp_path):
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE)

@@ -8,6 +8,7 @@ import pytest
 
 from harness import Client, run, shell, wait_for
 from harness.fixtures import SCALED_UNLINK_TIMEOUT
+from harness.tiers import slow
 
 
 @pytest.fixture(scope="module")
@@ -66,11 +67,13 @@ for path in paths:
 """
 
 
-def test_the_first_statements_on_a_new_database_succeed(cluster):
+@pytest.mark.parametrize("count", [6, slow(30)])
+def test_the_first_statements_on_a_new_database_succeed(cluster, count):
     """The first statement on a new database succeeds within its busy timeout. This is tried with two programs on
     every node at once, and with one program on a follower."""
     alone, together = [
-        [f"{kind}{number}.db" for number in range(30)] for kind in ("alone", "together")
+        [f"{kind}{number}-of-{count}.db" for number in range(count)]
+        for kind in ("alone", "together")
     ]
 
     def begin(node, names, who):
@@ -151,7 +154,7 @@ def test_many_databases(cluster):
             assert node.sql(name, "SELECT x FROM t") == [[number]]
 
 
-@pytest.mark.parametrize("size", [512, 1024, 8192, 65536])
+@pytest.mark.parametrize("size", [512, slow(1024), slow(8192), 65536])
 def test_page_sizes(cluster, db, size):
     cluster.create(db, f"PRAGMA page_size = {size}", "CREATE TABLE t(x)", on=cluster.nodes[0])
     for node in cluster.nodes:
@@ -175,9 +178,10 @@ def large(cluster, db, megabytes, node):
     cluster.nodes[0].sql(db, "DELETE FROM t", deadline=60)
 
 
-def test_a_large_transaction(cluster, db):
-    """A transaction of 60 MB is transferred outside the Raft log (Rule 19)."""
-    large(cluster, db, 60, cluster.followers()[0])
+@pytest.mark.parametrize("megabytes", [12, slow(60)])
+def test_a_large_transaction(cluster, db, megabytes):
+    """Such a transaction is transferred outside the Raft log (Rule 19)."""
+    large(cluster, db, megabytes, cluster.followers()[0])
 
 
 @pytest.mark.slow

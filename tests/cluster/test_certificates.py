@@ -2,7 +2,6 @@
 
 import hashlib
 import ssl
-import time
 
 import pytest
 
@@ -32,7 +31,7 @@ def test_certificates_are_renewed_and_the_ca_is_rotated_under_load(two, tmp_path
     second.start()
     wait_for(lambda: first.members().get("n2") == "voter", 30, "its vote")
     first.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
-    writer = Writer(second.db("app.db"), "w", tmp_path / "log")
+    writer = Writer(second.db("app.db"), "w", tmp_path / "log", pause=0.05)
     before = serial(second)
     wait_for(lambda: serial(second) != before, 60, "a renewal")
     old = token(first)
@@ -50,7 +49,6 @@ def test_certificates_are_renewed_and_the_ca_is_rotated_under_load(two, tmp_path
     assert (done["step"], done["waits_for"]) == ("done", []), done
     # A node that starts now has the new files, and the others know it.
     second.stop()
-    moment = time.time()
     second.start()
     wait_for(lambda: first.is_ready() and second.is_ready(), 30, "both")
     third_done = third.join(old, first)
@@ -59,7 +57,7 @@ def test_certificates_are_renewed_and_the_ca_is_rotated_under_load(two, tmp_path
     third.start()
     wait_for(lambda: first.members().get("n3") == "voter", 30, "its vote")
     writer.stop()
-    assert moment and len(writer.acknowledged()) > 50
+    assert len(writer.acknowledged()) > 50
     first.barrier()
     rows = {k for (k,) in first.sql("app.db", "SELECT k FROM log")}
     assert writer.acknowledged() <= rows

@@ -1,11 +1,10 @@
 """Corrupt pages on a disk are found, reported, and repaired from the other nodes."""
 
 import json
-from pathlib import Path
 
 import pytest
 
-from harness import SqlError, wait_for
+from harness import SqlError, run, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +34,7 @@ def test_a_corrupt_page_is_reported_and_repaired(cluster, db):
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n WHERE i<400) "
         "INSERT INTO t SELECT randomblob(1000) FROM n",
     )
-    victim.barrier()
+    cluster.settle(db)
     # The pages have to be in the database's file, because SQLite checks the WAL itself.
     wait_for(lambda: checkpointed(victim, db), 20, "a checkpoint")
     before = leader.content(db)
@@ -72,12 +71,13 @@ def test_a_reader_never_sees_a_corrupt_page(unread, journal):
     db = f"{journal}.db"
     leader, victim = unread.leader(), unread.followers()[0]
     leader.sql(db, f"PRAGMA journal_mode = {journal}", *FILL)
-    victim.barrier()
+    # `check` calls a database missing on a node that has not applied its creation yet.
+    unread.settle(db)
     if journal == "wal":
         wait_for(lambda: checkpointed(victim, db), 20, "a checkpoint")
     before = leader.content(db)
     flip(victim, db, 20)
-    forget()
+    forget(victim, db)
     assert victim.content(db) == before
     log = victim.log()
     assert "a page that is read is not what was written" in log and "pgno=20" in log
@@ -96,7 +96,7 @@ def test_a_write_does_not_spread_a_corrupt_page(unread):
     wait_for(lambda: checkpointed(victim, db), 20, "a checkpoint")
     before = leader.sql(db, others)
     flip(victim, db, 20)
-    forget()
+    forget(victim, db)
     # These rows cover all pages.
     victim.sql(db, "UPDATE t SET x = zeroblob(1000) WHERE rowid % 3 = 0")
     leader.barrier()
@@ -112,16 +112,16 @@ def test_a_corrupt_page_that_cannot_be_repaired_fails_the_read(make_cluster):
     node.sql(db, *FILL)
     wait_for(lambda: checkpointed(node, db), 20, "a checkpoint")
     flip(node, db, 20)
-    forget()
+    forget(node, db)
     # SQLite reports EIO from a file system as SQLITE_IOERR_CORRUPTFS.
     with pytest.raises(SqlError, match="malformed|I/O error"):
         node.sql(db, "SELECT sum(length(x)) FROM t WHERE hex(x) != ''")
     node.wait_for_log("there is no other node")
 
 
-def forget():
+def forget(node, name):
     """Drops the file from the kernel's cache, which still has the intact pages."""
-    Path("/proc/sys/vm/drop_caches").write_text("1")
+    run("dd", f"if={node.db(name)}", "iflag=nocache", "count=0")
 
 
 def checkpointed(node, name):

@@ -9,6 +9,7 @@ import pytest
 from harness import LOG_SCHEMA, run, shell, wait_for
 from harness.exit_codes import SOFTWARE
 from harness.fixtures import SCALED_UNLINK_TIMEOUT
+from harness.tiers import slow
 
 FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
 
@@ -53,7 +54,7 @@ def refuses(node, name):
     return done.returncode != 0 and "unable to open" in done.stderr
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
+@pytest.mark.parametrize("how", [slow(signal.SIGTERM), signal.SIGKILL], ids=["stopped", "killed"])
 def test_damaged_databases_are_fetched_while_the_cluster_writes(cluster, db, how):
     """Rule 13, converges: two databases are damaged at once, and one of them is written all the time."""
     quiet = f"quiet-{db}"

@@ -10,6 +10,7 @@ import pytest
 
 from harness import LOG_SCHEMA, LONG, Writer, spawn, wait_for
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 
 def go_on(writers, moment, rows=20):
@@ -141,14 +142,15 @@ def test_the_first_reader_after_a_start_sees_the_last_commit(make_cluster, nodes
     assert made.stop() == 0
 
 
-def test_a_killed_application_releases_its_locks(cluster, db):
+@pytest.mark.parametrize("kills", [7, slow(24)])
+def test_a_killed_application_releases_its_locks(cluster, db, kills):
     """Rule 2: the application is killed at any moment, even in COMMIT. Nothing uncommitted is visible, and
     acknowledged rows stay."""
     cluster.create(db, *LOG_SCHEMA)
     writers = []
-    for number in range(24):
+    for number in range(kills):
         node = cluster.nodes[number % 3]
-        writer = Writer(node.db(db), f"victim{number}", cluster.folder / f"victim{number}")
+        writer = Writer(node.db(db), f"victim{number}", cluster.folder / f"victim{number}.{db}")
         wait_for(lambda w=writer, n=number: len(w.acknowledged()) > n % 7, what="some rows")
         writer.kill()
         writers.append(writer)

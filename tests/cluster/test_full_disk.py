@@ -12,6 +12,7 @@ import pytest
 from harness import LOG_SCHEMA, PROGRAM, Machine, SqlError, Writer, taken_down, wait_for
 from harness.exit_codes import CONFIG, IO, SOFTWARE
 from harness.machine import leader_of
+from harness.tiers import slow
 
 # The errors that an application may get on the node whose disk is full.
 TOLD = ("FULL", "IOERR", "BUSY", "CANTOPEN", "disk", "full", "locked", "unable to open")
@@ -125,7 +126,7 @@ def same(nodes, name, writers):
     assert len(contents) == 1
 
 
-@pytest.mark.parametrize("who", ["leader", "follower"])
+@pytest.mark.parametrize("who", ["leader", slow("follower")])
 def test_other_nodes_continue_and_the_full_node_recovers(three, db, who, writer):
     leader = leader_of(three)
     node = leader if who == "leader" else next(node for node in three if node is not leader)

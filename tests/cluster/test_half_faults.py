@@ -14,6 +14,7 @@ from harness.guards import application_name, check_counts, status_of
 from harness.site import NAMES, Site
 from harness.slow_links import distance, dropped_packets, slow_router
 from harness.stuck_mount import stuck_mount
+from harness.tiers import slow
 
 # For the tests in which nothing may restart. Their faults last longer than this, and a busy machine's pauses do not.
 LEASE_SECONDS = 8
@@ -68,7 +69,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize(
-    ("fault", "leads"), [("hung", True), ("hung", False), ("slow", True), ("full", False)]
+    ("fault", "leads"), [("hung", True), slow("hung", False), ("slow", True), ("full", False)]
 )
 def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, fault, leads):
     sick, observer, _ = site.nodes
@@ -162,7 +163,7 @@ def test_a_node_whose_disk_hangs_keeps_no_write_lock(site):
     site.same("locked.db")
 
 
-@pytest.mark.parametrize("change", ["creation", "deletion"])
+@pytest.mark.parametrize("change", ["creation", slow("deletion")])
 def test_a_node_answers_while_a_change_of_its_databases_waits_for_the_disk(site, tmp_path, change):
     """Only the directory of the databases hangs, so the node applies the log up to that change."""
     sick, leader, _ = site.nodes
@@ -203,6 +204,7 @@ def is_syncing(threads, folder):
     return False
 
 
+@pytest.mark.slow
 def test_nothing_moves_when_all_disks_hang(site, name):
     # Otherwise the leadership could be following the application when the disks stop.
     holder = leader = site.leader()
@@ -251,6 +253,7 @@ def test_a_distant_node_can_lead_and_complete_a_quorum(site, name):
     check_counts(near, name, [before, with_far_leader, after, again])
 
 
+@pytest.mark.slow
 def test_a_copy_through_a_router_with_long_queues_restarts_nothing(site, name, tmp_path):
     holder, leader, _ = site.nodes
     site.lead(leader)

@@ -16,6 +16,7 @@ import pytest
 from harness import LOG_SCHEMA, die_with_parent, run, shell, wait_for
 from harness.exit_codes import CANNOT_CREATE, DATA, IO, NO_INPUT, TRY_AGAIN, UNAVAILABLE
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 FILL = "INSERT INTO t(b) SELECT randomblob(3000) FROM pragma_function_list LIMIT 60"
 
@@ -85,7 +86,7 @@ def small_disk(folder, size):
         subprocess.run(["umount", "-l", folder], check=True)
 
 
-@pytest.mark.parametrize("where", ["leader", "follower"])
+@pytest.mark.parametrize("where", [slow("leader"), "follower"])
 def test_an_import_creates_the_database_on_all_nodes(cluster, db, tmp_path, where):
     """The database has an unusual page size and encoding, and is large enough to be staged. It ends up in WAL mode."""
     settings = ("PRAGMA page_size=8192", "PRAGMA encoding='UTF-16le'")
@@ -289,6 +290,7 @@ def test_an_import_reports_a_full_disk_and_resumes(cluster, db, tmp_path):
         cluster.same(db)
 
 
+@pytest.mark.slow
 def test_an_import_without_a_quorum_fails_in_time(cluster, db, tmp_path):
     """bounded-answer: no database appears, and the import can be finished when the other nodes are back."""
     path = make(tmp_path / "a.db", *[FILL] * 20)
@@ -304,7 +306,7 @@ def test_an_import_without_a_quorum_fails_in_time(cluster, db, tmp_path):
     assert not spooled(node)
 
 
-@pytest.mark.parametrize("who", ["itself", "leader", "follower"])
+@pytest.mark.parametrize("who", ["itself", "leader", slow("follower")])
 def test_an_import_is_atomic_when_its_node_is_killed(cluster, db, tmp_path, who):
     """Either the database is complete, or the command reports a failure. A second run then imports it."""
     path = make(tmp_path / "a.db", *[FILL] * 100)
@@ -330,11 +332,12 @@ def test_an_import_is_atomic_when_its_node_is_killed(cluster, db, tmp_path, who)
     assert node.sql(db, "SELECT count(*) FROM t") == [[6000]]
 
 
-def test_a_large_import_does_not_block_other_commits(cluster, db, tmp_path, measured):
+@pytest.mark.parametrize("fills", [40, slow(300)])
+def test_a_large_import_does_not_block_other_commits(cluster, db, tmp_path, measured, fills):
     """The log does not wait for the file."""
     busy = f"busy-{db}"
     cluster.create(busy, *LOG_SCHEMA)
-    path = make(tmp_path / "a.db", *[FILL] * 300)
+    path = make(tmp_path / "a.db", *[FILL] * fills)
     node = cluster.followers()[0]
     with cluster.writing(busy, *cluster.nodes, timeout=20 * TIMEOUT_FACTOR) as writers:
         importing(cluster, path, db, node, deadline=120)
@@ -346,7 +349,7 @@ def test_a_large_import_does_not_block_other_commits(cluster, db, tmp_path, meas
     measured(f"import of {size} MiB beside three writers: their longest pause {gap * 1000:.0f} ms")
 
 
-@pytest.mark.parametrize("where", ["leader", "follower"])
+@pytest.mark.parametrize("where", ["leader", slow("follower")])
 def test_an_export_is_consistent_and_blocks_no_writer(cluster, db, tmp_path, where):
     """The export is an intact database at one position, and leaves nothing behind."""
     cluster.create(db, *LOG_SCHEMA, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", *[FILL] * 20)

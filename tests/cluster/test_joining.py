@@ -63,7 +63,7 @@ def pair(tmp_path_factory):
 def test_the_transfer_to_a_new_node_shows_progress_and_resumes(pair, tmp_path):
     """converges: what arrived before the node was killed is not sent again, and no writer waits meanwhile."""
     first, second = pair
-    writer = Writer(first.db(DB), "w", tmp_path / "log")
+    writer = Writer(first.db(DB), "w", tmp_path / "log", pause=0.02)
     assert second.join(token(first), first, raft=SHORT_LOG).returncode == 0
     second.start(ready=False)
 

@@ -10,12 +10,14 @@ import pytest
 
 from harness import wait_for
 from harness.churn import CHURN, DATABASE, SCHEMA, held
+from harness.tiers import slow
 
-TIMES = 30
 # The allowed growth, which covers pools. A real leak grows with every repetition.
 MORE = {"open files": 8, "threads": 10}
 # A thread has up to four maps: its stack and its signal stack, each with a guard page.
 MAPS_PER_THREAD, MORE_MAPS = 4, 20
+# The repetitions on one node. They are more than the allowed growth.
+TIMES = 12
 NAMES = list(CHURN)
 
 
@@ -24,12 +26,12 @@ def settled(shared_cluster):
     """Each operation has run once, so that everything that is allocated on first use exists."""
     shared_cluster.create(DATABASE, *SCHEMA)
     for name in NAMES:
-        repeat(shared_cluster, name, 3)
+        repeat(shared_cluster, name, shared_cluster.nodes)
 
 
-def repeat(cluster, name, times):
-    for number in range(times):
-        CHURN[name](cluster, cluster.nodes[number % len(cluster.nodes)])
+def repeat(cluster, name, nodes):
+    for node in nodes:
+        CHURN[name](cluster, node)
 
 
 def is_within(before, now):
@@ -39,9 +41,10 @@ def is_within(before, now):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_repeated_operations_leak_no_resources(cluster, name, measured):
+@pytest.mark.parametrize("node_count", [1, slow(3)])
+def test_repeated_operations_leak_no_resources(cluster, name, measured, node_count):
     before = {node.name: held(node) for node in cluster.nodes}
-    repeat(cluster, name, TIMES)
+    repeat(cluster, name, cluster.nodes[:node_count] * TIMES)
     now = {}
 
     def is_as_before():
@@ -56,4 +59,4 @@ def test_repeated_operations_leak_no_resources(cluster, name, measured):
             changed = {
                 what: [n, now[node][what]] for what, n in numbers.items() if n != now[node][what]
             }
-            measured(f"{TIMES} {name}, {node}: {json.dumps(changed)}")
+            measured(f"{TIMES * node_count} {name}, {node}: {json.dumps(changed)}")

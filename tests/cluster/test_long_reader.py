@@ -2,11 +2,15 @@
 
 import time
 
+import pytest
+
 from harness import LOG_SCHEMA, wait_for
+from harness.tiers import slow
 
 
-def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db):
-    """readers-go-on: the reader does not delay thousands of writes on other nodes. Its snapshot stays the same, its
+@pytest.mark.parametrize("commits", [300, slow(2000)])
+def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db, commits):
+    """readers-go-on: the reader does not delay the writes on other nodes. Its snapshot stays the same, its
     node keeps applying, and afterwards it sees the new rows."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "CREATE TABLE pad(x)")
     leader, node = cluster.leader(), cluster.followers()[0]
@@ -16,7 +20,7 @@ def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db):
         before = reader.run(look)
         with cluster.writing(db, leader) as [writer]:
             fill = "INSERT INTO pad SELECT randomblob(3000) FROM pragma_function_list"
-            while len(writer.acknowledged()) < 2000:
+            while len(writer.acknowledged()) < commits:
                 leader.sql(db, fill)
                 assert reader.run(look) == before, "the snapshot moved"
         assert writer.failures() == []
@@ -29,7 +33,8 @@ def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db):
     cluster.check_log(db, [writer])
 
 
-def test_readers_see_whole_transactions_in_order(cluster, db):
+@pytest.mark.parametrize("commits", [400, slow(1200)])
+def test_readers_see_whole_transactions_in_order(cluster, db, commits):
     """invisible-until-committed, Rule 18: on every node, each read sees the counter and the rows of one moment, and
     never an older moment than the previous read. Meanwhile the WALs fill and are checkpointed."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "CREATE TABLE pad(x)")
@@ -50,9 +55,9 @@ def test_readers_see_whole_transactions_in_order(cluster, db):
                         assert count == rows == pads, f"torn on {cluster.nodes[number]}"
                         assert count >= last[number], f"back in time on {cluster.nodes[number]}"
                         last[number] = count
-                return min(last) > 1200
+                return min(last) > commits
 
-            wait_for(look_at_all, 60, "1200 transactions seen everywhere")
+            wait_for(look_at_all, 60, f"{commits} transactions seen everywhere")
     finally:
         for reader in readers:
             reader.kill()

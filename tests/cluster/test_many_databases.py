@@ -4,9 +4,10 @@ import re
 import sys
 from pathlib import Path
 
-from harness import run, wait_for
+import pytest
 
-COUNT = 200
+from harness import run, wait_for
+from harness.tiers import slow
 
 # If the disk stalls for seconds, the outcome of a COMMIT is unknown. A retry then finds the result or creates it.
 MAKE = """
@@ -41,16 +42,17 @@ def held(node):
     return len(list((process / "fd").iterdir())), len(mapped), threads
 
 
-def test_idle_databases_use_few_resources_and_deleted_ones_none(cluster):
+@pytest.mark.parametrize("count", [40, slow(200)])
+def test_idle_databases_use_few_resources_and_deleted_ones_none(cluster, count):
     """The files of a database are closed when nobody uses it, and those of a deleted one are gone."""
     files, mapped, _ = zip(*map(held, cluster.nodes), strict=True)
     resident = []
     for round in range(2):
         maker, remover = cluster.nodes[round], cluster.nodes[round - 1]
-        run(sys.executable, "-c", MAKE, maker.mount, COUNT, deadline=120)
+        run(sys.executable, "-c", MAKE, maker.mount, count, deadline=120)
         for node in cluster.nodes:
             node.barrier()
-            assert len(run("ls", node.mount).stdout.split()) >= COUNT
+            assert len(run("ls", node.mount).stdout.split()) >= count
         for number, node in enumerate(cluster.nodes):
             wait_for(
                 lambda node=node, number=number: held(node)[0] < files[number] + 50,

@@ -87,10 +87,11 @@ def test_a_commit_during_quorum_loss_is_on_all_nodes_or_none(cluster, db):
         client.run("INSERT INTO log VALUES ('open', 1)")
         for node in others:
             cluster.kill(node)
-        client.start(sql="COMMIT", args=[])
-        assert leader.sql(db, "SELECT count(*) FROM log") == [[0]], "invisible-until-committed"
-        with pytest.raises(SqlError):
-            client.finish(deadline=40)
+        with leader.impatient():
+            client.start(sql="COMMIT", args=[])
+            assert leader.sql(db, "SELECT count(*) FROM log") == [[0]], "invisible-until-committed"
+            with pytest.raises(SqlError):
+                client.finish(deadline=40)
         assert leader.sql(db, "SELECT count(*) FROM log")[0][0] in (0, 1)
     # one-primary: a node without a quorum does not report itself as primary, even if it still thinks that it leads.
     assert leader.ask("/primary")[0] == 503 and leader.ask("/readiness")[0] == 503

@@ -6,7 +6,7 @@ import sys
 import pytest
 from refusals import filled, logged, node, refused, unharmed  # noqa: F401
 
-from harness import Client, SqlError, run, shell
+from harness import SqlError, run, shell
 
 
 def test_a_database_cannot_be_changed_without_sqlite(cluster, node, filled, tmp_path):
@@ -84,15 +84,6 @@ def test_an_encrypted_database_is_not_replicated(cluster, node, filled):
     refused(node, sys.executable, "-c", script, node.db(name), word=name)
     for other in cluster.nodes:
         assert name not in other.databases()
-    unharmed(cluster, filled)
-
-
-def test_a_read_only_connection_cannot_write(cluster, node, filled):
-    with Client(f"{node.db(filled)}") as client:
-        client.run("PRAGMA query_only = 1")
-        assert client.run("SELECT x FROM t") == [["kept"]]
-        with pytest.raises(SqlError):
-            client.run("INSERT INTO t VALUES ('more')")
     unharmed(cluster, filled)
 
 

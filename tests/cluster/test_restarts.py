@@ -60,13 +60,14 @@ def count(client):
     return client.one("SELECT count(*) FROM t")
 
 
+@pytest.mark.parametrize("rounds", [1, slow(3)])
 @pairs(restart=RESTARTS, role=ROLES, mode=["wal", *ROLLBACK_MODES])
-def test_a_connection_survives(cluster, restart, node, db, mode):
+def test_a_connection_survives(cluster, restart, node, db, mode, rounds):
     make(cluster, db, mode)
     with node.client(db) as client:
         if mode != "wal":
             client.run(f"PRAGMA journal_mode={mode}")
-        for number in range(1, 4):
+        for number in range(1, rounds + 1):
             client.run("INSERT INTO t VALUES (?)", number)
             restart(cluster, node)
             assert count(client) == ROWS + number
@@ -183,24 +184,25 @@ def test_a_transaction_larger_than_the_cache_survives(cluster, restart, node, db
 
 
 @pairs(restart=RESTARTS, role=ROLES, kind=KINDS)
-def test_a_transaction_in_exclusive_mode_survives(cluster, restart, node, db, kind):
+@pytest.mark.parametrize("rounds", [1, slow(3)])
+def test_a_transaction_in_exclusive_mode_survives(cluster, restart, node, db, kind, rounds):
     """The transaction requests no new lock, and the previous daemon has seen only some of its frames."""
     make(cluster, db)
     with node.client(db) as writer:
         for statement in ["PRAGMA cache_size=10", *KINDS[kind]]:
             writer.run(statement)
-        for number in range(3):
+        for number in range(rounds):
             writer.run("INSERT INTO t VALUES (?)", number)
             writer.run("BEGIN")
             writer.run("INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 50")
             restart(cluster, node)
             writer.run("COMMIT")
             restart(cluster, node)
-        assert count(writer) == ROWS + 3 * 51
+        assert count(writer) == ROWS + rounds * 51
         assert writer.one("PRAGMA integrity_check") == "ok"
         assert cluster.settle(db), "what was answered is on all nodes"
     cluster.same(db)
-    assert node.sql(db, "SELECT count(*) FROM t") == [[ROWS + 3 * 51]]
+    assert node.sql(db, "SELECT count(*) FROM t") == [[ROWS + rounds * 51]]
 
 
 @singles(role=ROLES, mode=ROLLBACK_MODES)
@@ -338,7 +340,7 @@ def test_a_commit_in_flight_is_answered_with_its_outcome(cluster, db):
     cluster.same(db)
 
 
-@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("role", ["leader", slow("follower")])
 def test_a_daemon_can_be_killed_while_it_resumes(cluster, node, db):
     """Nine daemons in a row are killed at random moments. The tenth resumes from the state that the first one left."""
     make(cluster, db)

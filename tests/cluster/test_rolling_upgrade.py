@@ -19,9 +19,10 @@ from harness.witness import Witness, witness_of
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
 
-pytestmark = pytest.mark.skipif(
-    not EARLIER, reason="needs an earlier version: LITEFS_PY_EARLIER (make torture PART=upgrade)"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not EARLIER, reason="needs LITEFS_PY_EARLIER (make torture PART=upgrade)"),
+]
 
 
 def has_applications(program):

@@ -505,6 +505,7 @@ def test_bad_input_is_refused_in_one_line_and_starts_nothing(cluster, app, tmp_p
     assert running.started_epochs() == [running.get()["epoch"]]
 
 
+@pytest.mark.slow
 def test_a_grant_expires_although_heartbeats_are_more_than_a_second_apart(make_cluster):
     slow = {
         "heartbeat: 50ms": "heartbeat: 1300ms",

@@ -8,6 +8,7 @@ import pytest
 from harness import LOG_SCHEMA, SqlError, end_process, run, shell, spawn, wait_for
 from harness.backups import LITESTREAMS, ROWS, TABLE, litestream, refusal, rows
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 COUNT = "SELECT count(*) FROM t"
 
@@ -78,11 +79,14 @@ def test_a_copy_becomes_a_database_with_its_wal_or_journal(programs, crashed, se
 
 
 @pytest.mark.parametrize("is_copy", [False, True])
-def test_all_nodes_begin_with_one_file_at_once(cluster, program_on, crashed, settle, is_copy):
+@pytest.mark.parametrize("rounds", [2, slow(8)])
+def test_all_nodes_begin_with_one_file_at_once(
+    cluster, program_on, crashed, settle, is_copy, rounds
+):
     programs = [program_on(node) for node in cluster.nodes * 2]
     script = f"CREATE TABLE IF NOT EXISTS t(x); {ROWS}"
     busy = 20 * TIMEOUT_FACTOR
-    for number in range(8):
+    for number in range(rounds):
         if is_copy:
             programs[0].sh(f"for s in '' -wal; do cp {crashed.folder}/app.db$s {number}$s; done")
         for program in programs:

@@ -10,6 +10,7 @@ import pytest
 
 from harness import PROGRAM, ROOT, Machine, run, shell, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, moment, refusal
+from harness.tiers import slow
 
 TREE = ".litefs-files"
 
@@ -37,7 +38,10 @@ def test_open_files_survive_a_daemon_restart(cluster, goes_on, programs, settle,
     assert a("db.execute('SELECT count(*) FROM t').fetchone()") == [120]
 
 
-def test_no_write_is_lost_while_daemons_are_killed(cluster, goes_on, programs, settle, tmp_path):
+@pytest.mark.parametrize("rounds", [3, slow(9)])
+def test_no_write_is_lost_while_daemons_are_killed(
+    cluster, goes_on, programs, settle, tmp_path, rounds
+):
     """no-lost-ack: no call fails, and each is done once."""
     for who, program in enumerate(programs):
         program.begin(f"""
@@ -47,7 +51,7 @@ def test_no_write_is_lost_while_daemons_are_killed(cluster, goes_on, programs, s
                 os.rmdir('{who}'); write('log', f'{who}-{{n}}\\n'.rjust(16), 'a'); n += 1
             n""")
     chance = random.Random(1)
-    for round in range(9):
+    for round in range(rounds):
         node = chance.choice([cluster.leader(), *cluster.nodes])
         goal = int(node.position(TREE)[:16], 16) + 20
         wait_for(lambda one=node, goal=goal: int(one.position(TREE)[:16], 16) > goal, 30, "work")
@@ -71,9 +75,10 @@ def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, folde
     a("write('old', 'old'); write('log', 'one '); write('report', ''); write('open', 'whole')")
     for other in (b, c):
         cluster.pause(other.node)
-    assert a.errno("write('log', 'two', 'a')") == a.errno("write('report', 'kept')") == "EIO"
-    assert a.errno("os.mkdir('new')") == "EIO"
-    assert a.errno("flock(open('old'), LOCK_EX)") == "ENOLCK"
+    with a.node.impatient():
+        assert a.errno("write('log', 'two', 'a')") == a.errno("write('report', 'kept')") == "EIO"
+        assert a.errno("os.mkdir('new')") == "EIO"
+        assert a.errno("flock(open('old'), LOCK_EX)") == "ENOLCK"
     assert a("read('old'), read('report')") == ["old", "kept"]
     assert unpublished(a.node) == [f"{folder}/log", f"{folder}/report"]
     a("f = open('open', 'wb', 0); f.write(b'half')")

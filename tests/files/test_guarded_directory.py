@@ -9,6 +9,7 @@ import pytest
 
 from harness import LONG, wait_for
 from harness.guards import LONG_LEASE, Guard, status_of, wait_for_state
+from harness.tiers import slow
 
 TREE = ".litefs-files"
 SHORT_LEASE = ["--lease", "3s"]
@@ -99,8 +100,9 @@ def test_a_new_name_survives_a_killed_daemon(cluster, goes_on, programs, guard_o
     assert b("read('new')") == "first second" and a("old.read()") == "old"
 
 
+@pytest.mark.parametrize("kills", [3, slow(8)])
 def test_each_call_is_done_once_while_the_daemon_is_killed(
-    cluster, goes_on, programs, guard_on, settle, tmp_path
+    cluster, goes_on, programs, guard_on, settle, tmp_path, kills
 ):
     """no-lost-ack: the kernel resends the requests that create, append and close."""
     a, b, _ = programs
@@ -111,7 +113,7 @@ def test_each_call_is_done_once_while_the_daemon_is_killed(
             write('new', str(n) * 999, 'x'); os.rename('new', str(n)); write('log', f'{{n}} ', 'a')
             assert read(str(n)) == str(n) * 999; n += 1
         n""")
-    for _ in range(8):
+    for _ in range(kills):
         goal = commits(a.node) + 20
         wait_for(lambda: commits(a.node) > goal, LONG, "work")
         cluster.kill(a.node)
@@ -202,6 +204,7 @@ def test_a_lock_and_a_reader_write_nothing_to_the_disk(cluster, programs, guard_
     assert (a.node.data / "files").stat().st_mtime_ns == changed_ns, "no file was created there"
 
 
+@pytest.mark.slow
 def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_on):
     """Rule 84, lock-protects: the other nodes begin a lease for the lost node, and end it."""
     a, b, _ = programs

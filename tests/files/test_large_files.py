@@ -10,6 +10,7 @@ import pytest
 from harness import PROGRAM, Machine, run, taken_down, token, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure, refusal, status
 from harness.exit_codes import DATA
+from harness.tiers import slow
 
 TREE = ".litefs-files"
 MIB = 1 << 20
@@ -132,7 +133,8 @@ def test_a_node_keeps_a_block_whose_row_it_may_not_have_applied_yet(cluster, pro
     early.unlink()
 
 
-def test_changes_of_every_kind_to_a_large_file(programs, settle):
+@pytest.mark.parametrize("turns", [6, slow(18)])
+def test_changes_of_every_kind_to_a_large_file(programs, settle, turns):
     """The nodes take turns, and a bytearray is the model."""
     for program in programs:
         program("model, chance = bytearray(), random.Random(7)")
@@ -145,7 +147,7 @@ def test_changes_of_every_kind_to_a_large_file(programs, settle):
             file = os.open('f', os.O_CREAT | os.O_WRONLY)
             os.ftruncate(file, at) if cuts else os.pwrite(file, data, at)
             os.close(file)"""
-    for turn in range(18):
+    for turn in range(turns):
         for number, program in enumerate(programs):
             program(f"is_writer = {turn % 3 == number}")
             program(step)
@@ -331,9 +333,10 @@ def test_a_late_draft_is_set_aside_whole_after_its_blocks_have_expired(
     for other in others:
         other.kill()
         cluster.kill(other.node)
-    for name, (_, edit) in files.items():
-        a(f"os.write(files[{name!r}], b'x' * {edit})")
-        assert a.errno(f"os.close(files[{name!r}])") == "EIO"
+    with a.node.impatient():
+        for name, (_, edit) in files.items():
+            a(f"os.write(files[{name!r}], b'x' * {edit})")
+            assert a.errno(f"os.close(files[{name!r}])") == "EIO"
     cluster.kill(a.node)
     for other in others:
         cluster.restart(other.node)
@@ -358,7 +361,7 @@ def test_a_late_draft_is_set_aside_whole_after_its_blocks_have_expired(
 # The backup
 
 
-@pytest.fixture(params=["plain", "encrypted"])
+@pytest.fixture(params=[slow("plain"), "encrypted"])
 def target(request, tmp_path):
     files = {}
     if request.param == "encrypted":

@@ -45,9 +45,10 @@ def test_a_failed_close_loses_against_newer_acknowledged_writes(
         cluster.pause(other.node)
     # From now on the node proposes nothing that the others could commit when they wake up.
     wait_for_no_majority(a.node)
-    for name, text in [("counter", "1"), ("ranges", "a"), ("log", "2 ")]:
-        writers[name].begin(f"f.write(b'{text}'); f.close()")
-    assert [writer.finish() for writer in writers.values()] == [{"errno": "EIO"}] * 3
+    with a.node.impatient():
+        for name, text in [("counter", "1"), ("ranges", "a"), ("log", "2 ")]:
+            writers[name].begin(f"f.write(b'{text}'); f.close()")
+        assert [writer.finish() for writer in writers.values()] == [{"errno": "EIO"}] * 3
     cluster.pause(a.node)
     for other in (b, c):
         cluster.resume(other.node)

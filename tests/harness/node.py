@@ -52,6 +52,10 @@ class Node:
             undone = {name: dict.fromkeys(section) for name, section in sections.items()}
             self.by_socket("/config", "PATCH", undone)
 
+    def impatient(self):
+        """For a block without a quorum: a commit fails after two seconds instead of fifteen."""
+        return self.changed(write={"commit_timeout": "2s", "unlink_timeout": "2s"})
+
     def is_primary(self):
         return self.ask("/primary")[0] == 200
 

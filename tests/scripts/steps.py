@@ -303,7 +303,7 @@ def verify_steps() -> list[Step]:
         Step("demo", [demo], needs=("build",)),
         pytest_step("files", "tests/files", slots=2),
         pytest_step("nemesis", "tests/torture"),
-        python_step("python", "-m", "integration", slots=2),
+        python_step("python", "-m", "integration and not slow", slots=2),
         browser,
         pytest_step("released", "tests/released"),
         pytest_step("security", "tests/security"),

@@ -67,9 +67,9 @@ def test_cargo_resolves_all_dependencies_in_the_sdist(unpacked):
     assert str(REPOSITORY) not in done.stdout
 
 
+@pytest.mark.slow
 def test_a_wheel_is_built_of_it(sdist, tmp_path):
-    if os.environ.get("LITEFS_PY_SLOW") != "1":
-        pytest.skip("it compiles the whole program; make torture PART=wheels, or LITEFS_PY_SLOW=1")
+    """It compiles the whole program, so only `make torture PART=wheels` runs it."""
     if shutil.which("cargo") is None:
         pytest.skip("no cargo")
     environment = {key: value for key, value in os.environ.items() if key != "LITEFS_PY_BINARY"}
