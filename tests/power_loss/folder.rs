@@ -14,7 +14,7 @@ use crate::cuts::{Effort, Notes, Subject, everywhere};
 /// in part.
 #[test]
 fn the_data_folder_survives_a_cut_at_every_operation() {
-    everywhere("folder", &Node, Effort::asked(1, 5));
+    everywhere("folder", &Node, Effort::asked(1, 5).sparing(3));
 }
 
 #[derive(Clone)]

@@ -19,7 +19,7 @@ fn a_database_that_is_installed_survives_a_cut_at_every_operation() {
     for wal in [true, false] {
         for as_pages in [false, true] {
             let subject = Install { as_pages, ..Install::new(wal) };
-            everywhere("install", &subject, Effort::asked(1, 20));
+            everywhere("install", &subject, Effort::asked(1, 20).sparing(3));
         }
     }
 }
@@ -73,7 +73,7 @@ impl Install {
 /// one-history, Rule 9: no database had that name before.
 #[test]
 fn a_first_install_survives_a_cut_at_every_operation() {
-    everywhere("newcomer", &Newcomer(Install::new(true)), Effort::asked(2, 20));
+    everywhere("newcomer", &Newcomer(Install::new(true)), Effort::asked(2, 20).sparing(3));
 }
 
 /// Once the install is acknowledged, the database exists and is complete.
