@@ -33,6 +33,7 @@ def script(path: str) -> ModuleType:
 
 
 build_litefs = script("python/litefs-py/build_litefs.py")
+crate_licenses = script("python/litefs-py/crate_licenses.py")
 
 
 def architecture():
@@ -85,6 +86,14 @@ def litefs_files(place: str) -> dict[str, tuple[bytes, int]]:
     if litefs.licenses:
         text = build_litefs.license_text(litefs.licenses)
         files[f"usr/share/doc/litefs-py/{build_litefs.LICENSES}"] = (text, 0o644)
+    return files
+
+
+def license_files() -> dict[str, tuple[bytes, int]]:
+    """Returns the content and the mode of our own licence, and of those of the crates. The latter need Cargo."""
+    files = {"usr/share/doc/litefs-py/copyright": ((ROOT / "LICENSE").read_bytes(), 0o644)}
+    if text := crate_licenses.bundled():
+        files[f"usr/share/doc/litefs-py/{crate_licenses.NAME}"] = (text, 0o644)
     return files
 
 

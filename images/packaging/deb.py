@@ -23,6 +23,7 @@ from common import (
     ROOT,
     architecture,
     emulator,
+    license_files,
     litefs_files,
     made_whole,
     named,
@@ -68,9 +69,8 @@ def compressed(data, root, path):
     target.write_bytes(gzip.compress(data, mtime=0))
 
 
-def write_litefs(root: Path) -> None:
-    """It stays off PATH, so that it does not get in the way of another LiteFS."""
-    for path, (data, mode) in litefs_files("usr/lib/litefs-py/litefs").items():
+def write_files(root: Path, files: dict[str, tuple[bytes, int]]) -> None:
+    for path, (data, mode) in files.items():
         target = root / path
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(data)
@@ -94,7 +94,6 @@ def write_completions(command, root):
 
 def write_documents(root, full_version):
     folder = "usr/share/doc/litefs-py"
-    install(ROOT / "LICENSE", root, f"{folder}/copyright")
     compressed((ROOT / "CHANGELOG.md").read_bytes(), root, f"{folder}/changelog.gz")
     install(ROOT / "README.md", root, f"{folder}/README.md")
     for page in sorted((ROOT / "docs").rglob("*.md")):
@@ -123,6 +122,7 @@ def fill(root, full_version):
     install(HERE / "litefs-py.preset", root, "usr/lib/systemd/system-preset/80-litefs-py.preset")
     install(HERE / "litefs-py.sysusers", root, "usr/lib/sysusers.d/litefs-py.conf")
     install(HERE / "exec.conf", root, "usr/share/litefs-py/exec.conf")
+    install(HERE / "deb/apparmor-fusermount3", root, "usr/share/litefs-py/apparmor-fusermount3")
     for path, source in CONFFILES.items():
         install(source, root, path)
     # Only the program itself has the native library for its architecture.
@@ -131,7 +131,8 @@ def fill(root, full_version):
     subprocess.run(library, check=True, stdout=subprocess.DEVNULL, umask=0o022)
     write_manual(command, root)
     write_completions(command, root)
-    write_litefs(root)
+    # LiteFS stays off PATH, so that it does not get in the way of another one.
+    write_files(root, litefs_files("usr/lib/litefs-py/litefs") | license_files())
     write_documents(root, full_version)
     write_control(root, full_version)
 

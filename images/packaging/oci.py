@@ -26,6 +26,7 @@ from common import (
     architecture,
     build_litefs,
     library_files,
+    license_files,
     litefs_files,
     made_whole,
     named,
@@ -86,13 +87,13 @@ def engine_files() -> dict[str, tuple[bytes, int]]:
     return files
 
 
-def layer(program, seconds, engine=()):
-    """The root file system, as a tar. `engine` has the files of LiteFS."""
+def layer(program, seconds, more=()):
+    """The root file system, as a tar. `more` has the files of LiteFS, and the licences."""
     files = {name: (text.encode(), 0o644) for name, text in DESCRIBED["files"].items()}
     files[DESCRIBED["certificates"]] = (certificates(), 0o644)
     files[DESCRIBED["program"]] = (program.read_bytes(), 0o755)
     files.update(library_files(program))
-    files.update(engine)
+    files.update(more)
     parents = {str(parent): "755" for name in files for parent in Path(name).parents[:-1]}
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
@@ -157,7 +158,7 @@ def blob(described):
 def make():
     seconds = time_of_the_source()
     created = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    files = layer(packaged_program(), seconds, engine_files())
+    files = layer(packaged_program(), seconds, engine_files() | license_files())
     diff_id = f"sha256:{hashlib.sha256(files).hexdigest()}"
     layout = Layout()
     manifest = {

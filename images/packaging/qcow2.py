@@ -34,6 +34,8 @@ INCLUDED = [
     "cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "openssh-server", "sudo", "nftables", "iproute2",
     "iputils-ping", "netbase", "fuse3", "tzdata", "ca-certificates", "curl", "sqlite3", "less", "nano",
 ]  # fmt: skip
+# A backup's directory is usually on a NAS.
+NETWORK_FILE_SYSTEMS = ["nfs-common", "cifs-utils"]
 # The cloud kernel has no drivers for USB or for physical network cards. The firmware is that of wired cards.
 HARDWARE = [
     "linux-image-amd64", "firmware-realtek", "firmware-bnx2", "firmware-bnx2x", "firmware-intel-misc",
@@ -43,7 +45,7 @@ DOCKER = ["docker.io", "docker-cli", "docker-compose", "docker-buildx", "apparmo
 # The image of Debian 12 only runs in QEMU, for the sake of its kernel. Its package systemd includes systemd-repart.
 PACKAGES = {
     "12": [*INCLUDED, "linux-image-cloud-amd64"],
-    "13": [*INCLUDED, "systemd-repart", *HARDWARE, *DOCKER],
+    "13": [*INCLUDED, "systemd-repart", *HARDWARE, *DOCKER, *NETWORK_FILE_SYSTEMS],
 }
 # The image is made from these sources, and keeps them for `apt upgrade`.
 SOURCES = [

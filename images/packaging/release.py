@@ -27,6 +27,7 @@ from common import (
     ROOT,
     build_litefs,
     check_static,
+    crate_licenses,
     emulator,
     named,
     script,
@@ -39,6 +40,8 @@ wheels = script("python/tools/wheels.py")
 HERE = Path(__file__).resolve().parent
 FOLDER = ROOT / "target" / "download"
 SUMS = "SHA256SUMS"
+# The licences of the crates are collected once, for all downloads.
+LICENSES = ROOT / "target" / crate_licenses.NAME
 # This interpreter has hatchling.
 PYTHON = ROOT / "python" / ".venv" / "bin" / "python"
 
@@ -60,6 +63,7 @@ def expected() -> set[str]:
         *(name for machine in ARCHITECTURES for name in files_of(machine).values()),
         f"litefs-py_{version()}-1_amd64.qcow2",
         f"litefs_py-{version()}.tar.gz",
+        f"litefs_py-{version()}-py3-none-any.whl",
         f"litefs_django-{version()}-py3-none-any.whl",
         f"litefs_fastapi-{version()}-py3-none-any.whl",
     }
@@ -67,7 +71,7 @@ def expected() -> set[str]:
 
 def lacking(to_compile: list[str]) -> list[str]:
     """Returns all that this machine lacks for a release."""
-    tools = ["dpkg-deb", "readelf", "go"] + ["cargo", "rustc"] * bool(to_compile)
+    tools = ["dpkg-deb", "readelf", "go", "cargo"] + ["rustc"] * bool(to_compile)
     found = [tool for tool in tools if not shutil.which(tool)]
     if shutil.which("rustc"):
         found += [reason for machine in to_compile if (reason := wheels.missing(machine))]
@@ -91,6 +95,7 @@ def write_archive(program: Path, litefs: build_litefs.Litefs, archive: Path, sec
         "bin/litefs-py": (program, 0o755),
         "lib/litefs-py/litefs": (litefs.program, 0o755),
         "share/doc/litefs-py/LICENSE": (ROOT / "LICENSE", 0o644),
+        f"share/doc/litefs-py/{crate_licenses.NAME}": (LICENSES, 0o644),
         f"share/doc/litefs-py/{build_litefs.LICENSES}": (litefs.licenses, 0o644),
     }
     packed = io.BytesIO()
@@ -114,6 +119,7 @@ def pack(
         "LITEFS_PY_STATIC": str(program),
         "LITEFS_PY_LITEFS": str(litefs.program),
         "LITEFS_PY_LITEFS_LICENSES": str(litefs.licenses),
+        "LITEFS_PY_LICENSES": str(LICENSES),
         "LITEFS_PY_PACKAGES": str(folder),
         "SOURCE_DATE_EPOCH": str(seconds),
     }
@@ -156,6 +162,7 @@ def make(programs: dict[str, Path]) -> None:
     seconds = time_of_the_source()
     part.mkdir(parents=True)
     try:
+        LICENSES.write_text(crate_licenses.collect(), "utf-8")
         for machine, litefs in engines.items():
             program = programs.get(machine) or wheels.build(machine, "dist", "")
             pack(machine, program.absolute(), litefs, part, seconds)
@@ -185,7 +192,7 @@ def main() -> None:
     )
     try:
         make(dict(arguments.parse_args().program))
-    except build_litefs.BuildError as error:
+    except (build_litefs.BuildError, crate_licenses.LicenseError) as error:
         raise SystemExit(f"no release was made: {error}") from None
     except subprocess.CalledProcessError as error:
         command = " ".join(map(str, error.cmd))

@@ -5,6 +5,7 @@
     LITEFS_PY_PROFILE=release                                cargo's profile, in place of `dist`
     LITEFS_PY_LITEFS=/path/to/litefs                         a LiteFS that was built elsewhere, or `none`
     LITEFS_PY_LITEFS_LICENSES=/path                          the file or directory with its licences
+    LITEFS_PY_LICENSES=/path/to/file                         the licences of the crates, in place of asking cargo
 
 Without the first cargo builds it, of the sources around (in the repository) or within (in the sdist). A build on
 macOS or Windows has no program. Nor has an editable install: there LITEFS_PY, or PATH, says where it is.
@@ -21,17 +22,24 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-# hatchling does not put this directory on the import path.
-_spec = importlib.util.spec_from_file_location(
-    "build_litefs", Path(__file__).with_name("build_litefs.py")
-)
-build_litefs = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(build_litefs)
+
+def neighbour(name: str) -> ModuleType:
+    """Imports a script beside this one. hatchling does not put this directory on the import path."""
+    spec = importlib.util.spec_from_file_location(name, Path(__file__).with_name(f"{name}.py"))
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+build_litefs = neighbour("build_litefs")
+crate_licenses = neighbour("crate_licenses")
 
 SOURCES = (
     "src",
@@ -50,12 +58,19 @@ LITEFS = "lib/litefs-py/litefs"
 class CustomBuildHook(BuildHookInterface):
     """Called by hatchling."""
 
+    _scratch: Path | None = None
+
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Adds the files of this build."""
         if self.target_name == "sdist":
             self._sources(build_data)
         elif version != "editable":
             self._program(build_data)
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        """Removes the files that were made for this build."""
+        if self._scratch:
+            shutil.rmtree(self._scratch)
 
     def _sources(self, build_data: dict[str, Any]) -> None:
         repository = Path(self.root).parent.parent
@@ -73,6 +88,11 @@ class CustomBuildHook(BuildHookInterface):
         program = Path(named) if named else self._built()
         build_data["shared_scripts"][str(program)] = "litefs-py"
         build_data["pure_python"] = False
+        if licenses := crate_licenses.bundled():
+            self._scratch = Path(tempfile.mkdtemp())
+            file = self._scratch / crate_licenses.NAME
+            file.write_bytes(licenses)
+            build_data["extra_metadata"][str(file)] = file.name
         programs = [program]
         if litefs := build_litefs.bundled(machine_of(program)):
             programs.append(litefs.program)

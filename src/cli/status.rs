@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::output::{json, print};
 use super::target::Target;
-use super::{Failure, block_on, views, watch};
+use super::{Exit, Failure, block_on, views, watch};
 use litefs_py_base::engine::{DatabaseStatus, Status};
 
 const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,6 +20,9 @@ pub struct Args {
     /// is not a terminal, print one line each second.
     #[arg(long)]
     watch: bool,
+    /// Fail unless the node has mounted, so that programs can read its databases. That needs no quorum.
+    #[arg(long, conflicts_with = "watch")]
+    serving: bool,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -32,6 +35,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 pub async fn report(args: &Args) -> Result<String, Failure> {
     let client = args.target.client().await?;
     let status: Status = client.get("/cluster").await?;
+    if args.serving && !status.serving {
+        let reasons = status.not_ready.iter().flat_map(|reason| ["; ", reason]).collect::<String>();
+        let message = format!("{} does not serve its databases{reasons}", status.name);
+        return Err(Failure::new(Exit::Unavailable, message));
+    }
     if args.json {
         return json(&status);
     }

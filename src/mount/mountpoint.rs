@@ -59,7 +59,7 @@ pub enum MountError {
     NoDevice { source: io::Error },
     #[error(
         "cannot mount on {path:?}: {source}; a user other than root needs fusermount3, and \
-         user_allow_other in /etc/fuse.conf"
+         user_allow_other in /etc/fuse.conf; litefs-py doctor also checks AppArmor"
     )]
     Mount { path: PathBuf, source: io::Error },
     #[error("cannot unmount {path:?}: {source}")]

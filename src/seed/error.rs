@@ -3,6 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::seed::SEED_BYTES_MAX;
+use litefs_py_base::report::size;
+
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
     #[error("cannot {what} {}: {source}", path.display())]
@@ -15,6 +18,11 @@ pub enum SeedError {
         "a later version of litefs-py has made this seed; make it with the version of this machine"
     )]
     LaterVersion,
+    #[error(
+        "the seed is too large: the limit is {}; leave large files out of it",
+        size(SEED_BYTES_MAX)
+    )]
+    TooLarge,
     /// The user has to change the description, a file that it names, or the machine.
     #[error("{0}")]
     Input(String),

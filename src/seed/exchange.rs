@@ -100,7 +100,7 @@ async fn ask<T: DeserializeOwned>(
         Ok(answer) => answer,
         Err(error) if error.kind() == io::ErrorKind::Other => Err(error.to_string()),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            Err("it has no valid seed".into())
+            Err("it is still starting, or has no valid seed".into())
         }
         Err(_) => Err(format!("no answer at {}", machine.exchange_address())),
     }

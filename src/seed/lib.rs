@@ -21,7 +21,9 @@ mod project;
 mod seed;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 pub use application::{APPLICATION_KEYS, Application};
 pub use error::SeedError;
 pub use seed::{Machine, Seed};
+pub use warnings::warnings;

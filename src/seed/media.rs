@@ -6,7 +6,6 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
 
 use crate::error::{SeedError, failed};
 use crate::iso;
@@ -23,10 +22,21 @@ pub const SEED_PATH: &str = "/etc/litefs-py/seed";
 /// cloud-init's source `NoCloud` reads a file system with this label.
 const LABEL: &str = "CIDATA";
 
+/// Without it, cloud-init writes a network of its own, which hides the image's and has another DHCP identity.
+const NETWORK_CONFIG: &str = "config: disabled\n";
+
+/// A string of YAML in ASCII. cloud-init rejects a whole file for one control character, also from U+0080 on.
+fn quoted(text: &str) -> String {
+    let escaped = text.chars().map(|character| match character {
+        '"' | '\\' => format!("\\{character}"),
+        ' '..='~' => character.to_string(),
+        _ => format!("\\U{:08x}", u32::from(character)),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
+}
+
 fn user_data(seed: &Seed, encoded: &str) -> String {
-    // A string of JSON is also one of YAML.
-    let keys: String =
-        seed.ssh_keys.iter().map(|key| ["\n  - ", &json!(key).to_string()].concat()).collect();
+    let keys: String = seed.ssh_keys.iter().map(|key| ["\n  - ", &quoted(key)].concat()).collect();
     let keys = if keys.is_empty() { keys } else { format!("ssh_authorized_keys:{keys}\n") };
     format!(
         "#cloud-config\n\
@@ -48,7 +58,12 @@ pub fn write(seed: &Seed, directory: &Path) -> Result<(), SeedError> {
     let (encoded, user_data) = (encoded.as_bytes(), user_data.as_bytes());
     let image = iso::image(
         LABEL,
-        &[(SEED_FILE, encoded), ("meta-data", meta_data.as_bytes()), (USER_DATA_FILE, user_data)],
+        &[
+            (SEED_FILE, encoded),
+            ("meta-data", meta_data.as_bytes()),
+            ("network-config", NETWORK_CONFIG.as_bytes()),
+            (USER_DATA_FILE, user_data),
+        ],
     );
     DirBuilder::new()
         .recursive(true)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -12,11 +13,14 @@ use crate::error::{SeedError, damaged, failed};
 use crate::project::Content;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{self, Config};
-use litefs_py_base::{date, durable};
+use litefs_py_base::{date, durable, text};
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 
 /// Format 2 has a witness. A seed without one keeps format 1, which earlier versions read.
 pub const FORMAT: u32 = 2;
+
+/// The limit for the file. It is above what the largest projects take in Base64.
+pub const SEED_BYTES_MAX: u64 = 32 << 20;
 
 /// Where the files that the backup's settings name are put.
 pub const SECRETS_DIRECTORY: &str = "/etc/litefs-py";
@@ -63,7 +67,25 @@ pub struct Machine {
     pub(crate) mac: Option<String>,
 }
 
+/// The address as a number, and its width.
+pub(crate) fn address_bits(ip: IpAddr) -> (u128, u8) {
+    match ip {
+        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
+        IpAddr::V6(ip) => (ip.to_bits(), 128),
+    }
+}
+
 impl Machine {
+    /// Only the network of a machine with `mac` is known.
+    pub(crate) fn is_outside_network(&self, address: IpAddr) -> bool {
+        let (Ok(ip), Some(prefix), Some(_)) = (self.host.parse(), self.prefix, &self.mac) else {
+            return false;
+        };
+        let (own, width) = address_bits(ip);
+        let (other, other_width) = address_bits(address);
+        width != other_width || (own ^ other) >> (width - prefix) != 0
+    }
+
     pub fn mesh_address(&self) -> String {
         self.address(self.port)
     }
@@ -84,7 +106,18 @@ impl Machine {
 
 impl Seed {
     pub fn encode(&self) -> Result<String, SeedError> {
-        Ok(serde_json::to_string_pretty(self).map_err(damaged)? + "\n")
+        let text = serde_json::to_string_pretty(self).map_err(damaged)? + "\n";
+        if text.len() as u64 > SEED_BYTES_MAX { Err(SeedError::TooLarge) } else { Ok(text) }
+    }
+
+    /// Reads no more than the limit, and accepts the encodings that editors save.
+    pub fn read(file: impl Read, path: &Path) -> Result<Self, SeedError> {
+        let mut bytes = Vec::new();
+        file.take(SEED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed("read", path))?;
+        if bytes.len() as u64 > SEED_BYTES_MAX {
+            return Err(SeedError::TooLarge);
+        }
+        Self::decode(&text::decode(&bytes).map_err(damaged)?)
     }
 
     pub fn decode(text: &str) -> Result<Self, SeedError> {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::exchange::{self, Host, State, Step};
-use crate::{Machine, Seed, SeedError, description, machine};
+use crate::seed::SEED_BYTES_MAX;
+use crate::{Machine, Seed, SeedError, description, machine, warnings};
 use litefs_py_mesh::SharedIdentity;
 
 const KEY: &str =
@@ -194,7 +195,34 @@ fn a_project_that_no_machine_could_add_is_refused() {
     }
 }
 
-/// Every release must read the seeds of all earlier ones. The fixture's key belongs to no cluster, and has expired.
+#[test]
+fn a_seed_above_the_limit_is_refused_as_too_large() {
+    let endless = std::io::repeat(b' ');
+    assert!(matches!(Seed::read(endless, Path::new("seed")), Err(SeedError::TooLarge)));
+    let mut seed = with("").unwrap();
+    let text = seed.encode().unwrap();
+    assert_eq!(Seed::read(text.as_bytes(), Path::new("seed")).unwrap().cluster, "home");
+    seed.settings = " ".repeat(SEED_BYTES_MAX as usize);
+    assert!(matches!(seed.encode(), Err(SeedError::TooLarge)));
+}
+
+#[test]
+fn only_real_doubts_are_warned_of() {
+    let warned = |machines: usize, more: &str| {
+        let mut seed = with(&format!("ssh_keys: ['{KEY}']\n{more}")).unwrap();
+        seed.machines.truncate(machines);
+        warnings(&seed).join("; ")
+    };
+    let token = format!("lfsw1.{}.{}", "a".repeat(64), "b".repeat(32));
+    assert_eq!(warned(2, &format!("witness: {{address: pi.lan, token: {token}}}")), "");
+    assert!(warned(2, "").starts_with("with two machines and no witness"));
+    let floating =
+        |address| format!("applications:\n  web: {{command: [web], address: {address}}}");
+    assert_eq!(warned(3, &floating("10.0.0.50")), "");
+    assert_eq!(warned(3, &floating("10.0.1.50")), "the address of web is not in the network of n2");
+    assert!(warned(3, "backup: {url: 'file:///mnt/nas'}").starts_with("a seed mounts nothing"));
+}
+
 #[test]
 fn only_a_seed_with_a_witness_has_format_2() {
     let token = format!("lfsw1.{}.{}", "a".repeat(64), "b".repeat(32));
@@ -208,6 +236,7 @@ fn only_a_seed_with_a_witness_has_format_2() {
     assert!(witness("pi.lan", &token[..80]).err().unwrap().starts_with("line 8,"));
 }
 
+/// Every release must read the seeds of all earlier ones. The fixture's key belongs to no cluster, and has expired.
 #[test]
 fn the_format_of_version_1_is_unchanged() {
     let stored = include_str!("../../tests/fixtures/seed-v1/litefs-py.seed");

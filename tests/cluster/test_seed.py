@@ -48,6 +48,19 @@ def test_the_three_files_have_the_same_seed_and_are_private(home, encoding):
     found = run("/sbin/blkid", "--probe", "--output", "export", image).stdout.split()
     assert {"LABEL=CIDATA", "TYPE=iso9660"} <= set(found)
     assert user_data.read_bytes() in image.read_bytes()
+    assert (
+        b"NETWORK-CONFIG.;1" in image.read_bytes() and b"config: disabled\n" in image.read_bytes()
+    )
+
+
+def test_any_comment_of_a_key_reaches_cloud_init(home):
+    """The first characters are what a wrongly decoded "Ü" becomes."""
+    description = yaml.safe_load(CLUSTER)
+    description["ssh_keys"][0] += ' \xc3\x9c "\\ \U0001f511'
+    (home / "cluster.yml").write_text(yaml.safe_dump(description))
+    make_seed(home)
+    cloud_config = yaml.safe_load((home / "seed/user-data").read_text())
+    assert cloud_config["ssh_authorized_keys"] == description["ssh_keys"]
 
 
 def test_the_other_examples_of_the_page_are_valid(home):

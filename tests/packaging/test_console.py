@@ -18,6 +18,7 @@ PROGRAMS = {
         *eno2*) echo eno2 UP 10.0.0.50/32 10.0.0.2/24 ;;
     esac""",
 }
+CLEAR_SCREEN = r"\e[H\e[J"
 STATUS = """\
 cluster home, node n2: follower, term 3, quorum ok (12 ms ago), applied 9 of 9, lag 0 ms, up 5s
 
@@ -49,6 +50,8 @@ def console(tmp_path):
         }
         subprocess.run([CONSOLE], cwd=tmp_path, env=environment, check=True, start_new_session=True)
         text = (tmp_path / "litefs-py.issue").read_text()
+        assert text.startswith(CLEAR_SCREEN)
+        text = text.removeprefix(CLEAR_SCREEN)
         assert len(text.splitlines()) <= 19 and max(map(len, text.splitlines())) < 80, text
         return text
 
@@ -88,6 +91,14 @@ def test_what_is_unknown_is_not_shown_as_fine(console, status):
     console(status=STATUS)
     text = console(status=status)
     assert "unknown" in text.lower() and "running" not in text
+
+
+def test_a_node_that_is_starting_is_no_alarm_unless_it_has_failed_before(console):
+    starting = "litefs-py: the node is starting\n"
+    assert starting in console(status="No such file or directory", NRestarts="0", SubState="start")
+    assert starting in console(SubState="dead", Job="17")
+    assert "UNKNOWN" in console(SubState="dead", Job="")
+    assert "UNKNOWN" in console(SubState="start", NRestarts="1")
 
 
 def test_a_run_that_systemd_ends_leaves_no_old_verdict(console):

@@ -3,6 +3,7 @@ machine."""
 
 import hashlib
 import os
+import re
 import subprocess
 import sys
 
@@ -29,6 +30,7 @@ FILES = {
     "/usr/lib/sysusers.d/litefs-py.conf": "-rw-r--r--",
     "/usr/lib/litefs-py/litefs": "-rwxr-xr-x",
     "/usr/lib/litefs-py/native.so": "-rw-r--r--",
+    "/usr/share/litefs-py/apparmor-fusermount3": "-rw-r--r--",
     "/usr/share/litefs-py/exec.conf": "-rw-r--r--",
     "/usr/share/bash-completion/completions/litefs-py": "-rw-r--r--",
     "/usr/share/zsh/vendor-completions/_litefs-py": "-rw-r--r--",
@@ -71,6 +73,18 @@ def test_the_package_has_the_expected_files(package, measured):
     ):
         assert f"/usr/share/doc/litefs-py/{page}" in found
     measured(f"Debian package: {package.stat().st_size / 1e6:.1f} MB")
+
+
+def test_the_licences_cover_each_crate_in_the_program(package, tmp_path):
+    run("dpkg-deb", "--extract", package, tmp_path)
+    text = (tmp_path / "usr/share/doc/litefs-py/litefs-py-licenses.txt").read_text()
+    options = ["--edges=normal,no-proc-macro", "--prefix=none", "--package=litefs-py"]
+    target = "--target=x86_64-unknown-linux-musl"
+    tree = run("cargo", "tree", "--locked", target, *options, cwd=ROOT, deadline=300).stdout
+    # Our own crates have their path after the version.
+    crates = set(re.findall(r"^(\S+) v(\S+)$", tree, re.MULTILINE))
+    assert {"openraft", "ring", "mimalloc"} <= {name for name, _ in crates}
+    assert [crate for crate in crates if "\n{} {} (".format(*crate) not in text] == []
 
 
 def test_the_package_has_the_expected_control_fields(package):

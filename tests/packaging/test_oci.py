@@ -114,15 +114,18 @@ class Ran:
             pending += map(int, children)
         return found[0] if found else None
 
-    def healthy(self):
-        """Runs the health check inside the container, as a container engine does."""
+    def succeeds(self, *command):
         pid = self.first()
         if pid is None:
             return False
+        inside = ["nsenter", "--target", pid, "--mount", "--pid", "--root"]
+        return run(*inside, *command, check=False).returncode == 0
+
+    def healthy(self):
+        """Runs the health check inside the container, as a container engine does."""
         test = self.unpacked.config["config"]["Healthcheck"]["Test"]
         assert test[0] == "CMD"
-        inside = ["nsenter", "--target", pid, "--mount", "--pid", "--root"]
-        return run(*inside, *test[1:], check=False).returncode == 0
+        return self.succeeds(*test[1:])
 
     def ends(self, how):
         os.kill(self.first(), how)
@@ -234,20 +237,28 @@ def test_a_container_runs_litefs(ran):
     config.write_text(config.read_text() + "engine: litefs\n")
 
     def writes():
-        """The health check passes before LiteFS has mounted and has become the primary."""
-        if not (ran.healthy() and os.path.exists(ran.mount / ".lag")):
-            return False
+        """LiteFS becomes the primary a moment after it has mounted."""
         statements = "create table if not exists t(a); insert into t values (1)"
         return run("sqlite3", ran.mount / "app.db", statements, check=False).returncode == 0
 
     for number, how in enumerate((signal.SIGKILL, signal.SIGTERM), 1):
         ran.start()
-        wait_for(writes, 30, "a write through LiteFS")
+        wait_for(ran.healthy, 30, "the health check")
         assert run("findmnt", "-no", "SOURCE", ran.mount).stdout.split()[-1] == "litefs"
+        wait_for(writes, 30, "a write through LiteFS")
         assert sql(ran, "select count(*) from t") == str(number)
         code = ran.ends(how)
     assert code == 0, ran.log()
     assert "fuse" not in run("findmnt", "-no", "FSTYPE", ran.mount, check=False).stdout
+
+
+def test_a_container_whose_litefs_cannot_mount_is_not_healthy(ran):
+    config = set_up(ran).etc / "config.yml"
+    config.write_text(config.read_text() + "engine: litefs\n")
+    (ran.root / "usr/bin/fusermount3").unlink()
+    ran.start()
+    wait_for(lambda: ran.succeeds("/usr/bin/litefs-py", "status"), 30, "the node's API")
+    assert not ran.healthy()
 
 
 def test_a_container_without_a_configuration_says_what_to_do(ran):

@@ -82,7 +82,7 @@ def test_the_packages_declare_their_architecture(machine):
 
 
 def test_all_downloads_have_the_same_programs_and_licences(unpacked):
-    for name in ("litefs-py", "litefs", "LiteFS-licenses.txt"):
+    for name in ("litefs-py", "litefs", "LiteFS-licenses.txt", "litefs-py-licenses.txt"):
         assert len({files[name].read_bytes() for files in unpacked.values()}) == 1, name
     for kind, files in unpacked.items():
         assert all(files[name].stat().st_mode & 0o001 for name in ("litefs-py", "litefs")), kind
@@ -118,7 +118,7 @@ def test_the_licences_cover_each_module_in_litefs(unpacked):
 def test_the_sdist_can_build_litefs():
     with tarfile.open(FOLDER / f"litefs_py-{common.version()}.tar.gz") as tar:
         names = {name.partition("/")[2] for name in tar.getnames()}
-    assert {"build_litefs.py", "rust/Cargo.lock"} <= names
+    assert {"build_litefs.py", "crate_licenses.py", "rust/Cargo.lock"} <= names
 
 
 def test_the_disk_image_is_sound():

@@ -79,7 +79,7 @@ for name, description in (("expired", "brief"), ("seed", "cluster"), ("later", "
 with subtest("nothing is founded until all machines are there"):
     give(n3)
     give(n1)
-    until_status(n1, "waiting for n2 (it has no valid seed)")
+    until_status(n1, "waiting for n2 (it is still starting, or has no valid seed)")
     give(n2, "expired")
     until_status(n2, "the seed expired")
     give(n2, "later")
@@ -124,7 +124,7 @@ with subtest("the founder is reinstalled, and founds nothing while the others ar
         node.succeed("rm /etc/litefs-py/seed")
         node.wait_until_fails("systemctl is-active litefs-py-seed", timeout=60)
     give(n1)
-    until_status(n1, "waiting for n2 (it has no valid seed) and n3")
+    until_status(n1, "waiting for n2 (it is still starting, or has no valid seed) and n3")
     n1.fail("test -e /etc/litefs-py/config.yml")
 
 with subtest("a new seed on one member lets it replace its old self"):

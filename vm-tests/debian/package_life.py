@@ -20,6 +20,7 @@ mmap.mmap(-1, 4096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
 os.setgroups([]); os.setgid(65534); os.setuid(65534)
 """
 DROP_IN = "/etc/systemd/system/litefs-py.service.d"
+LOCAL_RULES = "/etc/apparmor.d/local/fusermount3"
 
 
 def application_goes_on(command):
@@ -157,11 +158,19 @@ with subtest("disabled stays disabled"):
     n1.succeed("systemctl enable --now litefs-py", timeout=60)
     ready(n1)
 
+with subtest("AppArmor's local rules for fusermount3 include the package's, once"):
+    n1.succeed("mkdir -p /etc/apparmor.d/local", f"printf '# mine' > {LOCAL_RULES}")
+    n1.succeed(INSTALL, INSTALL, timeout=60)
+    ready(n1)
+    rules = "/usr/share/litefs-py/apparmor-fusermount3"
+    t.assertEqual(n1.succeed(f"cat {LOCAL_RULES}"), f'# mine\ninclude if exists "{rules}"\n')
+
 with subtest("removed: stopped and unmounted, databases and configuration stay"):
     n1.succeed("dpkg --remove litefs-py", timeout=60)
     n1.fail("pgrep -x litefs-py")
     n1.fail("grep -q ' /litefs fuse' /proc/mounts")
     n1.succeed("test -s /etc/litefs-py/config.yml", "test -d /var/lib/litefs-py/dbs")
+    t.assertEqual(n1.succeed(f"cat {LOCAL_RULES}"), "# mine\n")
 
 with subtest("installed again: it goes on"):
     n1.succeed(INSTALL, "systemctl start litefs-py", timeout=60)

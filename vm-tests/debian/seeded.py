@@ -144,7 +144,13 @@ with subtest("the seed's key opens each machine, which is complete and has room"
         node.wait_until_succeeds("! systemctl --failed --no-legend | grep .", timeout=300)
         t.assertGreater(int(node.succeed("df --output=avail -m / | tail -n 1")), 7500)
         node.fail("grep -rsF 169.254.169.254 /var/log/cloud-init.log")
-        screen = node.succeed("cat /etc/issue /etc/issue.d/*").splitlines()
+        t.assertEqual(
+            node.succeed("awk -F: '$7 ~ /sh$/ { print $1 }' /etc/passwd").split(), ["root"]
+        )
+        node.fail("ls /etc/systemd/network/*cloud-init*")
+        node.succeed("test -x /sbin/mount.nfs", "test -x /sbin/mount.cifs")
+        node.succeed("nft list chain inet filter output | grep 'skuid != 0 jump metadata'")
+        screen = node.succeed("cat /etc/issue.d/*").replace(r"\e[H\e[J", "").splitlines()
         node.log("\n".join([node.succeed("systemd-analyze; lsblk -dno NAME,TRAN"), *screen]))
         t.assertLess(len(screen), 24)
         t.assertLess(max(map(len, screen)), 80)

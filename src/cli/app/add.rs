@@ -213,6 +213,8 @@ fn adopt(
     let definition = while_showing("storing the definition", || {
         adoption.complete(&cluster.store(), definition)
     })?;
+    // A definition that is too large is refused before anything is stopped.
+    cluster.store().encode(&definition)?;
     if !adoption.is_plain() {
         tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
     }

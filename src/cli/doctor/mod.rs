@@ -17,6 +17,7 @@ use litefs_py_base::config::{Config, ConfigView};
 use litefs_py_base::engine::{MemberStatus, Status};
 use litefs_py_base::report::doctor::{Check, State};
 
+mod confinement;
 mod disk;
 mod identity;
 mod mount_point;
@@ -125,6 +126,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
         system::clock(),
         mount_point::inspect(config, node.is_some()),
     ]);
+    checks.extend(confinement::inspect(config));
     checks.extend(mount_point::set_aside(config));
     checks.extend(disk::inspect(&config.data_dir));
     if missing.is_none() {

@@ -2,7 +2,6 @@
 //! reports each obstacle as its status, and goes on trying.
 
 use std::fs::File;
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,16 +20,14 @@ use crate::target::Target;
 use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
 use litefs_py_base::engine::{MemberRole, Status};
 use litefs_py_base::members::Told;
-use litefs_py_base::text;
 use litefs_py_guard::{systemctl, tool};
 use litefs_py_seed::exchange::{self, Host, State, Step};
 use litefs_py_seed::media::SEED_PATH;
-use litefs_py_seed::{Machine, Seed, machine};
+use litefs_py_seed::{Machine, Seed, SeedError, machine};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A registry limits how often an image may be asked for, and a cluster how many tokens it has.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
-const SEED_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -70,17 +67,17 @@ fn version_of(file: &Path) -> Option<(u64, u64, i64, i64)> {
 }
 
 fn read(path: &Path) -> Result<Seed, Failure> {
-    let (unreadable, mut bytes) = (|error| file_failure("read", path, &error), Vec::new());
+    let unreadable = |error| file_failure("read", path, &error);
     let file = File::open(path).map_err(unreadable)?;
     if file.metadata().map_err(unreadable)?.mode() & 0o007 != 0 {
         let why =
             format!("others can read {}, which lets a machine join: chmod 600 it", path.display());
         return Err(Failure::new(Exit::NoPermission, why));
     }
-    file.take(SEED_BYTES_MAX).read_to_end(&mut bytes).map_err(unreadable)?;
-    let seed = text::decode(&bytes).map_err(|it| it.to_string());
-    let seed = seed.and_then(|text| Seed::decode(&text).map_err(|it| it.to_string()));
-    seed.map_err(|why| Failure::new(Exit::Data, format!("{}: {why}", path.display())))
+    Seed::read(file, path).map_err(|why| match why {
+        SeedError::File { .. } => why.into(),
+        _ => Failure::new(Exit::Data, format!("{}: {why}", path.display())),
+    })
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {

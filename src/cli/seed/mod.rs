@@ -10,7 +10,7 @@ use crate::config_file::{config_failure, read_file};
 use crate::output::{print, tell};
 use crate::{Exit, Failure};
 use litefs_py_seed::media::{self, IMAGE_FILE, SEED_FILE, SEED_PATH, USER_DATA_FILE};
-use litefs_py_seed::{SeedError, description};
+use litefs_py_seed::{SeedError, description, warnings};
 
 pub use apply::{Args as ApplyArgs, run as apply};
 
@@ -34,11 +34,8 @@ pub fn run(Args { file, output }: &Args) -> Result<(), Failure> {
     let seed = description::read(&read_file(file)?, file, &seeded::check)
         .map_err(|error| config_failure(file, &error))?;
     media::write(&seed, output)?;
-    if seed.machines.len() < 3 {
-        tell("warning: with two machines, writes stop when either of them fails");
-    }
-    if seed.ssh_keys.is_empty() {
-        tell("warning: without ssh_keys, nobody can log in to a machine that boots an image");
+    for warning in warnings(&seed) {
+        tell(&format!("warning: {warning}"));
     }
     for (name, application) in &seed.applications {
         if let names @ [_, ..] = &application.project_names()[..] {

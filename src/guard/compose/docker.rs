@@ -29,6 +29,25 @@ struct Info {
     cgroup_driver: String,
     cgroup_version: Option<String>,
     security_options: Option<Vec<String>>,
+    docker_root_dir: Option<PathBuf>,
+}
+
+impl Info {
+    /// Fails if a guard cannot run a project on this engine, or cannot kill its containers.
+    fn check(&self) -> Result<(), GuardError> {
+        if self.security_options.iter().flatten().any(|one| one.contains("name=rootless")) {
+            return Err(unsupported("this one is rootless"));
+        }
+        if self.docker_root_dir.as_ref().is_some_and(|root| root.starts_with("/var/snap")) {
+            return Err(unsupported(
+                "this one is a snap, which can read only home directories; install the package docker.io or docker-ce",
+            ));
+        }
+        if self.cgroup_version.as_deref() != Some("2") {
+            return Err(unsupported("boot with systemd.unified_cgroup_hierarchy=1"));
+        }
+        Ok(())
+    }
 }
 
 fn unsupported(why: &str) -> GuardError {
@@ -49,15 +68,10 @@ impl Docker {
         Ok(Self { socket: socket.into() })
     }
 
-    /// Whether the engine's cgroup driver is systemd. Fails if a guard cannot kill the engine's containers.
+    /// Whether the engine's cgroup driver is systemd. Fails if a guard cannot use the engine.
     pub async fn has_systemd_driver(&self) -> Result<bool, GuardError> {
         let info: Info = self.get("/info").await?.ok_or_else(|| unsupported("this is not one"))?;
-        if info.security_options.iter().flatten().any(|one| one.contains("name=rootless")) {
-            return Err(unsupported("this one is rootless"));
-        }
-        if info.cgroup_version.as_deref() != Some("2") {
-            return Err(unsupported("boot with systemd.unified_cgroup_hierarchy=1"));
-        }
+        info.check()?;
         Ok(info.cgroup_driver == "systemd")
     }
 
@@ -101,5 +115,23 @@ impl Docker {
             Err(_) => format!("Docker does not answer within {ANSWER_TIMEOUT:?}"),
         };
         Err(GuardError::Obstacle(why))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_snap_of_docker_is_refused() {
+        let check = |root: &str| {
+            let info =
+                json!({"CgroupDriver": "systemd", "CgroupVersion": "2", "DockerRootDir": root});
+            serde_json::from_value::<Info>(info).unwrap().check().map_err(|why| why.to_string())
+        };
+        assert_eq!(check("/var/lib/docker"), Ok(()));
+        assert!(check("/var/snap/docker/common/var-lib-docker").unwrap_err().contains("a snap"));
     }
 }

@@ -56,8 +56,10 @@ impl Project {
         files: &[PathBuf],
         original_file: Option<&Path>,
     ) -> Result<(Self, Model, Layout), GuardError> {
-        let (model, docker) = (Model::read(files).await?, Docker::find().await?);
+        // An engine that is refused may not even be able to read the files.
+        let docker = Docker::find().await?;
         let cgroup = Cgroup::new(&settings.name, docker.has_systemd_driver().await?);
+        let model = Model::read(files).await?;
         let running = model.services().filter(|(name, _)| model.replicas(name) > 0);
         let names = running.map(|(name, _)| (name.clone(), model.image(name))).collect();
         let found = images::find_all(&docker, &names).await?;

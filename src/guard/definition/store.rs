@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Definition, failed, remove_tree};
 use crate::error::GuardError;
+use litefs_py_base::report::size;
 use litefs_py_base::{hex, unhex};
 
 const DIRECTORY: &str = ".litefs-py-apps";
@@ -44,6 +45,17 @@ fn create_private(path: &Path) -> io::Result<File> {
     // An interrupted run may have left it.
     let _ = fs::remove_file(path);
     File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+fn check_size(definition_bytes: u64) -> Result<(), GuardError> {
+    if definition_bytes <= DEFINITION_BYTES_MAX {
+        return Ok(());
+    }
+    Err(GuardError::Input(format!(
+        "the definition is too large: with its files it has {}, and the limit is {}; put large files into the image or the data",
+        size(definition_bytes),
+        size(DEFINITION_BYTES_MAX)
+    )))
 }
 
 impl Store {
@@ -94,12 +106,23 @@ impl Store {
         Ok(file)
     }
 
+    /// Fails for a definition that is too large.
+    pub fn encode(&self, definition: &Definition) -> Result<Vec<u8>, GuardError> {
+        let bytes = serde_json::to_vec(definition)
+            .map_err(|error| failed("write to", &self.directory)(error.into()))?;
+        check_size(bytes.len() as u64)?;
+        Ok(bytes)
+    }
+
     pub fn write(&self, definition: &Definition) -> Result<String, GuardError> {
-        let bytes = serde_json::to_vec(definition);
-        self.put(&mut &bytes.map_err(|it| failed("write to", &self.directory)(it.into()))?[..])
+        self.put(&mut &self.encode(definition)?[..])
     }
 
     pub fn read(&self, id: &str) -> Result<Definition, GuardError> {
+        // Version 0.3.0 stored definitions of any size.
+        if let Ok(metadata) = self.directory.join(id).metadata() {
+            check_size(metadata.len())?;
+        }
         let mut bytes = Vec::new();
         self.get(id, DEFINITION_BYTES_MAX, &mut bytes)?;
         Definition::decode(&bytes).map_err(failed("read", &self.directory.join(id)))
@@ -160,6 +183,18 @@ mod tests {
         assert!(store.read(&id).unwrap_err().to_string().contains("has been changed"));
         assert!(store.open(&id, mount.path()).is_err());
         assert!(matches!(store.read("../../etc/passwd"), Err(GuardError::Input(_))));
+    }
+
+    #[test]
+    fn a_definition_above_the_limit_is_refused_as_too_large() {
+        let mount = tempfile::tempdir().unwrap();
+        let store = Store::new(mount.path(), "web");
+        let large = definition(&"a".repeat(DEFINITION_BYTES_MAX as usize));
+        assert!(store.write(&large).unwrap_err().to_string().contains("too large"));
+        let id = store.write(&definition("web")).unwrap();
+        let file = File::options().write(true).open(store.directory.join(&id)).unwrap();
+        file.set_len(DEFINITION_BYTES_MAX + 1).unwrap();
+        assert!(store.read(&id).unwrap_err().to_string().contains("too large"));
     }
 
     #[test]

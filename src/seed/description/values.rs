@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::seed::Machine;
+use crate::seed::{Machine, address_bits};
 use litefs_py_base::config::{self, Reach, parse_duration};
 use litefs_py_base::text;
 
@@ -53,25 +53,9 @@ pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
     }
 }
 
-/// The address as a number, and its width.
-fn address_bits(ip: IpAddr) -> (u128, u8) {
-    match ip {
-        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
-        IpAddr::V6(ip) => (ip.to_bits(), 128),
-    }
-}
-
 pub fn check_gateway(gateway: IpAddr, machines: &[Machine]) -> Result<(), String> {
     let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    let is_elsewhere = |machine: &&Machine| {
-        let (Ok(ip), Some(prefix), Some(_)) = (machine.host.parse(), machine.prefix, &machine.mac)
-        else {
-            return false;
-        };
-        let ((own, width), (other, other_width)) = (address_bits(ip), address_bits(gateway));
-        !is_link_local && (width != other_width || (own ^ other) >> (width - prefix) != 0)
-    };
-    let outside = machines.iter().find(is_elsewhere);
+    let outside = machines.iter().find(|it| !is_link_local && it.is_outside_network(gateway));
     outside.map_or(Ok(()), |machine| {
         Err(format!("{gateway} is not in the network of {}", machine.name))
     })

@@ -84,6 +84,7 @@ def test_the_wheel(wheel, program, fresh, tmp_path):
     assert any(name.endswith(".data/scripts/litefs-py") for name in names)
     assert "litefs_py/py.typed" in names
     assert any(name.endswith("/LiteFS-licenses.txt") for name in names)
+    assert any(name.endswith("/litefs-py-licenses.txt") for name in names)
     assert wheel.name.endswith(MANY.format(HERE)) is not wants_libraries(program)
     assert "linux_" in wheel.name
     installed = fresh / "bin/litefs-py"

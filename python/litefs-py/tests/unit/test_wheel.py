@@ -61,11 +61,13 @@ def build(tmp_path, monkeypatch):
     # A copy has no LiteFS from an earlier build.
     package = tmp_path / "python/litefs-py"
     (package / "src/litefs_py").mkdir(parents=True)
-    for name in ("pyproject.toml", "README.md", "LICENSE", "hatch_build.py", "build_litefs.py"):
+    scripts = ("hatch_build.py", "build_litefs.py", "crate_licenses.py")
+    for name in ("pyproject.toml", "README.md", "LICENSE", *scripts):
         (package / name).write_bytes((Path(__file__).parents[2] / name).read_bytes())
     (tmp_path / "program").write_bytes(elf(183, [1]))
     monkeypatch.setenv("LITEFS_PY_BINARY", str(tmp_path / "program"))
     monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("LITEFS_PY_LICENSES", raising=False)
     monkeypatch.delenv("LITEFS_PY_LITEFS", raising=False)
     monkeypatch.delenv("LITEFS_PY_LITEFS_LICENSES", raising=False)
 
@@ -95,6 +97,13 @@ def test_without_go_the_wheel_is_built_and_says_what_it_lacks(build, capsys):
     said = capsys.readouterr().err
     assert "LiteFS is left out" in said
     assert "there is no Go" in said
+    assert "the licences of the crates are left out: there is no cargo" in said
+
+
+def test_the_wheel_takes_the_ready_licences_of_the_crates(build, tmp_path):
+    (tmp_path / "text").write_text("MIT")
+    files = build(LITEFS_PY_LICENSES=tmp_path / "text")
+    assert files["extra_metadata/litefs-py-licenses.txt"] == b"MIT"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,31 @@
+//! Finds what a description may say, but what is probably not what its author wants.
+
+use std::net::IpAddr;
+
+use crate::seed::{Machine, Seed};
+
+pub fn warnings(seed: &Seed) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if seed.machines.len() < 3 && seed.witness.is_none() {
+        warnings.push("with two machines and no witness, writes stop when either fails".to_owned());
+    }
+    if seed.ssh_keys.is_empty() {
+        warnings.push(
+            "without ssh_keys, nobody can log in to a machine that boots an image".to_owned(),
+        );
+    }
+    let targets = seed.settings().map(|settings| settings.backup.targets).unwrap_or_default();
+    for target in targets.iter().filter(|target| target.url.starts_with("file:")) {
+        warnings.push(format!("a seed mounts nothing, so mount {} on each machine", target.url));
+    }
+    for (name, application) in &seed.applications {
+        let address = application.options.get("address").and_then(|values| values.first());
+        // An address with a prefix brings its own network, and does not parse here.
+        let Some(address) = address.and_then(|text| text.parse::<IpAddr>().ok()) else { continue };
+        let outside = seed.machines.iter().find(|machine| machine.is_outside_network(address));
+        if let Some(Machine { name: machine, .. }) = outside {
+            warnings.push(format!("the address of {name} is not in the network of {machine}"));
+        }
+    }
+    warnings
+}
