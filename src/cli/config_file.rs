@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
+use serde_json::Value;
+
 use super::{Exit, Failure};
-use litefs_py_base::config::{Config, ConfigError, parse};
+use litefs_py_base::config::{Config, ConfigError, parse, parse_yaml};
 use litefs_py_base::text;
 
 /// Where the configuration is by default.
@@ -12,9 +14,51 @@ pub const CONFIG_PATH: &str = "/etc/litefs-py/config.yml";
 /// At most this many bytes of a file are read.
 const FILE_BYTES_MAX: u64 = 2 << 20;
 
-/// Reads and checks a configuration file.
+/// Reads and checks a configuration file. The settings in `config.override.yml` beside a `config.yml` take precedence.
 pub fn load_config(path: &Path) -> Result<Config, Failure> {
-    let text = read_file(path).map_err(|Failure { exit, message }| {
+    let overrides = path.with_extension("override.yml");
+    // A link to a missing file is an error, because the node would otherwise run with other settings.
+    if overrides.symlink_metadata().is_err() {
+        return load_own_config(path);
+    }
+    let own: Config =
+        parse_yaml(&read_config(path)?).map_err(|error| config_failure(path, &error))?;
+    let mut whole = serde_json::to_value(own)
+        .map_err(|error| Failure::new(Exit::Config, format!("{}: {error}", path.display())))?;
+    let settings: Value = parse_yaml(&read_config(&overrides)?)
+        .map_err(|error| config_failure(&overrides, &error))?;
+    // A file with only comments changes nothing.
+    if !settings.is_null() {
+        merge(&mut whole, settings);
+    }
+    parse(&whole.to_string()).map_err(|mut error| {
+        // The places are in neither file.
+        for problem in &mut error.0 {
+            problem.at = None;
+        }
+        config_failure(format!("{} with {}", path.display(), overrides.display()).as_ref(), &error)
+    })
+}
+
+/// Reads and checks a configuration file without the overrides beside it.
+pub fn load_own_config(path: &Path) -> Result<Config, Failure> {
+    parse(&read_config(path)?).map_err(|error| config_failure(path, &error))
+}
+
+/// Sections are merged by key. Any other value, including a list, is replaced.
+fn merge(whole: &mut Value, settings: Value) {
+    match (whole, settings) {
+        (Value::Object(whole), Value::Object(settings)) => {
+            for (key, value) in settings {
+                merge(whole.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (whole, settings) => *whole = settings,
+    }
+}
+
+fn read_config(path: &Path) -> Result<String, Failure> {
+    read_file(path).map_err(|Failure { exit, message }| {
         let advice = match exit {
             Exit::NoPermission => "; run this as root, or as the node's user",
             _ if path.is_dir() => "; --config names a file, and --dir the directory of a dev cluster",
@@ -24,8 +68,7 @@ pub fn load_config(path: &Path) -> Result<Config, Failure> {
             _ => "",
         };
         Failure::new(Exit::Config, message + advice)
-    })?;
-    parse(&text).map_err(|error| config_failure(path, &error))
+    })
 }
 
 /// One line for each problem of this file.

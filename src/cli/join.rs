@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use super::backup::new_cluster::RestoreArgs;
-use super::config_file::load_config;
+use super::config_file::load_own_config;
 use super::output::{print, tell};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::clock::{unix_ms, unix_seconds};
@@ -307,7 +307,7 @@ impl Place {
             if !self.replace {
                 return Err(Failure::new(Exit::CannotCreate, self.would_leave()));
             }
-            config = based_on(config, load_config(&self.config)?);
+            config = based_on(config, load_own_config(&self.config)?);
             listen_as(&mut config, &self.address);
         } else {
             if let Some(settings) = &self.settings {
@@ -341,7 +341,7 @@ impl Place {
     /// Says why `--replace` is needed.
     fn would_leave(&self) -> String {
         let path = self.config.display();
-        match load_config(&self.config) {
+        match load_own_config(&self.config) {
             Ok(there) => format!(
                 "{path} is there already: this machine is {} of the cluster {:?}; nothing was changed. \
                  --replace leaves that cluster, keeps the settings, and makes the node a new one",
