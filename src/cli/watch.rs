@@ -144,7 +144,7 @@ mod tests {
         for part in [
             "cluster app, node n1: leader",
             "safety: unknown",
-            "n1    leader  reachable",
+            "n1    leader    reachable",
             "NAME                 POSITION",
             "a-customer-00000.db",
             " more databases",

@@ -22,7 +22,7 @@ ORDER = [
     *("app update", "app", "app remove", "backup", "restore", "export", "import"),
 ]
 # These run until they are interrupted.
-ENDLESS = re.compile(r"--watch|--follow|litefs-py top")
+ENDLESS = re.compile(r"--watch|--follow")
 # vm-tests/applications runs these forms, which need systemd. Here they get as far as the refusal.
 OF_REAL_MACHINES = re.compile(r"--compose|--unit")
 
