@@ -53,7 +53,7 @@ UNPRIVILEGED_TARGETS = ["capture_recorded", "fuzz_corpus", "raft_cluster"]
 # The integration tests that need root or Go. `make verify` builds them with optimisation.
 QUICK_TARGETS = ["write_path", "dev"]
 LONG_TARGETS = ["power_loss", "ltx_go"]
-# The seeds of `make test`. They follow the 200 that the simulation runs by default, in `make verify`.
+# The seeds of `make test`. In `make verify`, the simulation chooses its seeds by the commit.
 FEW_SEEDS = "200..204"
 
 WHAT_VERIFY_ADDS = """
@@ -267,7 +267,7 @@ def test_steps() -> list[Step]:
         *(replace(step, needs=("tools",)) for step in python),
         rust_step("units", "unprivileged", *UNIT_TESTS, slots=2),
         rust_step("rust", "unprivileged", *cargo_targets(UNPRIVILEGED_TARGETS)),
-        simulation_step("--", "--seeds", FEW_SEEDS, "--twice", "0"),
+        simulation_step("--", "--seeds", FEW_SEEDS, "--twice", "1"),
     ]
 
 

@@ -39,7 +39,7 @@ pub struct Work {
 }
 
 /// Set when the applications must not begin anything new.
-pub static QUIET: AtomicU64 = AtomicU64::new(0);
+static QUIET: AtomicU64 = AtomicU64::new(0);
 /// How many applications run on each node.
 static RUNNING: [AtomicU64; NODES] = [const { AtomicU64::new(0) }; NODES];
 /// No two processes, and no two rows, have the same number.
@@ -122,6 +122,18 @@ pub fn is_quiet() -> bool {
     QUIET.load(Ordering::Relaxed) > 0
 }
 
+pub fn become_quiet() {
+    QUIET.store(1, Ordering::Relaxed);
+    threads::wake(QUIET.as_ptr() as usize, usize::MAX);
+}
+
+/// Sleeps, but does not hold up the end of the run.
+pub fn pause(nanos: u64) {
+    if !is_quiet() {
+        threads::wait(QUIET.as_ptr() as usize, Some(machine().now + nanos));
+    }
+}
+
 #[derive(Clone)]
 struct App {
     sim: Arc<Sim>,
@@ -181,7 +193,7 @@ impl From<rusqlite::Error> for Failed {
 }
 
 pub fn chance() -> &'static mut Chance {
-    &mut machine().chance
+    &mut machine().chances.work
 }
 
 impl App {
@@ -210,7 +222,7 @@ impl App {
             // No connection can get exclusive use of a database, or leave WAL mode, while a reader has it open.
             let makes_room = self.sim.work.habits.has_any() && !self.writes;
             let away = if makes_room { 3_000_000_000 } else { 50_000_000 };
-            threads::sleep(1_000_000 + chance().below(away));
+            pause(1_000_000 + chance().below(away));
         }
     }
 
@@ -331,7 +343,7 @@ impl App {
                     }
                 }
             }
-            threads::sleep(chance().below(self.sim.work.pause));
+            pause(chance().below(self.sim.work.pause));
         }
     }
 
@@ -367,7 +379,7 @@ impl App {
                 let mut ledger = self.sim.ledger.lock().unwrap();
                 ledger.fate(name, id, Fate::Acknowledged);
                 ledger.sees(name, node, rows);
-                ledger.made(name, rows, machine().now);
+                ledger.made(node);
                 Ok(())
             }
             Err(error) => {
@@ -426,7 +438,7 @@ impl App {
         let read = self.look(connection);
         let lingers = chance().one_in(6);
         if lingers {
-            threads::sleep(chance().below(2_000_000_000));
+            pause(chance().below(2_000_000_000));
         }
         let again = if lingers && read.is_ok() { Some(self.look(connection)) } else { None };
         let _over = connection.execute_batch("rollback");

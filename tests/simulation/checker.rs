@@ -16,6 +16,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use litefs_py_base::EntryId;
 use litefs_py_logic::cluster::{Command, Effect, Verdict};
+use tracing::info;
 
 use crate::os::symbols::die;
 use crate::os::threads::{NODES, machine};
@@ -46,8 +47,6 @@ struct Entry {
 #[derive(Default)]
 pub struct Ledger {
     pub seed: u64,
-    /// Whether the outcome of each transaction is printed.
-    pub tells: bool,
     entries: BTreeMap<u64, Entry>,
     leaders: BTreeMap<u64, usize>,
     positions: BTreeMap<(String, u64, u64), u64>,
@@ -75,7 +74,8 @@ pub struct Ledger {
     pub aside: u64,
     /// The longest time between two acknowledged transactions in the whole cluster, in nanoseconds.
     pub longest_gap: u64,
-    last_made: Option<u64>,
+    /// When each node last acknowledged a transaction.
+    pub last_made: BTreeMap<usize, u64>,
 }
 
 pub fn hash_of(value: &impl Hash) -> u64 {
@@ -92,12 +92,6 @@ impl Ledger {
     fn broken(&self, promise: &str, why: &str) -> ! {
         let at = machine().now as f64 / 1e9;
         die(&format!("seed {} at {at:.6} s: {promise}: {why}", self.seed), 1)
-    }
-
-    fn tell(&self, what: impl FnOnce() -> String) {
-        if self.tells {
-            crate::say(&format!("{:.6} {}", machine().now as f64 / 1e9, what()));
-        }
     }
 
     pub fn leads(&mut self, node: usize, term: u64) {
@@ -136,7 +130,7 @@ impl Ledger {
 
     /// The leader of a term gives a node the write lock of a database.
     pub fn granted(&mut self, term: u64, name: &str, node: usize, ticket: u64) {
-        self.tell(|| format!("term {term}: {name} to n{node} by {ticket:x}"));
+        info!("term {term}: {name} to n{node} by {ticket:x}");
         // A grant may still be in flight when the node's next request arrives. Tickets rise, and a node holds nothing
         // with a ticket that it has released. The next node may already have the lock.
         if self.done_with.get(&(name.to_owned(), node)).is_some_and(|done| *done >= ticket) {
@@ -162,7 +156,7 @@ impl Ledger {
 
     /// Records a node's message that releases a lock.
     pub fn released(&mut self, term: u64, name: &str, node: usize, ticket: u64) {
-        self.tell(|| format!("term {term}: {name} from n{node} by {ticket:x}"));
+        info!("term {term}: {name} from n{node} by {ticket:x}");
         let done = self.done_with.entry((name.to_owned(), node)).or_default();
         *done = ticket.max(*done);
         let key = (term, name.to_owned());
@@ -250,10 +244,7 @@ impl Ledger {
     /// Records a list that a reader saw. It had to see at least `known` rows.
     pub fn saw(&mut self, node: usize, name: &str, list: &[u64], known: u64) {
         self.reads += 1;
-        self.tell(|| {
-            let tail = &list[list.len().saturating_sub(3)..];
-            format!("{name} n{node} saw {}: {tail:?}", list.len())
-        });
+        info!("{name} n{node} saw {}: {:?}", list.len(), &list[list.len().saturating_sub(3)..]);
         let rows = list.len() as u64;
         machine().note(hash_of(&list) ^ rows);
         if rows < known {
@@ -303,13 +294,15 @@ impl Ledger {
     }
 
     /// Records an acknowledged transaction, and measures the stall before it.
-    pub fn made(&mut self, _name: &str, _rows: u64, now: u64) {
-        self.longest_gap = self.longest_gap.max(now - self.last_made.unwrap_or(now));
-        self.last_made = Some(now);
+    pub fn made(&mut self, node: usize) {
+        let now = machine().now;
+        let before = self.last_made.values().max().copied().unwrap_or(now);
+        self.longest_gap = self.longest_gap.max(now - before);
+        self.last_made.insert(node, now);
     }
 
     pub fn fate(&mut self, name: &str, id: u64, fate: Fate) {
-        self.tell(|| format!("{name} {id} {fate:?}"));
+        info!("{name} {id} {fate:?}");
         machine().note(id ^ ((fate as u64) << 60));
         self.fates.entry(name.to_owned()).or_default().insert(id, fate);
         match fate {

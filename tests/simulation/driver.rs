@@ -1,7 +1,7 @@
 //! Runs many seeds, each in a process of its own.
 
 use std::collections::BTreeMap;
-use std::os::unix::process::CommandExt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
@@ -10,15 +10,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// The seeds of `make verify`.
-const SHORT: std::ops::Range<u64> = 0..200;
+use crate::witness::FIRST_SEED;
 
-const SHORT_WITH_WITNESS: u64 = 16;
-
-/// Further seeds, which once failed.
-const KEPT: [u64; 17] = [
-    213, 228, 230, 280, 349, 951, 1066, 1347, 1391, 2218, 2686, 3771, 5063, 5230, 6926, 7581, 8247,
-];
+/// How many seeds run by default, without and with a witness. The kinds of seed repeat every 30.
+const SEEDS: u64 = 60;
+const SEEDS_WITH_WITNESS: u64 = 8;
 
 /// The real time that one seed may take. In `make verify` it gets only the processor time that other tests leave.
 const LONGEST: Duration = Duration::from_mins(15);
@@ -30,11 +26,11 @@ const MALLOC_TUNABLES: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_thresh
     glibc.malloc.tcache_count=100";
 
 struct Asked {
-    first: u64,
-    end: u64,
+    seeds: Option<Range<u64>>,
     one: Option<u64>,
     verbose: bool,
-    twice: u64,
+    /// How many of the seeds run a second time, to show that they take the same course.
+    twice: usize,
     /// Each seed that passed is written to this file, and is not run again.
     results: Option<PathBuf>,
     /// No new seed is begun after so many minutes.
@@ -52,15 +48,8 @@ enum ArgumentError {
 }
 
 fn asked() -> Result<Asked, ArgumentError> {
-    let mut asked = Asked {
-        first: SHORT.start,
-        end: SHORT.end,
-        one: None,
-        verbose: false,
-        twice: 10,
-        results: None,
-        minutes: 24 * 60,
-    };
+    let mut asked =
+        Asked { seeds: None, one: None, verbose: false, twice: 4, results: None, minutes: 24 * 60 };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or_else(|| ArgumentError::NoValue(argument.clone()));
@@ -70,9 +59,9 @@ fn asked() -> Result<Asked, ArgumentError> {
             "--seeds" => {
                 let range = value()?;
                 let (first, end) = range.split_once("..").ok_or(ArgumentError::NoRange)?;
-                (asked.first, asked.end) = (number(first)?, number(end)?);
+                asked.seeds = Some(number(first)?..number(end)?);
             }
-            "--twice" => asked.twice = number(&value()?)?,
+            "--twice" => asked.twice = value()?.parse()?,
             "--results" => asked.results = Some(PathBuf::from(value()?)),
             "--minutes" => asked.minutes = number(&value()?)?,
             "--verbose" => asked.verbose = true,
@@ -86,14 +75,11 @@ fn asked() -> Result<Asked, ArgumentError> {
 fn base() -> PathBuf {
     let shm = PathBuf::from("/dev/shm");
     let folder = if shm.is_dir() { shm } else { std::env::temp_dir() };
-    // The length of the path changes addresses in memory, and with them a seed's schedule. No pid has more than 7
-    // digits.
-    folder.join(format!("litefs-py-simulation-{:07}", std::process::id()))
+    folder.join(format!("litefs-py-simulation-{}", std::process::id()))
 }
 
 pub fn main() {
-    let same_addresses = crate::os::fix_addresses();
-    let mut asked = match asked() {
+    let asked = match asked() {
         Ok(asked) => asked,
         Err(why) => {
             crate::say(&why.to_string());
@@ -111,28 +97,24 @@ pub fn main() {
         crate::say(&output);
         std::process::exit(i32::from(!good));
     }
-    if !same_addresses && asked.twice > 0 {
-        crate::say(
-            "SKIPPED a seed runs the same way each time: the kernel does not fix addresses here",
-        );
-        asked.twice = 0;
-    }
     many(&asked);
 }
 
 /// Runs one seed in a process of its own. Returns whether it passed, and its output.
+///
+/// A verbose run has the allocator's default settings, so its heap has another layout even if the kernel gives every
+/// process the same addresses.
 fn child(seed: u64, verbose: bool) -> (bool, String) {
     let base = base().join(seed.to_string());
     let _ = std::fs::create_dir_all(&base);
     let Ok(program) = std::env::current_exe() else { return (false, String::new()) };
     let mut command = Command::new(program);
-    // The length of the program's path would move the heap, and so change the schedule.
-    command.arg0("simulation").args(["--seed", &seed.to_string()]);
+    command.args(["--seed", &seed.to_string()]).env("SIMULATION_BASE", &base).stdin(Stdio::null());
     if verbose {
         command.arg("--verbose");
+    } else {
+        command.env("GLIBC_TUNABLES", MALLOC_TUNABLES);
     }
-    command.env("SIMULATION_BASE", &base).env("GLIBC_TUNABLES", MALLOC_TUNABLES);
-    command.stdin(Stdio::null());
     let output = base.with_extension("out");
     let Ok(file) = std::fs::File::create(&output) else { return (false, String::new()) };
     let Ok(errors) = file.try_clone() else { return (false, String::new()) };
@@ -165,7 +147,7 @@ fn child(seed: u64, verbose: bool) -> (bool, String) {
 
 /// The figures that a passing seed has printed.
 fn figures(output: &str) -> Option<Value> {
-    let line = output.lines().find(|line| line.starts_with('{'))?;
+    let line = output.lines().rfind(|line| line.starts_with('{'))?;
     serde_json::from_str(line).ok()
 }
 
@@ -199,15 +181,29 @@ fn total(all: &BTreeMap<u64, Value>) -> Value {
     serde_json::json!({ "total": sums })
 }
 
+/// The seeds that follow from the hash of the commit, so that each commit tries new ones. Outside of Git they begin at 0.
+fn seeds_of_commit() -> Vec<u64> {
+    let git = Command::new("git").args(["rev-parse", "HEAD"]).output();
+    let commit = git.ok().and_then(|git| String::from_utf8(git.stdout).ok()).unwrap_or_default();
+    let number = commit.get(..12).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let first = number.unwrap_or(0) % (FIRST_SEED - SEEDS);
+    let plain = first..first + SEEDS;
+    let with_witness = FIRST_SEED + first..FIRST_SEED + first + SEEDS_WITH_WITNESS;
+    let commit = commit.get(..12).unwrap_or("unknown");
+    crate::say(&format!("commit {commit}: seeds {plain:?} and {with_witness:?}"));
+    // The longest ones come first.
+    with_witness.chain(plain).collect()
+}
+
 fn many(asked: &Asked) {
     let begun = Instant::now();
     let latest = begun + Duration::from_secs(asked.minutes * 60);
     let before = asked.results.as_deref().map(held_before).unwrap_or_default();
-    let mut seeds: Vec<u64> = (asked.first..asked.end).collect();
-    if (asked.first..asked.end) == SHORT {
-        seeds.extend(KEPT);
-        seeds.extend((0..SHORT_WITH_WITNESS).map(|seed| crate::witness::FIRST_SEED + seed));
-    }
+    let seeds = asked.seeds.clone().map_or_else(seeds_of_commit, Iterator::collect);
+    let repeated: Vec<u64> = (0..asked.twice)
+        .filter_map(|part| seeds.get(part * seeds.len() / asked.twice))
+        .copied()
+        .collect();
     let before: BTreeMap<u64, Value> =
         before.into_iter().filter(|(seed, _)| seeds.contains(seed)).collect();
     let known = before.len();
@@ -221,7 +217,7 @@ fn many(asked: &Asked) {
                     let seed = seeds.get(next.fetch_add(1, Ordering::Relaxed)).copied();
                     let Some(seed) = seed.filter(|_| Instant::now() <= latest) else { return };
                     if !held.lock().unwrap().contains_key(&seed) {
-                        one_of_many(asked, seed, &held, &failed);
+                        one_of_many(asked, seed, repeated.contains(&seed), &held, &failed);
                     }
                 }
             });
@@ -229,17 +225,7 @@ fn many(asked: &Asked) {
     });
     let held = std::mem::take(&mut *held.lock().unwrap());
     let mut failed = std::mem::take(&mut *failed.lock().unwrap());
-    let mut passed = held.len();
-    // A seed runs the same way each time.
-    for seed in asked.first..asked.end.min(asked.first + asked.twice) {
-        let Some(first) = held.get(&seed) else { continue };
-        let again = figures(&child(seed, false).1);
-        if again.as_ref().and_then(|again| again.get("trace")) == first.get("trace") {
-            passed += 1;
-        } else {
-            failed.push(format!("seed {seed} ran another way the second time"));
-        }
-    }
+    let passed = held.len();
     let (done, all) = (held.len() + failed.len(), seeds.len());
     if done < all {
         failed.push(format!("{done} of {all} seeds were run; the next run goes on with the rest"));
@@ -264,19 +250,24 @@ fn many(asked: &Asked) {
 fn one_of_many(
     asked: &Asked,
     seed: u64,
+    is_repeated: bool,
     held: &Mutex<BTreeMap<u64, Value>>,
     failed: &Mutex<Vec<String>>,
 ) {
-    let (good, output) = child(seed, false);
-    let figures = figures(&output).filter(|_| good);
-    let Some(figures) = figures else {
-        crate::say(output.trim_end());
-        // Another build, or `--verbose`, would give the seed another schedule.
-        let program = std::env::current_exe().unwrap_or_default();
-        crate::say(&format!("seed {seed} FAILED; once more: {} --seed {seed}", program.display()));
-        failed.lock().unwrap().push(format!("seed {seed}"));
-        return;
+    let fail = |why: &str| {
+        let replay =
+            format!("cargo test --profile=dev --test=simulation -- --seed {seed} --verbose");
+        failed.lock().unwrap().push(format!("seed {seed} {why}; replay it with: {replay}"));
     };
+    let (good, output) = child(seed, false);
+    let Some(figures) = figures(&output).filter(|_| good) else {
+        crate::say(output.trim_end());
+        return fail("FAILED");
+    };
+    // The figures include a hash of every switch of threads, write, entry and transaction.
+    if is_repeated && self::figures(&child(seed, true).1).as_ref() != Some(&figures) {
+        return fail("took another course with other addresses and --verbose");
+    }
     crate::say(output.lines().find(|line| line.starts_with("seed ")).unwrap_or_default());
     let mut held = held.lock().unwrap();
     if let Some(results) = &asked.results {

@@ -86,7 +86,7 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
                 }
             });
             add(if done.is_ok() { &COUNTS.files } else { &COUNTS.errors });
-            threads::sleep(app::chance().below(sim.plan.file_pause_ns));
+            app::pause(app::chance().below(sim.plan.file_pause_ns));
         }
         RUNNING[node].store(false, Ordering::Relaxed);
     });

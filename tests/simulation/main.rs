@@ -1,11 +1,11 @@
 //! A whole cluster in one process, on a simulated clock, network and disk, from one seed.
 //!
 //! ```text
-//! cargo test --test simulation                      233 seeds, and some of them twice
-//! cargo test --test simulation -- --seeds 1000..2000   these seeds, once
-//! cargo test --test simulation -- --seed 17 --verbose  one seed, with what happens
+//! cargo test --test simulation                          the seeds of this commit, and some of them twice
+//! cargo test --test simulation -- --seeds 1000..2000    these seeds, and some of them twice
+//! cargo test --test simulation -- --seed 17 --verbose   one seed, with what happens
 //! cargo test --test simulation -- --seeds 0..5000 --results FILE --minutes 35
-//!                                                   in parts: what held is not run again
+//!                                                       in parts: what held is not run again
 //! ```
 //!
 //! The seeds from 1000000 on have two nodes and a witness.
@@ -33,6 +33,7 @@ mod grants;
 mod habits;
 mod instances;
 mod kernel;
+mod log;
 mod net;
 mod node;
 mod os;

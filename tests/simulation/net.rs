@@ -65,7 +65,7 @@ pub enum Event {
         receiver: mpsc::UnboundedSender<Frame>,
     },
     /// An event of the run itself: a fault, a check, or an end.
-    Run(u64),
+    Run(crate::run::Do),
 }
 
 type Frame = Result<Option<Bytes>, LinkError>;
@@ -123,7 +123,7 @@ pub struct Inner {
 pub struct Net(Arc<Mutex<Inner>>);
 
 fn chance() -> &'static mut Chance {
-    &mut machine().chance
+    &mut machine().chances.network
 }
 
 impl Inner {

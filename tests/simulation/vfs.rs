@@ -36,6 +36,8 @@ pub fn register(seed: u64) {
     // SAFETY: called once, before any connection; the VFS is filled in fully and leaked, as SQLite
     // keeps the pointer.
     unsafe {
+        // Counting would take a lock for each allocation.
+        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0);
         ffi::sqlite3_initialize();
         let null: *mut ffi::sqlite3 = ptr::null_mut();
         ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_PRNG_SEED, (seed as c_int) | 1, null);

@@ -16,12 +16,30 @@ pub mod disk;
 pub mod symbols;
 pub mod threads;
 
-/// Turns off address randomisation for the programs that this process starts. `parking_lot` finds a lock's queue by its
-/// address, so addresses affect the order of threads. Returns whether the kernel allows it.
-#[allow(unsafe_code)]
-pub fn fix_addresses() -> bool {
-    // SAFETY: changes nothing but how later programs are laid out (personality(2)).
-    unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) != -1 }
+/// The generators of a run. Each part has its own, so that one more draw in one part changes no draw of the others.
+pub struct Chances {
+    pub scheduler: Chance,
+    pub faults: Chance,
+    pub disk: Chance,
+    pub network: Chance,
+    pub work: Chance,
+    /// The bytes of `getrandom`, which seed every `HashMap` and the choices of tokio's `select!`.
+    pub entropy: Chance,
+}
+
+impl Chances {
+    fn new(seed: u64) -> Self {
+        let mut seeds = Chance::new(seed);
+        let mut chance = || Chance::new(seeds.next());
+        Self {
+            scheduler: chance(),
+            faults: chance(),
+            disk: chance(),
+            network: chance(),
+            work: chance(),
+            entropy: chance(),
+        }
+    }
 }
 
 /// A seeded random number generator (`SplitMix64`).

@@ -7,8 +7,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use super::Chance;
+use super::Chances;
 use super::context::{self, Context};
 use super::disk::Disk;
 
@@ -65,7 +66,7 @@ pub struct Machine {
     running: usize,
     sequence: u64,
     pub now: u64,
-    pub chance: Chance,
+    pub chances: Chances,
     pub nodes: Vec<Node>,
     pub disk: Disk,
     /// A hash of all events, in their order.
@@ -115,7 +116,7 @@ pub fn begin(seed: u64) {
         running: 0,
         sequence: 0,
         now: 0,
-        chance: Chance::new(seed),
+        chances: Chances::new(seed),
         nodes: vec![Node::default(); NODES],
         disk: Disk::default(),
         trace: seed,
@@ -125,6 +126,20 @@ pub fn begin(seed: u64) {
     // SAFETY: nothing of the simulation runs yet.
     unsafe { MACHINE = Some(machine) };
     ON.store(true, Ordering::SeqCst);
+    stop_fairness_timers();
+}
+
+/// Keeps addresses from affecting the order of threads. Each thread calls this first.
+///
+/// `parking_lot` hashes the address of a lock to a bucket, and hands the lock over to a waiter if that bucket's timer has
+/// run out. A timer is set to the present when its bucket is made, and buckets are only made when a thread parks for the
+/// first time (`FairTimeout` and `ThreadData::new` in `parking_lot_core` 0.9.12). So the thread parks once, in the far
+/// future.
+fn stop_fairness_timers() {
+    let now = std::mem::replace(&mut machine().now, u64::MAX / 2);
+    let mutex = parking_lot::Mutex::new(());
+    parking_lot::Condvar::new().wait_for(&mut mutex.lock(), Duration::ZERO);
+    machine().now = now;
 }
 
 fn me() -> usize {
@@ -197,7 +212,7 @@ impl Machine {
     }
 
     fn next(&mut self) -> usize {
-        self.now += 800 + self.chance.below(2_000);
+        self.now += 800 + self.chances.scheduler.below(2_000);
         loop {
             while let Some((&(time, sequence), &thread)) = self.deadlines.first_key_value()
                 && time <= self.now
@@ -209,7 +224,7 @@ impl Machine {
                 self.ready(thread);
             }
             if !self.runnable.is_empty() {
-                let at = self.chance.below(self.runnable.len() as u64) as usize;
+                let at = self.chances.scheduler.below(self.runnable.len() as u64) as usize;
                 let thread = self.runnable.swap_remove(at);
                 self.switches += 1;
                 self.note(self.now ^ ((thread as u64) << 48));
@@ -266,7 +281,7 @@ pub fn wake(address: usize, most: usize) -> usize {
     let mut woken = 0;
     while woken < most {
         let Some(queue) = machine.waiting.get_mut(&address) else { break };
-        let at = machine.chance.below(queue.len() as u64) as usize;
+        let at = machine.chances.scheduler.below(queue.len() as u64) as usize;
         let Some(&thread) = queue.get(at) else { break };
         machine.forget(thread);
         machine.threads[thread].woken = true;
@@ -286,7 +301,7 @@ pub fn give_way() {
 
 /// Yields to other threads, with a chance of one in `one_in`.
 pub fn maybe_give_way(one_in: u64) {
-    if machine().chance.one_in(one_in) {
+    if machine().chances.scheduler.one_in(one_in) {
         give_way();
     }
 }
@@ -311,6 +326,7 @@ pub fn spawn(handle: usize, context: Context, work: Box<dyn FnOnce()>) {
 /// The life of a new thread.
 pub extern "C" fn run_thread() -> ! {
     let mine = me();
+    stop_fairness_timers();
     machine().threads[mine].work.take().unwrap()();
     machine().threads[mine].state = State::Done;
     wake(join_address(mine), usize::MAX);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::WriteCall;
 use litefs_py_raft::links::LinkError;
+use tracing::info;
 
-use super::{Do, MILLI, Status, World};
+use super::{MILLI, Status, World};
 use crate::grants::{self, Request};
 use crate::net::{Event, Life};
 use crate::os::threads::machine;
@@ -17,7 +18,7 @@ impl World {
         let later = machine().now + 20 * MILLI;
         let net = self.sim.net.clone();
         match event {
-            Event::Run(code) => self.act(Do::of(code)),
+            Event::Run(what) => self.act(what),
             Event::Request { from, to: witness::ADDRESS, request, call, .. }
                 if self.sim.plan.has_witness =>
             {
@@ -49,10 +50,8 @@ impl World {
                 let calls = Arc::clone(&up.calls);
                 let asked =
                     (method == WriteCall::NUMBER).then(|| grants::request(&request)).flatten();
-                if self.verbose
-                    && let Some(asked) = &asked
-                {
-                    self.tell(&format!("n{} to n{to}: {asked:?}", from.node));
+                if let Some(asked) = &asked {
+                    info!("n{} to n{to}: {asked:?}", from.node);
                 }
                 match &asked {
                     Some(Request::Unlock { term, database, ticket }) => {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use super::{MILLI, SECOND, Status, World};
+use super::{LOOK, MILLI, SECOND, Status, World};
 use crate::contents::{Contents, ReadError};
 use crate::os::symbols::die;
 use crate::os::threads::{self, machine};
@@ -35,12 +35,12 @@ impl World {
     /// Waits until all running nodes show the same data, and ends the run.
     pub(super) fn converge(&mut self) -> ! {
         let deadline = machine().now + CONVERGES;
-        let mut next_look = machine().now + 500 * MILLI;
+        let mut next_look = machine().now + LOOK;
         loop {
             self.see_who_ended();
             let now = machine().now;
             if now >= next_look {
-                next_look = now + 400 * MILLI;
+                next_look = now + LOOK;
                 match self.compare() {
                     Ok(lists) => self.end(&lists),
                     Err(why) if machine().now > deadline => {
@@ -88,7 +88,7 @@ impl World {
         lists.push(files::LIST.to_owned());
         let others = comings::names(&self.sim);
         let results: Arc<Mutex<BTreeMap<(String, usize), Read>>> = Arc::default();
-        let mut asked = 0;
+        let mut serving = Vec::new();
         for node in self.nodes().filter(|node| self.status[*node] != Status::Damaged) {
             let up = self.up(node).ok_or(NotConverged::NotServing(node))?;
             if app::runs(node) || files::runs(node) || instances::runs(node) {
@@ -97,9 +97,12 @@ impl World {
             if up.databases.applied().borrow().index == 0 {
                 return Err(NotConverged::NothingApplied(node));
             }
-            let before = threads::become_node(node);
+            serving.push(up);
+        }
+        let asked = serving.len() * (lists.len() + others.len());
+        for up in serving {
+            let before = threads::become_node(up.life.node);
             for name in lists.iter().chain(&others) {
-                asked += 1;
                 let read_all = match name.as_str() {
                     files::LIST => files::read_all,
                     _ if others.contains(name) => comings::read_all,

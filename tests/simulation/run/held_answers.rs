@@ -17,7 +17,7 @@ impl World {
         self.after(1_500 * MILLI, Do::Fault);
         let Some(leader) = self.leader() else { return };
         self.append_entry(leader);
-        let chance = &mut machine().chance;
+        let chance = &mut machine().chances.faults;
         // This is enough for an election, and too short for the streams to break.
         let mut time = chance.between(750, 1_000) * MILLI;
         self.after(time, Do::Read(leader));

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use litefs_py_base::NodeId;
 use litefs_py_witness::Record;
+use tracing::info;
 
 use crate::app;
 use crate::checker::Ledger;
@@ -16,7 +17,7 @@ use crate::node::{self, Sim, Up};
 use crate::os::symbols::die;
 use crate::os::threads::{self, machine};
 use crate::os::{Chance, disk};
-use crate::{report, vfs};
+use crate::{log, vfs};
 
 mod delivery;
 mod ending;
@@ -29,72 +30,28 @@ const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
 /// The other nodes treat a node as lost when they have not reached it for this long.
 const SILENT: u64 = 1_500 * MILLI;
-/// How long the applications go on writing when all nodes are back.
+/// The faults begin by this time, or as soon as the cluster is ready. Time without faults costs the most, and shows the least.
+const WARM_UP: u64 = 2 * SECOND;
+/// When all nodes are back, the applications go on for this long, or until each node has committed.
 const LAST_WRITES: u64 = 1_500 * MILLI;
 const LOOK: u64 = 100 * MILLI;
 
 /// What the world is to do at some time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Do {
+pub enum Do {
     Fault,
     Look,
     Calm,
-    Quiet,
     Start(usize),
     GoOn(usize),
     Tell(usize),
     DiskWell(usize),
     Join(usize, usize),
     Died(usize, usize),
-    HoldAnswers,
     Heal,
     Read(usize),
     Cut(usize, usize),
     Release(usize, usize),
-}
-
-impl Do {
-    fn code(self) -> u64 {
-        let (what, a, b) = match self {
-            Do::Fault => (1, 0, 0),
-            Do::Look => (2, 0, 0),
-            Do::Calm => (3, 0, 0),
-            Do::Quiet => (4, 0, 0),
-            Do::Start(a) => (5, a, 0),
-            Do::GoOn(a) => (6, a, 0),
-            Do::Tell(a) => (7, a, 0),
-            Do::DiskWell(a) => (8, a, 0),
-            Do::Join(a, b) => (9, a, b),
-            Do::Died(a, b) => (10, a, b),
-            Do::Read(a) => (11, a, 0),
-            Do::Cut(a, b) => (12, a, b),
-            Do::Release(a, b) => (13, a, b),
-            Do::HoldAnswers => (14, 0, 0),
-            Do::Heal => (15, 0, 0),
-        };
-        what | (a as u64) << 8 | (b as u64) << 16
-    }
-
-    fn of(code: u64) -> Self {
-        let (a, b) = ((code >> 8 & 0xff) as usize, (code >> 16 & 0xff) as usize);
-        match code & 0xff {
-            1 => Do::Fault,
-            2 => Do::Look,
-            3 => Do::Calm,
-            4 => Do::Quiet,
-            5 => Do::Start(a),
-            6 => Do::GoOn(a),
-            7 => Do::Tell(a),
-            8 => Do::DiskWell(a),
-            9 => Do::Join(a, b),
-            10 => Do::Died(a, b),
-            11 => Do::Read(a),
-            12 => Do::Cut(a, b),
-            13 => Do::Release(a, b),
-            14 => Do::HoldAnswers,
-            _ => Do::Heal,
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,13 +62,27 @@ enum Status {
     Damaged,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    WarmUp {
+        faults_last: u64,
+    },
+    Faults,
+    Outage(outage::Outage),
+    LastWrites {
+        since: u64,
+    },
+    /// The applications begin nothing new.
+    Quiet,
+}
+
 struct World {
     seed: u64,
     sim: Arc<Sim>,
     status: Vec<Status>,
     lives: Vec<u64>,
     faults: Faults,
-    calm: bool,
+    phase: Phase,
     /// When a node will report another one that it cannot reach as lost, or `None` if it has done so.
     out_of_reach: BTreeMap<(usize, usize), Option<u64>>,
     /// The one node of the run whose disk may lie.
@@ -126,9 +97,7 @@ struct World {
     indispensable: BTreeSet<usize>,
     /// The last life of each node before its disk was wiped.
     wiped: BTreeMap<usize, u64>,
-    outage: Option<outage::Outage>,
     ended: u64,
-    verbose: bool,
 }
 
 /// Runs a seed, and ends the process.
@@ -142,18 +111,14 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     }
     std::fs::create_dir_all(base.join("graves")).unwrap();
     machine().disk.follow(base);
-    machine().disk.tells = verbose;
     // These switches break the machine on purpose, to show that the checks notice.
     match std::env::var("SIMULATION_WITHOUT").as_deref() {
         Ok("sync") => machine().disk.deaf = true,
         Ok("cache") => crate::kernel::DEAF.store(true, Ordering::Relaxed),
         _ => {}
     }
-    if verbose {
-        let log = tracing_subscriber::fmt().without_time().with_ansi(false);
-        log.with_writer(report::Lines::default).init();
-        crate::say(&format!("{plan:?}\n{work:?}"));
-    }
+    log::begin(verbose);
+    info!("{plan:?}\n{work:?}");
     let net = Net::default();
     net.inner().usual = *chance.pick(&[300_000, 2_000_000, 10_000_000]).unwrap();
     let nodes = plan.nodes;
@@ -165,16 +130,15 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         up: Mutex::default(),
         kernels: Mutex::default(),
     });
-    sim.ledger.lock().unwrap().tells = verbose;
     // A loan takes some seconds from its beginning to its end.
     let has_witness = sim.plan.has_witness;
-    let lasts = (if has_witness { 10 } else { 5 } + chance.below(7)) * SECOND;
+    let lasts = (if has_witness { 8 } else { 3 } + chance.below(7)) * SECOND;
     let mut world = World {
         seed,
         status: vec![Status::Down; nodes + 1],
         lives: vec![0; nodes + 1],
         faults: Faults::new(&mut chance),
-        calm: false,
+        phase: Phase::WarmUp { faults_last: lasts },
         out_of_reach: BTreeMap::new(),
         // During a loan, data has one copy.
         liar: (chance.one_in(3) && !has_witness).then(|| 1 + chance.below(nodes as u64) as usize),
@@ -183,29 +147,19 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
         record: Record::default(),
         indispensable: BTreeSet::new(),
         wiped: BTreeMap::new(),
-        outage: None,
         ended: 0,
-        verbose,
         sim,
     };
     for node in 1..=nodes {
         world.start(node);
     }
-    world.after(2 * SECOND, if seed % 10 < 2 { Do::HoldAnswers } else { Do::Fault });
     world.after(LOOK, Do::Look);
-    world.after(lasts, Do::Calm);
     world.go_on_until_the_end()
 }
 
 impl World {
     fn after(&self, time: u64, what: Do) {
-        self.sim.net.at(machine().now + time, Event::Run(what.code()));
-    }
-
-    fn tell(&self, what: &str) {
-        if self.verbose {
-            crate::say(&format!("{:.6} {what}", machine().now as f64 / 1e9));
-        }
+        self.sim.net.at(machine().now + time, Event::Run(what));
     }
 
     fn go_on_until_the_end(&mut self) -> ! {
@@ -240,7 +194,8 @@ impl World {
     // ---- nodes --------------------------------------------------------------------------------
 
     fn start(&mut self, node: usize) {
-        if self.status[node] != Status::Down || self.outage.is_some_and(|now| now.lost == node) {
+        let stays_away = matches!(self.phase, Phase::Outage(outage) if outage.lost == node);
+        if self.status[node] != Status::Down || stays_away {
             return;
         }
         self.lives[node] += 1;
@@ -248,7 +203,7 @@ impl World {
         let health = &machine().disk.health[node];
         self.excused[node] = health.full || health.fails;
         let life = Life { node, life: self.lives[node] };
-        self.tell(&format!("n{node} starts, life {}", life.life));
+        info!("n{node} starts, life {}", life.life);
         node::start(&self.sim, life);
         for other in self.nodes() {
             self.out_of_reach.remove(&(other, node));
@@ -272,11 +227,10 @@ impl World {
         self.sim.net.gone(node, power);
         if power {
             let owes = machine().disk.owes(node);
-            let mut chance = machine().chance.clone();
+            let mut chance = Chance::new(machine().chances.disk.next());
             machine().disk.power_loss(node, &mut chance);
-            machine().chance = chance;
             if owes {
-                self.tell(&format!("n{node} lost what its disk had promised: it stays away"));
+                info!("n{node} lost what its disk had promised: it stays away");
                 self.status[node] = Status::Damaged;
                 self.sim.ledger.lock().unwrap().damaged.insert(node);
             }
@@ -290,7 +244,7 @@ impl World {
     fn see_who_ended(&mut self) {
         for node in self.nodes() {
             let Some(code) = machine().nodes[node].ended else { continue };
-            self.tell(&format!("n{node} ended by itself: {code}"));
+            info!("n{node} ended by itself: {code}");
             if code != 0 {
                 self.ended += 1;
                 if !self.excused[node] {
@@ -299,7 +253,7 @@ impl World {
                 }
             }
             self.kill(node, false);
-            let pause = machine().chance.between(200, 1_500) * MILLI;
+            let pause = machine().chances.faults.between(200, 1_500) * MILLI;
             self.after(pause, Do::Start(node));
         }
     }
@@ -314,9 +268,9 @@ impl World {
     fn act(&mut self, what: Do) {
         match what {
             Do::Fault => {
-                if !self.calm {
+                if self.phase == Phase::Faults {
                     self.fault();
-                    let mut pause = machine().chance.between(100, 1_200) * MILLI;
+                    let mut pause = machine().chances.faults.between(100, 1_200) * MILLI;
                     if self.sim.plan.has_witness {
                         pause += self.witness_fault();
                     }
@@ -325,24 +279,18 @@ impl World {
             }
             Do::Look => {
                 self.look();
-                self.watch_outage();
                 self.after(LOOK, Do::Look);
+                self.advance_phase();
             }
-            Do::HoldAnswers => self.hold_answers(),
             Do::Heal => self.sim.net.heal(),
             Do::Read(node) => self.read(node),
             Do::Cut(from, to) => self.sim.net.cut(from, to, true),
             Do::Release(from, to) => self.sim.net.release(from, to),
             Do::Calm => self.calm(),
-            Do::Quiet => {
-                self.tell("quiet");
-                app::QUIET.store(1, Ordering::Relaxed);
-                self.converge();
-            }
             Do::Start(node) => self.start(node),
             Do::GoOn(node) => {
                 if self.is_paused(node) {
-                    self.tell(&format!("n{node} goes on"));
+                    info!("n{node} goes on");
                     threads::go_on(node);
                 }
             }
@@ -373,6 +321,39 @@ impl World {
                 }
             }
         }
+    }
+
+    fn advance_phase(&mut self) {
+        let now = machine().now;
+        match self.phase {
+            Phase::WarmUp { faults_last } if now >= WARM_UP || self.is_ready() => {
+                self.phase = Phase::Faults;
+                self.after(faults_last, Do::Calm);
+                if self.seed % 10 < 2 { self.hold_answers() } else { self.after(0, Do::Fault) }
+            }
+            Phase::Outage(outage) => self.watch_outage(outage),
+            Phase::LastWrites { since } if now >= since + LAST_WRITES || self.all_commit(since) => {
+                info!("quiet");
+                self.phase = Phase::Quiet;
+                app::become_quiet();
+                self.converge();
+            }
+            _ => {}
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        let ledger = self.sim.ledger.lock().unwrap();
+        ledger.acknowledged > 0
+            && ledger.first.len() == self.sim.work.databases.len()
+            && self.joining.is_empty()
+            && (!self.sim.plan.has_witness || self.is_witness_settled())
+    }
+
+    /// Whether each node has acknowledged a transaction after this time.
+    fn all_commit(&self, since: u64) -> bool {
+        let ledger = self.sim.ledger.lock().unwrap();
+        self.nodes().all(|node| ledger.last_made.get(&node).is_some_and(|at| *at > since))
     }
 
     fn reaches(&self, a: usize, b: usize) -> bool {
@@ -423,7 +404,7 @@ impl World {
     }
 
     fn fault(&mut self) {
-        let chance = &mut machine().chance;
+        let chance = &mut machine().chances.faults;
         let fault = self.faults.next(chance);
         let nodes = self.sim.plan.nodes as u64;
         let one = match self.leader() {
@@ -432,7 +413,7 @@ impl World {
             _ => 1 + chance.below(nodes) as usize,
         };
         let other = 1 + chance.below(nodes) as usize;
-        self.tell(&format!("{fault:?} n{one}"));
+        info!("{fault:?} n{one}");
         let net = self.sim.net.clone();
         match fault {
             Fault::CutOff => {
@@ -460,7 +441,7 @@ impl World {
             Fault::AllPowerLoss => {
                 for node in self.nodes() {
                     self.kill(node, true);
-                    let pause = machine().chance.between(50, 2_000) * MILLI;
+                    let pause = machine().chances.faults.between(50, 2_000) * MILLI;
                     self.after(pause, Do::Start(node));
                 }
             }
@@ -511,12 +492,12 @@ impl World {
 
     /// Ends all faults.
     fn calm(&mut self) {
+        self.phase = Phase::LastWrites { since: machine().now };
         // An odd seed may have removed the witness.
         if self.sim.plan.has_witness && self.seed.is_multiple_of(2) {
             self.begin_outage();
         }
-        self.tell("calm");
-        self.calm = true;
+        info!("calm");
         self.sim.net.heal();
         {
             let mut inner = self.sim.net.inner();
@@ -529,9 +510,6 @@ impl World {
                 threads::go_on(node);
             }
             self.start(node);
-        }
-        if self.outage.is_none() {
-            self.after(LAST_WRITES, Do::Quiet);
         }
     }
 }

@@ -2,13 +2,15 @@
 //!
 //! A node that returns repairs many states by itself, so only this shows that a cluster survives the loss of a machine.
 
+use tracing::info;
+
 use super::ending::CONVERGES;
-use super::{Do, LAST_WRITES, World};
+use super::{Phase, World};
 use crate::app::{COUNTS, add};
 use crate::os::symbols::die;
 use crate::os::threads::machine;
 
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outage {
     pub lost: usize,
     deadline: u64,
@@ -20,17 +22,16 @@ impl World {
     /// The node dies at the moment of another fault, such as a switchover.
     pub(super) fn begin_outage(&mut self) {
         self.fault();
-        let chance = &mut machine().chance;
+        let chance = &mut machine().chances.faults;
         let (lost, power) = (1 + chance.below(2) as usize, chance.one_in(2));
-        self.tell(&format!("n{lost} is lost until its partner has committed alone"));
+        info!("n{lost} is lost until its partner has committed alone");
         self.kill(lost, power);
-        self.outage =
-            Some(Outage { lost, deadline: machine().now + CONVERGES, acknowledged: None });
+        self.phase =
+            Phase::Outage(Outage { lost, deadline: machine().now + CONVERGES, acknowledged: None });
     }
 
     /// Ends the outage when the other node has committed alone, or if it is right to wait for its partner.
-    pub(super) fn watch_outage(&mut self) {
-        let Some(mut outage) = self.outage.take() else { return };
+    pub(super) fn watch_outage(&mut self, mut outage: Outage) {
         let survivor = 3 - outage.lost;
         let acknowledged = self.sim.ledger.lock().unwrap().acknowledged;
         let has_committed = outage.acknowledged.is_some_and(|before| acknowledged > before);
@@ -38,8 +39,8 @@ impl World {
             add(&COUNTS.outages);
         }
         if has_committed || self.needs_partner(survivor) {
-            self.start(outage.lost);
-            return self.after(LAST_WRITES, Do::Quiet);
+            self.phase = Phase::LastWrites { since: machine().now };
+            return self.start(outage.lost);
         }
         if machine().now > outage.deadline {
             self.tell_positions();
@@ -48,7 +49,7 @@ impl World {
         if self.up(survivor).is_some_and(|up| up.raft.works_alone()) {
             outage.acknowledged.get_or_insert(acknowledged);
         }
-        self.outage = Some(outage);
+        self.phase = Phase::Outage(outage);
     }
 
     fn needs_partner(&self, node: usize) -> bool {

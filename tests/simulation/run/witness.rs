@@ -5,8 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use litefs_py_logic::cluster::Change;
 use litefs_py_witness::{Answer, Record};
+use tracing::info;
 
-use super::{Do, MILLI, Status, World};
+use super::{Do, MILLI, Phase, Status, World};
 use crate::app::{COUNTS, add};
 use crate::net::{Event, Life};
 use crate::os::threads::machine;
@@ -24,8 +25,8 @@ impl World {
         let swap: Option<Record> = serde_json::from_slice(&request).unwrap();
         self.indispensable
             .extend(swap.as_ref().and_then(|next| next.holder).map(|id| id.0 as usize));
-        let chance = &mut machine().chance;
-        let has_faults = !self.calm && machine().now > 2_000 * MILLI;
+        let chance = &mut machine().chances.faults;
+        let has_faults = self.phase == Phase::Faults;
         if swap.is_some() && has_faults && chance.one_in(6) {
             let late = machine().now + chance.between(500, 5_000) * MILLI;
             return net.at(late, Event::Request { from, to: ADDRESS, method: 0, request, call });
@@ -41,7 +42,7 @@ impl World {
         };
         net.answers(ADDRESS, from, call, Ok(serde_json::to_vec(&answer).unwrap().into()));
         if is_swapped {
-            self.tell(&format!("n{} has swapped: {:?}", from.node, self.record));
+            info!("n{} has swapped: {:?}", from.node, self.record);
         }
         match (before, self.record.holder) {
             (None, Some(_)) => add(&COUNTS.loans),
@@ -54,9 +55,9 @@ impl World {
     /// The node is away for long enough that its partner works alone.
     fn lose(&mut self, node: usize) {
         if self.status[node] == Status::Runs {
-            self.tell(&format!("n{node} is lost for a while"));
+            info!("n{node} is lost for a while");
             self.kill(node, true);
-            self.after(machine().chance.between(1_500, 4_000) * MILLI, Do::Start(node));
+            self.after(machine().chances.faults.between(1_500, 4_000) * MILLI, Do::Start(node));
         }
     }
 
@@ -73,7 +74,7 @@ impl World {
             return;
         };
         self.lose(node);
-        self.tell(&format!("n{node} gets an empty disk"));
+        info!("n{node} gets an empty disk");
         machine().disk.wipe(node);
         self.wiped.insert(node, self.lives[node]);
         self.joining.insert(node);
@@ -83,7 +84,7 @@ impl World {
 
     /// Returns the pause before the next fault, in which a loan can sometimes end.
     pub(super) fn witness_fault(&mut self) -> u64 {
-        let (net, chance) = (self.sim.net.clone(), &mut machine().chance);
+        let (net, chance) = (self.sim.net.clone(), &mut machine().chances.faults);
         let node = 1 + chance.below(2) as usize;
         match chance.below(12) {
             0 => net.cut(node, ADDRESS, true),
@@ -93,7 +94,7 @@ impl World {
             4 | 8 | 9 if self.seed.is_multiple_of(2) => self.wipe(),
             4 => {
                 if let Some(up) = self.leader().and_then(|leader| self.up(leader)) {
-                    self.tell("the witness is removed");
+                    info!("the witness is removed");
                     let raft = Arc::clone(&up.raft);
                     up.runtime
                         .spawn(async move { raft.change_registry(Change::Witness(None)).await });

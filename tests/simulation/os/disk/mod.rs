@@ -100,8 +100,6 @@ pub struct Disk {
     pub health: Vec<Health>,
     /// Syncs do nothing, to show that the simulation detects their absence.
     pub deaf: bool,
-    /// Whether lost changes are printed.
-    pub tells: bool,
     pub counts: DiskCounts,
 }
 
@@ -115,7 +113,6 @@ impl Default for Disk {
             graves: 0,
             quiet: true,
             deaf: false,
-            tells: false,
             health: vec![Health::default(); NODES],
             counts: DiskCounts::default(),
         }
@@ -291,7 +288,7 @@ fn before_change(file: c_int) -> Option<Stat> {
         return None;
     }
     let before = stat(file).filter(|stat| machine().disk.files.contains_key(&stat.number))?;
-    if !machine().chance.one_in(8) {
+    if !machine().chances.scheduler.one_in(8) {
         return Some(before);
     }
     threads::give_way();
@@ -401,8 +398,8 @@ impl Disk {
 fn wait_for_disk(node: usize) {
     let machine = machine();
     // Mostly quick, sometimes late.
-    let most = if machine.chance.one_in(50) { 8_000_000 } else { 400_000 };
-    let time = 30_000 + machine.chance.below(most) + machine.disk.health[node].slow;
+    let most = if machine.chances.disk.one_in(50) { 8_000_000 } else { 400_000 };
+    let time = 30_000 + machine.chances.disk.below(most) + machine.disk.health[node].slow;
     threads::sleep(time);
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use tracing::info;
+
 use super::{Change, Disk, DiskCounts, Name, What};
 use crate::os::Chance;
 
@@ -13,8 +15,6 @@ impl Disk {
     /// Cuts a node's power. Anything that was not synced may be lost.
     pub fn power_loss(&mut self, node: usize, chance: &mut Chance) {
         self.quiet = true;
-        let numbers: Vec<u64> =
-            self.files.iter().filter(|(_, file)| file.node == node).map(|(n, _)| *n).collect();
         // By number, to find them by name.
         let mut paths = BTreeMap::new();
         find(&self.base.join(format!("n{node}")), &mut paths);
@@ -27,18 +27,18 @@ impl Disk {
             }
         }
         let mood = chance.below(4);
-        for number in numbers {
-            let Some(tracked) = self.files.get_mut(&number) else { continue };
+        let mut changed = BTreeMap::new();
+        for (number, tracked) in self.files.iter_mut().filter(|(_, file)| file.node == node) {
             let changes = std::mem::take(&mut tracked.changes);
             tracked.durable += changes.len();
-            if let Some(path) = paths.get(&number)
-                && !changes.is_empty()
-            {
-                if self.tells {
-                    crate::say(&format!("    {} changes of {}", changes.len(), path.display()));
-                }
-                forget_some(path, &changes, mood, chance, &mut self.counts);
+            if let Some(path) = paths.get(number).filter(|_| !changes.is_empty()) {
+                changed.insert(path, changes);
             }
+        }
+        // In the order of their paths, because the kernel chooses their numbers.
+        for (path, changes) in changed {
+            info!("{} unsynced changes of {}", changes.len(), path.display());
+            forget_some(path, &changes, mood, chance, &mut self.counts);
         }
         let (mine, others): (Vec<Name>, Vec<Name>) =
             std::mem::take(&mut self.names).into_iter().partition(|name| name.node == node);
@@ -50,9 +50,7 @@ impl Disk {
         };
         for name in mine.into_iter().skip(kept).rev() {
             self.counts.lost_names += 1;
-            if self.tells {
-                crate::say(&format!("    lost: {:?}, unsynced {:?}", name.what, name.folders));
-            }
+            info!("lost: {:?}, unsynced {:?}", name.what, name.folders);
             match name.what {
                 What::Create(path) => {
                     let _gone = std::fs::remove_file(path);

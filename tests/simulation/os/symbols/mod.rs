@@ -255,13 +255,23 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: u32) 
         if threads::is_on() {
             let bytes = std::slice::from_raw_parts_mut(buffer.cast::<u8>(), len);
             for part in bytes.chunks_mut(8) {
-                let random = threads::machine().chance.next().to_le_bytes();
+                let random = threads::machine().chances.entropy.next().to_le_bytes();
                 part.copy_from_slice(&random[..part.len()]);
             }
             return len as isize;
         }
         answer(raw(libc::SYS_getrandom, [buffer as usize, len, flags as usize, 0, 0, 0]))
     }
+}
+
+/// The daemon takes locks under its process id, which must not be that of a simulated process.
+#[unsafe(no_mangle)]
+pub extern "C" fn getpid() -> libc::pid_t {
+    if threads::is_on() {
+        return libc::pid_t::MAX;
+    }
+    // SAFETY: no arguments.
+    unsafe { raw(libc::SYS_getpid, [0; 6]) as libc::pid_t }
 }
 
 // ---- threads ------------------------------------------------------------------------------------
