@@ -17,11 +17,8 @@ MIB = 1 << 20
 
 @pytest.fixture
 def machines(tmp_path):
-    """n3 has a small disk."""
     with taken_down([Machine(tmp_path, f"n{number}", PROGRAM) for number in range(1, 4)]) as made:
         n1, n2, n3 = made
-        n3.disk = SmallDisk(n3.folder / "disk")
-        n3.data = n3.disk.data
         n1.init().start()
         assert can_stop(n1, "n1", "--wait").returncode == UNAVAILABLE
         n2.become_member(n1)
@@ -36,6 +33,14 @@ def can_stop(asked, *words):
 def upload(machine, name):
     (source := machine.folder / name).write_bytes(os.urandom(MIB))
     run("cp", source, machine.mount / name)
+
+
+def leave_no_room_for_blocks(machine):
+    """Its blocks are on a full disk of their own. A full data directory would prevent the stop of any other node."""
+    machine.disk.data.mkdir(exist_ok=True)
+    machine.data.mkdir(0o700, exist_ok=True)
+    (machine.data / "blocks").symlink_to(machine.disk.data)
+    machine.disk.fill()
 
 
 def wait_for_safety(asked, level, *areas):
@@ -70,7 +75,8 @@ def test_no_machine_may_be_wiped_while_another_lacks_blocks(machines):
     """Rule 76."""
     n1, _, n3 = machines
     assert can_stop(n1, "n2", "--wipe", "--wait").returncode == 0
-    n3.disk.fill()
+    n3.disk = SmallDisk(n3.folder / "disk")
+    leave_no_room_for_blocks(n3)
     upload(n1, "first")
     # No periodic report has told of this file yet.
     assert can_stop(n1, "n2", "--wipe").returncode == TRY_AGAIN
@@ -79,7 +85,7 @@ def test_no_machine_may_be_wiped_while_another_lacks_blocks(machines):
     assert can_stop(n1, "n3", "--wipe", "--wait").returncode == 0
     n3.stop()
     shutil.rmtree(n3.data)
-    n3.disk.fill()
+    leave_no_room_for_blocks(n3)
     n3.start()
     assert n1.by_socket("/cluster")[1]["blocks"]["missing_bytes_by_member"]["n3"] == MIB
     upload(n1, "second")
@@ -92,4 +98,4 @@ def test_no_machine_may_be_wiped_while_another_lacks_blocks(machines):
     wait_for(names_what_is_missing, LONG, "the reason")
     n3.disk.free()
     assert can_stop(n1, "n2", "--wipe", "--wait").returncode == 0
-    assert sum(path.is_file() for path in (n3.data / "blocks").rglob("*")) == 2
+    assert sum(path.is_file() for path in n3.disk.data.rglob("*")) == 2
