@@ -88,11 +88,10 @@ def engine_files() -> dict[str, tuple[bytes, int]]:
 
 
 def layer(program, seconds, more=()):
-    """The root file system, as a tar. `more` has the files of LiteFS, and the licences."""
+    """The root file system, as a tar. `more` has the files besides those of container.json."""
     files = {name: (text.encode(), 0o644) for name, text in DESCRIBED["files"].items()}
     files[DESCRIBED["certificates"]] = (certificates(), 0o644)
     files[DESCRIBED["program"]] = (program.read_bytes(), 0o755)
-    files.update(library_files(program))
     files.update(more)
     parents = {str(parent): "755" for name in files for parent in Path(name).parents[:-1]}
     packed = io.BytesIO()
@@ -158,7 +157,8 @@ def blob(described):
 def make():
     seconds = time_of_the_source()
     created = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    files = layer(packaged_program(), seconds, engine_files() | license_files())
+    program = packaged_program()
+    files = layer(program, seconds, library_files(program) | engine_files() | license_files())
     diff_id = f"sha256:{hashlib.sha256(files).hexdigest()}"
     layout = Layout()
     manifest = {
