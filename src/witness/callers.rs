@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::{Caller, Credit, Recognition, Record};
-use litefs_py_base::NodeId;
+use litefs_py_base::{EntryId, NodeId};
 
 /// A process that may still be running. Times are the witness's uptime.
 struct Process {
@@ -15,6 +15,8 @@ struct Process {
     credit: Credit,
     /// The vote whose floor its log had reached at its last request.
     voter: Option<NodeId>,
+    /// What it has reported as committed, unless it was refused.
+    committed: Option<EntryId>,
     first_request: Duration,
     previous_request: Duration,
     last_request: Duration,
@@ -44,19 +46,27 @@ impl Callers {
         self.0.retain(|process| process.expiry > now);
         let known = self.0.iter().position(|process| process.id == caller.process);
         let known = known.map(|index| self.0.swap_remove(index));
-        let process = Process {
+        let mut process = Process {
             id: caller.process,
             node: caller.node,
             credit: caller.credit,
             voter: caller.voter.filter(|_| caller.last >= record.floor),
+            committed: None,
             first_request: known.as_ref().map_or(now, |known| known.first_request),
             previous_request: known.map_or(Duration::ZERO, |known| known.last_request),
             last_request: now,
             expiry: now.saturating_add(caller.silence_max()),
         };
         let recognition = self.compare(&process, record);
+        process.committed = caller.committed.filter(|_| recognition.is_rightful());
         self.0.push(process);
         recognition
+    }
+
+    /// The last entry that a running node has reported as committed beside the vote of this record.
+    pub fn committed(&self, record: &Record) -> Option<EntryId> {
+        let current = self.0.iter().filter(|process| process.is_current(record));
+        current.filter_map(|process| process.committed).max()
     }
 
     fn compare(&self, process: &Process, record: &Record) -> Recognition {

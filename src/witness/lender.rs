@@ -89,8 +89,8 @@ impl Lender {
         if self.has_resumed && uptime < caller.silence_max() {
             return Recognition::Starting;
         }
-        // Rule 107.
-        self.record.raise_floor(caller.voter, caller.committed);
+        // Rule 107. This includes what the nodes have reported during that time.
+        self.record.floor = self.record.floor.max(self.callers.committed(&self.record));
         recognition
     }
 }

@@ -74,7 +74,7 @@ impl Record {
     }
 
     /// Notes an entry that was committed while `voter` had the vote. The generation stays, so no swap fails because of this.
-    pub(crate) fn raise_floor(&mut self, voter: Option<NodeId>, committed: Option<EntryId>) {
+    fn raise_floor(&mut self, voter: Option<NodeId>, committed: Option<EntryId>) {
         if voter.is_some() && voter == self.voter {
             self.floor = self.floor.max(committed);
         }

@@ -195,6 +195,17 @@ fn rule_109_a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
 }
 
 #[test]
+fn rule_109_a_node_that_was_restored_with_the_witness_does_not_overtake_its_partner() {
+    let mut witness = Bench::started(first_record());
+    let (intact, restored) = (process(A, 50), process(B, 5));
+    witness.uptime += POLL;
+    assert_eq!(witness.poll(&intact), Recognition::Starting);
+    witness.uptime = SILENCE_MAX;
+    assert!(!witness.borrow(&restored));
+    assert!(witness.borrow(&intact));
+}
+
+#[test]
 fn a_witness_without_a_vote_has_nothing_to_wait_for() {
     assert_eq!(Bench::started(Record::default()).poll(&process(A, 5)), Recognition::Sole);
 }
