@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -29,6 +30,10 @@ pub use client::Client;
 pub struct Log {
     inner: Mutex<Inner>,
     leadership: watch::Sender<Leadership>,
+    /// A sync of the commit mark waits for this lock.
+    pub mark: Mutex<()>,
+    /// The number of syncs of the commit mark that have begun.
+    pub mark_syncs: AtomicUsize,
 }
 
 struct Inner {
@@ -236,6 +241,10 @@ impl Group for LogGroup {
     }
 
     fn sync_committed_mark(&self) -> std::io::Result<()> {
+        if let Some(log) = self.log.upgrade() {
+            log.mark_syncs.fetch_add(1, Ordering::SeqCst);
+            drop(log.mark.lock());
+        }
         Ok(())
     }
 }
@@ -265,6 +274,8 @@ impl Cluster {
                 staging: 0,
             }),
             leadership: watch::Sender::new(leadership),
+            mark: Mutex::default(),
+            mark_syncs: AtomicUsize::new(0),
         });
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let nodes: Vec<Arc<Node>> =

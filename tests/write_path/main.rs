@@ -6,6 +6,7 @@ mod common;
 mod snapshots;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use common::{Client, Cluster, Newcomer, eventually, sqlite};
@@ -260,6 +261,26 @@ fn a_new_database_begins_after_all_that_was_applied() {
         assert!(applied > 0);
         let new = DatabaseName::new("new.db").unwrap();
         assert_eq!(node.databases.last_index(&new), applied);
+    });
+}
+
+/// Rule 10: after a power loss, files that are gone without a deletion in the log would look like damage.
+#[test]
+fn a_deleted_database_stays_on_disk_until_the_commit_mark_is_durable() {
+    with_cluster(1, Settings { turn_to_wal: false, ..Settings::default() }, |cluster| {
+        let path = cluster.path(1, "app.db");
+        assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
+        let file = cluster.database(1, "app.db").store().folder().join("database");
+        let syncs = || cluster.log.mark_syncs.load(Ordering::SeqCst);
+        let slow_disk = cluster.log.mark.lock().unwrap();
+        let before = syncs();
+        let deletion = std::thread::spawn(move || std::fs::remove_file(path));
+        eventually("the deletion has begun", || syncs() > before || !file.exists());
+        let has_stayed = file.exists();
+        drop(slow_disk);
+        deletion.join().unwrap().unwrap();
+        assert!(has_stayed);
+        eventually("the files are gone", || !file.exists());
     });
 }
 

@@ -237,6 +237,28 @@ fn a_snapshot_is_not_installed_on_another_incarnation() {
     panic!("the earlier life was not set aside");
 }
 
+/// one-history: the entries that create a database are queued behind a lock, and the snapshot follows its deletion.
+#[test]
+fn queued_entries_do_not_bring_back_a_database_that_a_snapshot_lacks() {
+    with_cluster(2, Settings { turn_to_wal: false, ..Settings::default() }, |cluster| {
+        let theirs = cluster.path(1, "app.db");
+        Databases::create(&*cluster.nodes[1].databases, &DatabaseName::new("app.db").unwrap())
+            .unwrap();
+        let begun = cluster.database(2, "app.db");
+        let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
+        assert!(hold(LockKind::Exclusive));
+        assert_eq!(sqlite(&theirs, "create table old(a)"), Ok(String::new()));
+        assert_eq!(begun.behind(), 1);
+        cluster.cut(2);
+        std::fs::remove_file(&theirs).unwrap();
+        let installs = Installation::begin(cluster, &cluster.state(1)).run();
+        eventually("the queue is dropped", || begun.behind() == 0);
+        hold(LockKind::Unlock);
+        installs.join().unwrap();
+        assert_eq!(begun.store().position().txid.0, 0);
+    });
+}
+
 /// one-history: a snapshot waits for an application that has created a database of that name, and then removes it. The
 /// snapshot must end up in the new database, not in the removed one's files.
 #[test]

@@ -179,6 +179,29 @@ fn the_mark_is_durable_before_an_entry_is_replayed() {
     assert_eq!(fs::read(database.folder().join("database")).unwrap(), before);
 }
 
+/// An application truncates the WAL while its frames are copied to a pinned file. The database file has them by then.
+#[test]
+fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
+    let mut origin = Origin::new(4096, true);
+    let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
+    let mut application = node.client();
+    application.run("BEGIN");
+    application.run("SELECT * FROM t");
+    node.append(&origin.run("INSERT INTO t VALUES(randomblob(2000000))")).unwrap();
+    let (database, last) = (Arc::clone(&node.database), node.database.applied());
+    // The pinned file is written into a pipe, which holds only its first pages.
+    let path = database.folder().join(format!("pinned-{}.ltx.new", last.index));
+    rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+    let durable = std::thread::spawn(move || database.make_durable(last, 1 << 30));
+    let mut pipe = fs::File::open(&path).unwrap();
+    application.run("COMMIT");
+    assert_eq!(application.run("PRAGMA wal_checkpoint(TRUNCATE)"), "0,0,0");
+    std::io::copy(&mut pipe, &mut std::io::sink()).unwrap();
+    assert_eq!(durable.join().unwrap().map_err(|error| error.to_string()), Ok(()));
+    let record = node.database.record();
+    assert_eq!((record.applied, record.pinned), (last, None));
+}
+
 /// If a reader blocks checkpoints, the pages go into a pinned file, up to a size limit.
 #[test]
 fn a_pinned_wal_becomes_durable_beside_the_file() {
