@@ -11,10 +11,10 @@
 //!    asked.
 //! 3. Only then does it vote, campaign and take over leadership.
 //!
-//! If no node that answers has more than the first entry of a group, the group is new, and this
-//! node is a full member at once. For that all nodes must answer, or a majority after
-//! [`NEW_GROUP_DELAY`]. It does not hold where this node knows that its cluster was created before:
-//! then all nodes that answer have lost their log, and only an operator can decide how to go on.
+//! If all nodes answer, and none has more than the first entry of a group, the group is new, and this
+//! node is a full member at once. A majority is not enough, because this node and a silent one may have
+//! committed entries together. Nor does it hold where this node knows that its cluster was created before:
+//! then all nodes have lost their log, and only an operator can decide how to go on.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,10 +38,9 @@ use litefs_py_base::{EntryId, NodeId, QuorumSet, panics};
 /// The delay before the other nodes are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The error that no node has the log of the cluster is repeated this often.
+/// The other nodes have this long to answer, before the log says why this one waits.
+const FIRST_REMINDER_DELAY: Duration = Duration::from_secs(2);
 const REMINDER_INTERVAL: Duration = Duration::from_mins(1);
-/// A new group waits this long for all its members. Then a majority is enough.
-const NEW_GROUP_DELAY: Duration = Duration::from_secs(2);
 
 /// The next step, given the answers of the other nodes.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,6 +48,8 @@ enum Next {
     Wait,
     /// The whole group is new.
     New,
+    /// The nodes that answer are new, but the others may have a log.
+    Incomplete,
     /// The group is not new, but no node that answers has its log.
     Lost,
     /// Take entries of leaders from this term on.
@@ -83,33 +84,40 @@ impl Joiner {
 
     /// Returns when this node is a member.
     async fn join(mut self) -> io::Result<()> {
-        let began = Instant::now();
         tracing::info!("this node has no log: asking the other nodes for theirs");
-        let mut reminded: Option<Instant> = None;
+        let mut reminder_due = Instant::now() + FIRST_REMINDER_DELAY;
         let new = loop {
             let standings = self.ask().await;
             let me = self.joining.standing(&self.log);
-            let waited = began.elapsed() >= NEW_GROUP_DELAY;
-            match next(me, &standings, self.peers.len() + 1, waited, self.founded) {
-                Next::Wait => sleep(RETRY_DELAY).await,
-                Next::Lost => {
-                    if reminded.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
-                        reminded = Some(Instant::now());
-                        tracing::error!(
-                            "this cluster was created before, but no member that answers has \
-                             its log: start a member that has it, or continue with one member \
-                             alone (litefs-py recover); to begin a new cluster, use litefs-py \
-                             init --replace"
-                        );
-                    }
-                    sleep(RETRY_DELAY).await;
-                }
+            let is_reminder_due = Instant::now() >= reminder_due;
+            match next(me, &standings, self.peers.len() + 1, self.founded) {
                 Next::New => break true,
                 Next::Follow { from_term } => {
                     self.joining.follow(from_term);
                     break false;
                 }
+                Next::Lost if is_reminder_due => {
+                    reminder_due = Instant::now() + REMINDER_INTERVAL;
+                    tracing::error!(
+                        "this cluster was created before, but no member that answers has \
+                         its log: start a member that has it, or continue with one member \
+                         alone (litefs-py recover); to begin a new cluster, use litefs-py \
+                         init --replace"
+                    );
+                }
+                Next::Incomplete if is_reminder_due => {
+                    reminder_due = Instant::now() + REMINDER_INTERVAL;
+                    let silent = self.peers.iter().filter(|peer| !standings.contains_key(peer));
+                    let silent: Vec<u64> = silent.map(|peer| peer.0).collect();
+                    tracing::warn!(
+                        ?silent,
+                        "a new cluster begins only when all members answer, because a silent one \
+                         may have data; start them"
+                    );
+                }
+                Next::Wait | Next::Lost | Next::Incomplete => {}
             }
+            sleep(RETRY_DELAY).await;
         };
         if !new {
             tracing::info!("joining the group: this node will vote once it has caught up");
@@ -162,18 +170,14 @@ impl Joiner {
     }
 }
 
-fn next(
-    me: Standing,
-    others: &BTreeMap<NodeId, Standing>,
-    members: usize,
-    waited: bool,
-    founded: bool,
-) -> Next {
+fn next(me: Standing, others: &BTreeMap<NodeId, Standing>, members: usize, founded: bool) -> Next {
     let majority = QuorumSet::size(members);
-    let all = others.len() + 1 == members;
-    let enough = all || (waited && others.len() + 1 >= majority);
-    if enough && me.is_new() && others.values().all(Standing::is_new) {
-        return if founded { Next::Lost } else { Next::New };
+    let answers = others.len() + 1;
+    if me.is_new() && others.values().all(Standing::is_new) {
+        if founded {
+            return if answers >= majority { Next::Lost } else { Next::Wait };
+        }
+        return if answers == members { Next::New } else { Next::Incomplete };
     }
     let recovered = others.values().filter(|standing| !standing.joining);
     let (count, term) = recovered
@@ -200,17 +204,19 @@ mod tests {
     }
 
     #[test]
-    fn a_new_group_needs_all_members_or_a_majority_after_a_delay() {
+    fn a_new_group_needs_all_members() {
         let begun = Standing { last: Some(EntryId::default()), ..NEW };
-        assert_eq!(next(NEW, &of(&[NEW, begun]), 3, false, false), Next::New);
-        assert_eq!(next(NEW, &of(&[NEW]), 3, false, false), Next::Wait);
-        assert_eq!(next(NEW, &of(&[NEW]), 3, true, false), Next::New);
-        assert_eq!(next(NEW, &of(&[]), 3, true, false), Next::Wait);
-        assert_eq!(next(NEW, &of(&[NEW]), 5, true, false), Next::Wait);
+        assert_eq!(next(NEW, &of(&[NEW, begun]), 3, false), Next::New);
+        // one-history: this node has lost its disk, and the one that answers has been down from the first second.
+        for answers in [&[NEW][..], &[Standing { joining: false, ..begun }], &[]] {
+            assert_eq!(next(NEW, &of(answers), 3, false), Next::Incomplete);
+        }
+        assert_eq!(next(NEW, &of(&[NEW; 3]), 5, false), Next::Incomplete);
+        assert_eq!(next(NEW, &of(&[NEW]), 3, true), Next::Lost);
         // one-history: all have lost their disks, and one has not.
-        assert_eq!(next(NEW, &of(&[NEW, NEW]), 3, false, true), Next::Lost);
+        assert_eq!(next(NEW, &of(&[NEW, NEW]), 3, true), Next::Lost);
         assert_eq!(
-            next(NEW, &of(&[has(7, 50), has(7, 50)]), 3, false, true),
+            next(NEW, &of(&[has(7, 50), has(7, 50)]), 3, true),
             Next::Follow { from_term: 7 }
         );
     }
@@ -218,19 +224,11 @@ mod tests {
     /// caught-up: one of the others has entries, so that this one may have had them, too.
     #[test]
     fn a_node_without_a_log_needs_answers_from_a_majority_of_full_members() {
-        assert_eq!(
-            next(NEW, &of(&[has(7, 50)]), 3, true, false),
-            Next::Wait,
-            "the other may know more"
-        );
-        assert_eq!(
-            next(NEW, &of(&[has(7, 50), NEW]), 3, true, false),
-            Next::Wait,
-            "it forgot, too"
-        );
+        assert_eq!(next(NEW, &of(&[has(7, 50)]), 3, false), Next::Wait, "the other may know more");
+        assert_eq!(next(NEW, &of(&[has(7, 50), NEW]), 3, false), Next::Wait, "it forgot, too");
         let both = of(&[has(7, 50), has(9, 3)]);
-        assert_eq!(next(NEW, &both, 3, false, false), Next::Follow { from_term: 9 });
-        assert_eq!(next(NEW, &of(&[has(7, 50), has(7, 50)]), 5, true, false), Next::Wait);
-        assert_eq!(next(NEW, &of(&[has(2, 9)]), 2, false, false), Next::Follow { from_term: 2 });
+        assert_eq!(next(NEW, &both, 3, false), Next::Follow { from_term: 9 });
+        assert_eq!(next(NEW, &of(&[has(7, 50), has(7, 50)]), 5, false), Next::Wait);
+        assert_eq!(next(NEW, &of(&[has(2, 9)]), 2, false), Next::Follow { from_term: 2 });
     }
 }
