@@ -42,9 +42,9 @@ impl Halt {
             "{me} has halted, because it has committed entries that the leader {leader} lacks (entry {index} \
              of the log differs). Some machines were probably restored from older copies. The data of {me} \
              is unchanged. To continue with it, stop all other nodes, and run litefs-py recover here. To \
-             continue with the data of {leader} instead, run litefs-py member remove {me} there (or litefs-py \
-             recover, if it has no quorum), and then litefs-py join --replace here. The data that you do not \
-             choose is set aside"
+             continue with the data of {leader} instead, run litefs-py member remove {me} there (without a \
+             quorum: stop {leader}, and run litefs-py recover there), and then litefs-py join --replace here. \
+             The data that you do not choose is set aside (litefs-py diverged)"
         );
         // Without the file, the next start finds the fork again.
         if let Err(error) = off_worker(|| durable::write(&self.path, message.as_bytes())) {
