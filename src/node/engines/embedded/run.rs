@@ -27,7 +27,6 @@ use litefs_py_base::engine::BackupRequest;
 use litefs_py_commit::{AllDatabases, Intake, Uploads, before_stopping};
 use litefs_py_files::Files;
 use litefs_py_mount::{MountWatch, PausedMount, end_by_force};
-use litefs_py_raft::RaftError;
 
 /// How long a daemon that is about to end may take to make its databases durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,6 +62,14 @@ pub async fn run(
         sd_status::report_stopping();
         parts.hand_over().await;
         return Ok(Ended::BeforeReplay);
+    }
+    // The replay has gone on after a halt, so that the databases are complete if they are set aside.
+    let halt = parts.raft.halted().borrow().clone();
+    if let Some(why) = halt {
+        if parts.paused_mount.lock().is_some() {
+            fd_store::end_inherited_mount(&config.mount.path, &why);
+        }
+        return Ok(Ended::Halted(why));
     }
 
     let is_new_mount = parts.paused_mount.lock().as_ref().is_none_or(PausedMount::has_ended);
@@ -243,7 +250,6 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
     tokio::select! {
         opened = open => opened.map(|()| true),
         _ = signals.wait() => Ok(false),
-        why = parts.halted() => Err(RaftError::Halted(why).into()),
         why = parts.failed() => Err(NodeError::Stopped(why)),
     }
 }
