@@ -91,7 +91,7 @@ pub trait Cluster: Send + Sync {
         read_at: Duration,
     ) -> Result<Option<BlockList>, BackupError>;
 
-    /// `None`: the block is lost, although the tree still has it.
+    /// `None`: nobody provides the block, although the tree still has it.
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError>;
 }
 

@@ -31,7 +31,27 @@ pub enum BlockError {
     Stopping,
 }
 
+/// Why nobody has provided a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Absence {
+    /// A node that does not answer may have it.
+    Unreachable,
+    /// The nodes lack it, and the backup cannot be read.
+    BackupFails,
+    Lost,
+}
+
 impl BlockError {
+    /// `None`: the error says nothing about where the block is.
+    pub fn absence(&self) -> Option<Absence> {
+        match self {
+            Self::Unreachable(_) => Some(Absence::Unreachable),
+            Self::Backup { .. } => Some(Absence::BackupFails),
+            Self::Lost(_) => Some(Absence::Lost),
+            _ => None,
+        }
+    }
+
     pub fn is_out_of_room(&self) -> bool {
         match self {
             Self::NoRoom(_) | Self::NoRoomOnQuorum => true,

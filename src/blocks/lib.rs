@@ -16,7 +16,7 @@ mod store;
 mod wire;
 
 pub use block::{BLOCK_BYTES, Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES};
-pub use error::BlockError;
+pub use error::{Absence, BlockError};
 pub use replication::Quorums;
 pub use shared::{Blocks, Pin};
 pub use store::{BlockStore, GROUP_IDS, RESERVE_BYTES, reserve_on};

@@ -185,13 +185,16 @@ impl Blocks {
             }
         }
         let from_backup = move |me: &Self| me.backup.get().map_or(Ok(None), |read| read(&block));
-        match self.on_disk(from_backup).await? {
-            Some(content) => Ok(content),
-            // A quorum had the block when it was published, and any two quorums have a node in common.
-            None if quorums.voters.is_met(|node| lacking.contains(&node)) => {
-                Err(BlockError::Lost(block))
+        // A quorum had the block when it was published, and any two quorums have a node in common.
+        let is_on_no_node = quorums.voters.is_met(|node| lacking.contains(&node))
+            || quorums.others.iter().all(|node| lacking.contains(node) || self.is_given_up(*node));
+        match self.on_disk(from_backup).await {
+            Ok(Some(content)) => Ok(content),
+            Ok(None) | Err(BlockError::Backup { .. }) if !is_on_no_node => {
+                Err(BlockError::Unreachable(block))
             }
-            None => Err(BlockError::Unreachable(block)),
+            Ok(None) => Err(BlockError::Lost(block)),
+            Err(error) => Err(error),
         }
     }
 

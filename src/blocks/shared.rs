@@ -1,6 +1,6 @@
 //! The blocks of one node, with its connections to the other nodes and to the backup.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock, Weak};
@@ -37,6 +37,7 @@ pub struct Blocks {
     pub(super) fetch_locks: [tokio::sync::Mutex<()>; FETCH_LOCKS],
     links: Arc<dyn Links>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    leaving: Mutex<BTreeSet<NodeId>>,
     unstored: Mutex<VecDeque<(BlockId, Content)>>,
     pins: Mutex<Vec<Weak<Vec<BlockId>>>>,
 }
@@ -52,6 +53,7 @@ impl Blocks {
             fetch_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             links,
             peers: Mutex::default(),
+            leaving: Mutex::default(),
             unstored: Mutex::default(),
             pins: Mutex::default(),
         })
@@ -60,6 +62,16 @@ impl Blocks {
     pub(super) fn peer(&self, node: NodeId) -> Arc<Peer> {
         let new = || Arc::new(Peer::new(node, Arc::clone(&self.links)));
         Arc::clone(self.peers.lock().entry(node).or_insert_with(new))
+    }
+
+    /// Sets the members whose removal an operator has asked for.
+    pub fn set_leaving(&self, nodes: BTreeSet<NodeId>) {
+        *self.leaving.lock() = nodes;
+    }
+
+    /// Rule 119: whether an operator has given up this node, and with it the blocks that only it has.
+    pub(super) fn is_given_up(&self, node: NodeId) -> bool {
+        self.leaving.lock().contains(&node) && !self.links.reaches(node.0)
     }
 
     /// Runs work that waits for the disk, away from the runtime's own threads.

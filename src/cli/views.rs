@@ -187,11 +187,18 @@ pub fn trouble(application: &ApplicationStatus) -> Option<String> {
     let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
     Some(match (state, failure) {
         (ApplicationState::Failed, Some(why)) => {
-            format!("it failed on every machine, last {why}; the cluster keeps trying, and litefs-py app start {name} tries at once")
+            format!(
+                "it failed on every machine, last {why}; the cluster keeps trying, and litefs-py app start {name} tries at once"
+            )
         }
-        (ApplicationState::Waiting, _) if guards.is_empty() => "no guard is running; start litefs-py-apps.service or litefs-py run on a machine".to_owned(),
+        (ApplicationState::Waiting, _) if guards.is_empty() => {
+            "no guard is running; start litefs-py-apps.service or litefs-py run on a machine"
+                .to_owned()
+        }
         (ApplicationState::Waiting, _) if standbys.is_empty() => {
-            "each machine with a guard is drained, or has an older version than the last one that ran".to_owned()
+            format!(
+                "each machine with a guard is unfit, or has an older version than the last one that ran; upgrade one, or run litefs-py app start {name} --reset-version"
+            )
         }
         (_, Some(why)) => format!("it last failed {why}"),
         _ => return None,

@@ -4,6 +4,7 @@ use super::error::Result;
 use super::state::Files;
 use super::tables::Tables;
 use litefs_py_base::engine::BlockStatus;
+use litefs_py_blocks::Absence;
 
 /// So many blocks after the fetcher's cursor are looked up on the disk. Later ones count as missing.
 const LOOKUPS_MAX: i64 = 2048;
@@ -46,12 +47,19 @@ impl Files {
                 rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
             }
             for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
-                if !fetched.lost.contains(&block.id) {
-                    status.missing_bytes += block.bytes;
-                } else if tables.is_block_used(block.id)? {
-                    status.missing_bytes += block.bytes;
-                    status.lost_bytes += block.bytes;
+                let absence = fetched.absent.get(&block.id);
+                let is_needed = absence.is_some() && tables.is_block_used(block.id)?;
+                match absence {
+                    Some(Absence::Lost) if !is_needed => continue,
+                    Some(Absence::Lost) => status.lost_bytes += block.bytes,
+                    Some(_) if is_needed => status.unreachable_bytes += block.bytes,
+                    Some(_) | None => {}
                 }
+                status.missing_bytes += block.bytes;
+            }
+            if status.lost_bytes + status.unreachable_bytes > 0 {
+                let first = fetched.unreadable_files.iter().take(BlockStatus::FILES_MAX);
+                status.unreadable_files = first.cloned().collect();
             }
             Ok(status)
         };

@@ -10,7 +10,8 @@ use futures::future::join_all;
 use super::error::{FileError, Result};
 use super::state::Files;
 use super::tables::{Format, ROOT};
-use litefs_py_blocks::{Block, BlockError, BlockId};
+use litefs_py_base::Position;
+use litefs_py_blocks::{Block, BlockError, BlockId, Content};
 
 /// How many rows are read in one transaction, and how many blocks are fetched at the same time.
 const ROWS_AT_ONCE: i64 = 512;
@@ -26,8 +27,15 @@ const SCRUB_CURSOR: &str = "scrub-cursor";
 #[derive(Default)]
 pub(super) struct Fetcher {
     retried: Option<Instant>,
-    /// The lost blocks whose files the log has not named yet.
-    newly_lost: BTreeSet<BlockId>,
+    search: Option<Search>,
+}
+
+/// The last search for the files of absent blocks.
+struct Search {
+    blocks: BTreeSet<BlockId>,
+    position: Position,
+    /// The searches take at most a tenth of the time.
+    next: Instant,
 }
 
 /// How many bytes the scrub may read now, and when that was computed.
@@ -51,11 +59,22 @@ impl Files {
 
     /// Runs one round of fetching. Blocks.
     pub(super) fn fetch_blocks(&self, fetcher: &mut Fetcher) -> Result<()> {
-        let (store, position) = (&self.tree.blocks.store, self.position());
+        let position = self.position();
         if !self.exists() || self.has_all_blocks() {
             return Ok(());
         }
         self.fetched.lock().settled = None;
+        let round = self.fetch_published(fetcher);
+        self.find_unreadable_files(&mut fetcher.search)?;
+        self.count_blocks()?;
+        round?;
+        let mut fetched = self.fetched.lock();
+        fetched.settled = fetched.failed.is_empty().then_some(position);
+        Ok(())
+    }
+
+    fn fetch_published(&self, fetcher: &mut Fetcher) -> Result<()> {
+        let store = &self.tree.blocks.store;
         let is_retry_due = fetcher.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
         let (mut again, failed) = (Vec::new(), self.fetched.lock().failed.clone());
         for id in &failed | &store.damaged().into_iter().collect() {
@@ -75,7 +94,7 @@ impl Files {
         self.report_progress(cursor);
         for blocks in again.chunks(FETCHES_AT_ONCE) {
             fetcher.retried = Some(Instant::now());
-            self.fetch_some(blocks, fetcher)?;
+            self.fetch_some(blocks)?;
             self.report_progress(cursor);
         }
         self.for_published(cursor, |rows| {
@@ -91,29 +110,36 @@ impl Files {
                 (next, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
                 let blocks = next.iter().map(|(_, block)| *block);
                 let missing: Vec<_> = blocks.filter(|block| !store.has(block)).collect();
-                self.fetch_some(&missing, fetcher)?;
+                self.fetch_some(&missing)?;
                 self.report_progress(next.last().map_or(*number, |(last, _)| *last));
             }
             Ok(())
-        })?;
-        self.log_files_with(&fetcher.newly_lost)?;
-        fetcher.newly_lost.clear();
-        self.count_blocks()?;
-        let mut fetched = self.fetched.lock();
-        fetched.settled = fetched.failed.is_empty().then_some(position);
-        Ok(())
+        })
     }
 
-    /// Moves the cursor. Other nodes may rely on it only if all blocks that could not be fetched are lost.
+    /// Gets one block out of turn. If nobody provides it, [`Self::block_status`] says so before this returns. Blocks.
+    pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
+        let content = block_on(self.tree.blocks.fetch(*block, self.quorums()));
+        if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
+            let is_news = self.fetched.lock().absent.is_empty();
+            self.fetched.lock().note_failure(block.id, Some(absence));
+            if is_news && let Err(error) = self.count_blocks() {
+                tracing::debug!(%error, "the fetcher's next round counts the blocks");
+            }
+        }
+        content
+    }
+
+    /// Moves the cursor. Other nodes may rely on it only if no node has the blocks that could not be fetched.
     fn report_progress(&self, cursor: i64) {
         let mut fetched = self.fetched.lock();
         fetched.cursor = cursor;
-        let is_complete = fetched.failed.len() == fetched.lost.len();
+        let is_complete = !fetched.lacks_blocks_of_others();
         self.tree.blocks.progress.store(if is_complete { cursor } else { 0 }, Ordering::Release);
     }
 
     /// It fails only if no other block could be fetched now either.
-    fn fetch_some(&self, blocks: &[Block], fetcher: &mut Fetcher) -> Result<()> {
+    fn fetch_some(&self, blocks: &[Block]) -> Result<()> {
         if blocks.is_empty() {
             return Ok(());
         }
@@ -134,28 +160,34 @@ impl Files {
                 self.fetched.lock().forget(block.id);
                 continue;
             }
-            let mut known = self.fetched.lock();
-            known.failed.insert(block.id);
-            if !matches!(fetched, Err(BlockError::Lost(_))) {
-                known.lost.remove(&block.id);
-            } else if known.lost.insert(block.id) {
-                fetcher.newly_lost.insert(block.id);
-            }
+            let absence = fetched.err().and_then(|error| error.absence());
+            self.fetched.lock().note_failure(block.id, absence);
         }
         Ok(())
     }
 
     /// No index leads from a block to its files, so this reads the rows of all files.
-    fn log_files_with(&self, lost: &BTreeSet<BlockId>) -> Result<()> {
-        let mut cursor = Some(ROOT).filter(|_| !lost.is_empty());
+    fn find_unreadable_files(&self, last: &mut Option<Search>) -> Result<()> {
+        let blocks: BTreeSet<_> = self.fetched.lock().absent.keys().copied().collect();
+        let (position, began) = (self.position(), Instant::now());
+        let is_due = |last: &Search| {
+            began >= last.next && (last.blocks != blocks || last.position != position)
+        };
+        if !blocks.is_empty() && !last.as_ref().is_none_or(is_due) {
+            return Ok(());
+        }
+        let mut found = BTreeSet::new();
+        let mut cursor = Some(ROOT).filter(|_| !blocks.is_empty());
         while let Some(after) = cursor {
             let paths;
             (paths, cursor) =
-                self.tree.read(|tables| tables.paths_with_blocks(lost, after, ROWS_AT_ONCE))?;
-            for path in paths {
-                let path = String::from_utf8_lossy(&path);
-                tracing::error!(?path, "a part of a file cannot be read");
-            }
+                self.tree.read(|tables| tables.paths_with_blocks(&blocks, after, ROWS_AT_ONCE))?;
+            found.extend(paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
+        }
+        *last = Some(Search { blocks, position, next: began + began.elapsed() * 10 });
+        let before = std::mem::replace(&mut self.fetched.lock().unreadable_files, found.clone());
+        for path in found.difference(&before) {
+            tracing::error!(?path, "a part of a file cannot be read");
         }
         Ok(())
     }

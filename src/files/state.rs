@@ -26,7 +26,7 @@ use super::waiters::Waiters;
 use litefs_py_base::durable;
 use litefs_py_base::engine::BlockStatus;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_blocks::{BlockError, BlockId, Blocks, Quorums};
+use litefs_py_blocks::{Absence, BlockError, BlockId, Blocks, Quorums};
 use litefs_py_commit::file_api::DatabaseFiles;
 use litefs_py_commit::{AllDatabases, Except};
 
@@ -75,8 +75,10 @@ pub(super) struct Fetched {
     pub cursor: i64,
     /// The blocks that could not be fetched or repaired.
     pub failed: BTreeSet<BlockId>,
-    /// Those among them that no node has.
-    pub lost: BTreeSet<BlockId>,
+    /// Those among them that nobody has provided.
+    pub absent: BTreeMap<BlockId, Absence>,
+    /// The paths of the files that use those.
+    pub unreadable_files: BTreeSet<String>,
     /// The position of the tree at the last round that left nothing to do.
     pub settled: Option<Position>,
 }
@@ -84,7 +86,21 @@ pub(super) struct Fetched {
 impl Fetched {
     pub fn forget(&mut self, block: BlockId) {
         self.failed.remove(&block);
-        self.lost.remove(&block);
+        self.absent.remove(&block);
+    }
+
+    /// Without an absence, the block has failed for another reason, such as this node's disk.
+    pub fn note_failure(&mut self, block: BlockId, absence: Option<Absence>) {
+        self.forget(block);
+        self.failed.insert(block);
+        self.absent.extend(absence.map(|absence| (block, absence)));
+        self.settled = None;
+    }
+
+    /// Whether another node may have a block that this one has failed to get.
+    pub fn lacks_blocks_of_others(&self) -> bool {
+        let is_elsewhere = |id| self.absent.get(id).is_none_or(|why| *why == Absence::Unreachable);
+        self.failed.iter().any(is_elsewhere)
     }
 }
 

@@ -275,7 +275,7 @@ impl Membership {
         if !self.mesh.reaches_majority(&rest) {
             return Err(MemberRefusal::Refused(format!(
                 "without {name}, only a minority of the {} voters left would answer now: the cluster \
-                 would lose its quorum",
+                 would lose its quorum; start the voters that are down, or remove those first",
                 rest.len()
             )));
         }

@@ -93,6 +93,13 @@ impl Membership {
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
+    /// Rule 119: a member that is being removed need not say which blocks it has.
+    pub(super) fn tell_blocks_who_leaves(&self) {
+        let state = self.raft.state();
+        let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());
+        self.blocks.set_leaving(leaving.map(|(id, _)| *id).collect());
+    }
+
     pub(super) async fn settle_voters(&self, voters: &BTreeSet<NodeId>) {
         if let Some(files) = self.files.get()
             && let Err(error) = files.settle_voters(voters).await

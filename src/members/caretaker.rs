@@ -14,6 +14,8 @@ use super::admission::check_clock;
 use super::endpoints::{HereCall, LeaveCall, RenewCall};
 use super::founding;
 use super::membership::{Membership, unavailable};
+use super::returning::Refusal;
+use super::roster::Known;
 use super::rotation::RotationDelay;
 use litefs_py_base::durable;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
@@ -47,8 +49,13 @@ pub async fn follow_members(membership: Arc<Membership>, arbiter: Arc<Arbiter>) 
     if known.index.is_some() && membership.raft.applied().borrow().is_some() {
         founding::remember(&membership.config, &known);
     }
+    let mut refusal = Refusal::default();
     loop {
         changes.mark_unchanged();
+        let before = membership.roster.now();
+        if membership.learn_of_new_members(&mut refusal).await {
+            act_on_roster(&membership, &arbiter, &before).await;
+        }
         follow_once(&membership, &arbiter).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
@@ -66,9 +73,13 @@ async fn follow_once(membership: &Membership, arbiter: &Arbiter) {
     let current = is_current(membership).await;
     let now = membership.raft.membership().borrow().clone();
     let removed = removed(membership);
-    if !membership.roster.follow(&now, removed, current) {
-        return;
+    if membership.roster.follow(&now, removed, current) {
+        act_on_roster(membership, arbiter, &before).await;
     }
+}
+
+/// Connects to the members that the roster has gained, and disconnects those that it has lost.
+async fn act_on_roster(membership: &Membership, arbiter: &Arbiter, before: &Known) {
     let known = membership.roster.now();
     if known.index.is_some() {
         founding::remember(&membership.config, &known);
@@ -137,9 +148,11 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
         sleep(POLL_INTERVAL).await;
         notice_removal(&membership, &mut unknown_since);
         tell_mesh(&membership);
+        membership.tell_blocks_who_leaves();
         update_trusted_cas(&membership);
         if certificate_checked.is_none_or(|at| at.elapsed() > CERTIFICATE_INTERVAL) {
             certificate_checked = Some(Instant::now());
+            membership.bridge_expiry();
             renew_certificate_if_due(&membership).await;
         }
         if !is_announced {

@@ -1,6 +1,7 @@
 //! This node's certificate, and the CAs that it trusts. They are read at the start from the files that the
 //! configuration names. When one changes while the node runs, the mesh uses it at once and its file is rewritten.
 
+use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -10,8 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::tls_files::{TlsFileError, read};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::config::{Config, TlsSettings};
+use litefs_py_logic::cluster::Root;
 use litefs_py_mesh::{
-    Identity, Mesh, MeshError, ca_sha256, is_signed_by, write_private, write_public,
+    Ca, Identity, Mesh, MeshError, ca_sha256, certificate_dates, is_signed_by, request_certificate,
+    write_private, write_public,
 };
 
 /// What a node reports to the leader about its certificates.
@@ -36,6 +39,18 @@ pub struct Certificates {
 struct Loaded {
     identity: Identity,
     ca_pem: String,
+    interim: Interim,
+}
+
+/// Rule 116: a certificate that the node has signed itself, and shows in place of its expired one. It is never stored,
+/// so a clock that was wrong leaves no trace, and a lasting certificate comes only from the leader.
+#[derive(Clone)]
+enum Interim {
+    Unused,
+    /// With the time in which it is valid.
+    Shown(Range<SystemTime>),
+    /// The node has no CA's key, and its log has said so.
+    Impossible,
 }
 
 impl Certificates {
@@ -44,7 +59,8 @@ impl Certificates {
     pub fn read(config: &Config) -> Result<Self, TlsFileError> {
         let settings = config.mesh.tls.clone();
         let identity = Identity { chain_pem: read(&settings.cert)?, key_pem: read(&settings.key)? };
-        let current = Mutex::new(Loaded { identity, ca_pem: read(&settings.ca)? });
+        let ca_pem = read(&settings.ca)?;
+        let current = Mutex::new(Loaded { identity, ca_pem, interim: Interim::Unused });
         let (name, cluster) = (config.node.name.clone(), config.cluster.clone());
         Ok(Self { settings, name, cluster, current })
     }
@@ -102,7 +118,7 @@ impl Certificates {
     /// The text holds no CA, or none that signed this node's certificate. Nothing changed.
     pub fn trust(&self, mesh: &Mesh, ca_pem: &str) -> Result<(), MeshError> {
         let identity = self.identity();
-        self.change(mesh, &Loaded { identity, ca_pem: ca_pem.to_owned() })
+        self.change(mesh, &Loaded { identity, ca_pem: ca_pem.to_owned(), interim: Interim::Unused })
     }
 
     /// Uses this certificate from now on.
@@ -111,7 +127,58 @@ impl Certificates {
     /// No trusted CA signed it, or it is not for this node. Nothing changed.
     pub fn show(&self, mesh: &Mesh, identity: Identity) -> Result<(), MeshError> {
         let ca_pem = self.ca_pem();
-        self.change(mesh, &Loaded { identity, ca_pem })
+        self.change(mesh, &Loaded { identity, ca_pem, interim: Interim::Unused })
+    }
+
+    /// Shows an interim certificate for as long as the stored one is expired. `own_cas` may sign it.
+    pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<Root>) {
+        let (loaded, now) = (self.current(), SystemTime::now());
+        let has_expired = loaded.identity.expires().is_ok_and(|end| end <= now);
+        let next = match &loaded.interim {
+            Interim::Unused if !has_expired => return,
+            // The clock was ahead.
+            _ if !has_expired => {
+                mesh.set_identity(&loaded.identity, &loaded.ca_pem).map(|()| Interim::Unused)
+            }
+            Interim::Shown(dates) if dates.contains(&now) => return,
+            _ => self.show_interim(mesh, &loaded, &own_cas()),
+        };
+        self.current.lock().interim = next.unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot replace this node's expired certificate");
+            Interim::Impossible
+        });
+    }
+
+    fn show_interim(
+        &self,
+        mesh: &Mesh,
+        loaded: &Loaded,
+        cas: &[Root],
+    ) -> Result<Interim, MeshError> {
+        // The others may have finished a rotation, in which this node has got a certificate of the next CA.
+        let last_signer = cas.iter().find(|ca| self.is_signed_by(loaded, &ca.certificate_pem));
+        let Some(root) = last_signer.or(cas.first()) else {
+            if !matches!(loaded.interim, Interim::Impossible) {
+                tracing::error!(
+                    "this node's certificate has expired, and it has no key of the CA; check its clock. With a CA of \
+                     your own, replace {}, and restart the node. Otherwise run litefs-py member remove {} on a \
+                     member, and litefs-py join --replace here",
+                    self.settings.cert.display(),
+                    self.name
+                );
+            }
+            return Ok(Interim::Impossible);
+        };
+        let place = "the cluster's CA";
+        let ca = Ca::from_pem(root.certificate_pem.clone(), &root.key_pem, place, place)?;
+        let (key_pem, request) = request_certificate()?;
+        let (chain_pem, _) = ca.sign(&self.name, &request, self.settings.validity)?;
+        let dates = certificate_dates(&chain_pem)?;
+        mesh.set_identity(&Identity { chain_pem, key_pem }, &loaded.ca_pem)?;
+        tracing::warn!(
+            "this node's certificate has expired; it shows an interim one until the leader has renewed it"
+        );
+        Ok(Interim::Shown(dates))
     }
 
     fn change(&self, mesh: &Mesh, next: &Loaded) -> Result<(), MeshError> {
@@ -148,7 +215,6 @@ fn split(pem: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use litefs_py_mesh::Ca;
 
     #[test]
     fn a_bundle_is_split_into_its_certificates() {

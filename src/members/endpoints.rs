@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::certificates::Shown;
 use super::leaders::{Handover, Report};
 use super::membership::Membership;
+use super::roster::Known;
 use super::witness;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::check_member;
@@ -45,6 +46,9 @@ pub type WaitingCall = Endpoint<74, Empty, Postcard<BTreeMap<NodeId, String>>>;
 /// Could you use this witness? If not, why? Earlier versions do not know this call.
 pub type WitnessCall = Endpoint<75, Json<Registration>, Json<Option<String>>>;
 
+/// Which members have you applied? Version 0.3.0 and earlier ones do not know this call.
+pub type MembersCall = Endpoint<76, Empty, Json<Option<Known>>>;
+
 /// I hand the leadership over, and this is why.
 pub type HandOverCall = Endpoint<80, Json<Handover>, Empty>;
 
@@ -71,7 +75,7 @@ impl Codec for SwitchoverRequest {
 
 impl Membership {
     /// The numbers of the calls that [`Membership::answer`] answers.
-    pub const METHODS: [u8; 11] = [
+    pub const METHODS: [u8; 12] = [
         SwitchoverCall::NUMBER,
         AdministerCall::NUMBER,
         IdentityCall::NUMBER,
@@ -81,6 +85,7 @@ impl Membership {
         HereCall::NUMBER,
         WaitingCall::NUMBER,
         WitnessCall::NUMBER,
+        MembersCall::NUMBER,
         HandOverCall::NUMBER,
         HistoryCall::NUMBER,
     ];
@@ -127,6 +132,7 @@ impl Membership {
                 let probed = witness::probe(&WitnessCall::read_request(request)?).await;
                 WitnessCall::write_answer(&probed.err().map(|why| why.to_string()))
             }
+            MembersCall::NUMBER => MembersCall::write_answer(&self.committed_members()),
             HandOverCall::NUMBER => {
                 self.leaders.handover_announced(from, HandOverCall::read_request(request)?);
                 HandOverCall::write_answer(&())
@@ -159,6 +165,8 @@ mod tests {
         JoinCall::assert_wire(71, join.as_bytes(), br#"{"Later":"why"}"#);
         HereCall::assert_wire(73, b"b:1", b"");
         WaitingCall::assert_wire(74, b"", b"\x01\x02\x03why");
+        let members = r#"{"members":{"1":{"name":"a","address":"a:1"}},"voters":[1],"index":7,"removed":{"2":"b"}}"#;
+        MembersCall::assert_wire(76, b"", members.as_bytes());
         HandOverCall::assert_wire(80, br#"{"term":3,"cause":"switchover","asked":"me"}"#, b"");
         HistoryCall::assert_wire(81, b"", br#"{"leading":3,"changes":[]}"#);
     }

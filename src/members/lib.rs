@@ -27,6 +27,7 @@ mod peers;
 mod raft_port;
 mod reconciling;
 mod resizing;
+mod returning;
 mod roster;
 mod rotation;
 mod stale_copy;

@@ -175,13 +175,28 @@ impl Roster {
         if *before == known {
             return false;
         }
+        self.replace(known);
+        true
+    }
+
+    /// Rule 117: adopts the committed list of another member if it is newer, and returns whether it was.
+    pub fn adopt(&self, mut known: Known) -> bool {
+        let before = self.now();
+        if known.index <= before.index {
+            return false;
+        }
+        known.removed.extend(before.removed.clone());
+        self.replace(known);
+        true
+    }
+
+    fn replace(&self, known: Known) {
         if known.index.is_some()
             && let Err(error) = self.keep(&known)
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot write the list of members");
         }
         self.known.send_replace(Arc::new(known));
-        true
     }
 
     fn keep(&self, known: &Known) -> std::io::Result<()> {

@@ -37,7 +37,8 @@ pub enum MeshError {
     #[error("node {id} ({name:?}): two members have this id or name")]
     Duplicate { id: NodeId, name: String },
     #[error(
-        "this node's certificate or key cannot be used: {reason}; reissue it with this cluster's CA"
+        "this node's certificate or key cannot be used: {reason}; put the files of mesh.tls back, or remove this node \
+         with litefs-py member remove on a member, and run litefs-py join --replace here"
     )]
     Identity { reason: String },
     #[error(transparent)]

@@ -214,7 +214,7 @@ fn check_own(
         return Err(invalid(what, format!("it is for {found}, this node is {own}")));
     }
     let seconds = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0);
-    let then = UnixTime::since_unix_epoch(Duration::from_secs(seconds + 1));
+    let then = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
     verifier
         .verify_server_cert(leaf, intermediates, &server_name(own.to_owned())?, &[], then)
         .map_err(|e| invalid(what, format!("not of this cluster's CA: {e}")))?;

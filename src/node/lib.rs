@@ -220,6 +220,7 @@ async fn start(
         Arc::clone(&databases),
         Arc::clone(&blocks),
     );
+    membership.bridge_expiry();
     members::tell_mesh(&membership);
     let arbiter = Arc::clone(&service.arbiter);
     tasks.spawn(members::follow_members(Arc::clone(&membership), Arc::clone(&arbiter)));

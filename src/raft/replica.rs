@@ -92,8 +92,8 @@ pub trait Replica: Send + Sync + 'static {
     /// mark is durable up to there already (Rule 10).
     ///
     /// # Errors
-    /// `TimedOut` and `ResourceBusy`: an application keeps a database busy, and this is called
-    /// again. Any other error: the disk failed, and the node stops.
+    /// `TimedOut`, `ResourceBusy` and `StorageFull`: an application keeps a database busy, or a write
+    /// has found no room, and this is called again. Any other error: the disk failed, and the node stops.
     fn make_durable(&self, up_to: EntryId) -> io::Result<()>;
 
     /// All databases of `state`, each as of the entry of `state` or a later one. May block.

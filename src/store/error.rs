@@ -61,6 +61,16 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Whether a write has found no room, or has exceeded a quota.
+    pub fn is_disk_full(&self) -> bool {
+        let (Self::Io { source, .. } | Self::Ltx { source: LtxError::Write { source, .. }, .. }) =
+            self
+        else {
+            return false;
+        };
+        matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    }
+
     /// Whether the files are damaged. A full disk, a missing permission or a failed sync
     /// ([`litefs_py_base::durable::sync_error`]) damages nothing.
     pub fn is_damage(&self) -> bool {

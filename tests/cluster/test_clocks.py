@@ -5,16 +5,20 @@ import re
 import shutil
 import subprocess
 import time
+from contextlib import ExitStack
 
 import pytest
 
 from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, Writer, taken_down, token, wait_for
 from harness.applications import Program
 from harness.backups import Target, back_up, backing_up
-from harness.exit_codes import TRY_AGAIN, UNAVAILABLE
+from harness.exit_codes import CONFIG, TRY_AGAIN, UNAVAILABLE
+from harness.tiers import slow
 from harness.witness import Witness, wait_until_vote_is_free
 
 OFF = 600
+# A certificate lasts 90 days.
+ABSENCE = 200 * 86_400
 
 # Shifts the wall clock of one program. A time namespace cannot do that, because it shifts only the other clocks.
 SOURCE = r"""
@@ -196,3 +200,96 @@ def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witne
             n1.stop()
             n2.sql("app.db", "CREATE TABLE t(x)")
             wait_for(lambda: back_up(n2, check=False).returncode == 0, LONG, "a backup")
+
+
+def certificate(machine):
+    return (machine.folder / "tls" / "node.crt").read_text()
+
+
+def start_later(library, machines):
+    """Starts the machines after their certificates have expired, and waits until each has stored a new one."""
+    expired = {machine: certificate(machine) for machine in machines}
+    for machine in machines:
+        machine.environment = moved(library, ABSENCE)
+        machine.start(ready=False)
+    for machine in machines:
+        wait_for(machine.serves, 2 * LONG, f"{machine.name} to serve")
+        machine.sql("app.db", f"INSERT INTO t VALUES ('{machine.name}')")
+    wait_for(lambda: all(certificate(one) != expired[one] for one in machines), LONG, "renewals")
+
+
+def form(machines):
+    first, *others = machines
+    first.init().start()
+    for machine in others:
+        machine.become_member(first)
+    # The manual says to move it away, so the nodes have only the key in their state.
+    (first.folder / "tls" / "ca.key").unlink()
+    first.sql("app.db", "CREATE TABLE t(x)")
+    for machine in machines:
+        machine.barrier()
+
+
+@pytest.mark.parametrize("count", [2, 3, slow(5)])
+def test_nodes_return_after_their_certificates_have_expired(library, tmp_path, count):
+    """Rule 116. All machines were off, and the last node returns to a cluster that runs. Two nodes have a witness."""
+    machines = [Machine(tmp_path, f"n{number}") for number in range(1, count + 1)]
+    *early, last = machines
+    with ExitStack() as stack:
+        witness = stack.enter_context(Witness(tmp_path / "witness", PROGRAM))
+        stack.enter_context(taken_down(machines))
+        form(machines)
+        if count == 2:
+            witness.add_to(last)
+            wait_until_vote_is_free(machines)
+        for machine in (*reversed(machines), witness):
+            machine.stop()
+        witness.inside = ["env", *map("=".join, moved(library, ABSENCE).items())]
+        witness.start()
+        start_later(library, early)
+        start_later(library, [last])
+        assert last.sql("app.db", "SELECT x FROM t") == [[one.name] for one in machines]
+
+
+def test_a_node_that_was_removed_or_emptied_gets_no_new_certificate(library, tmp_path):
+    """Rule 116, authenticated-access. The advice in the log of the emptied one works."""
+    with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as machines:
+        form(machines)
+        first, emptied, removed = machines
+        removed.stop()
+        first.ask_cli("member", "remove", "n3")
+        first.ask_cli("member", "demote", "n2")
+        wait_for(lambda: list(first.members()) == ["n1", "n2"], LONG, "the removal")
+        wait_for(lambda: first.members()["n2"] == "learner", LONG, "the demotion")
+        emptied.stop()
+        first.stop()
+        shutil.rmtree(emptied.data)
+        start_later(library, [first])
+
+        expired = certificate(removed)
+        removed.environment = emptied.environment = first.environment
+        assert removed.start(ready=False).ends() == CONFIG
+        assert "was removed from the cluster" in removed.log()
+        assert certificate(removed) == expired
+
+        emptied.start(ready=False).wait_for_log("litefs-py member remove n2 on a member")
+        emptied.stop()
+        first.ask_cli("member", "remove", "n2")
+        emptied.join(token(first), first, check=True, replace=True)
+        emptied.start().barrier()
+        assert emptied.sql("app.db", "SELECT x FROM t") == [["n1"]]
+
+
+def test_a_clock_that_was_far_ahead_leaves_the_certificate_as_it_was(library, tmp_path):
+    """Rule 116. A certificate with the dates of that clock would lock the node out for 200 days."""
+    with taken_down([Machine(tmp_path, name) for name in ("n1", "n2")]) as machines:
+        form(machines)
+        wrong = machines[1]
+        before = certificate(wrong)
+        wrong.stop()
+        wrong.environment = moved(library, ABSENCE)
+        wrong.start(ready=False).wait_for_log("it shows an interim one")
+        wrong.stop()
+        wrong.environment = {}
+        wrong.start().sql("app.db", "INSERT INTO t VALUES (1)")
+        assert certificate(wrong) == before

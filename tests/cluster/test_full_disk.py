@@ -1,6 +1,7 @@
 """One node's disk is full. The other nodes continue. That node refuses the writes or exits, and recovers when there
 is space again. The tests restart a node that has exited, as systemd would."""
 
+import os
 import signal
 import subprocess
 import threading
@@ -9,10 +10,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from harness import LOG_SCHEMA, PROGRAM, Machine, SqlError, Writer, taken_down, wait_for
+from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, SqlError, Writer, taken_down, wait_for
 from harness.exit_codes import CONFIG, IO, SOFTWARE
 from harness.machine import leader_of
 from harness.tiers import slow
+from harness.small_disk import SmallDisk
 
 # The errors that an application may get on the node whose disk is full.
 TOLD = ("FULL", "IOERR", "BUSY", "CANTOPEN", "disk", "full", "locked", "unable to open")
@@ -223,3 +225,29 @@ def test_a_node_starts_once_its_disk_has_space(three, db, writer):
     comes_back(node)
     rows.stop()
     same(three, db, [rows])
+
+
+def test_a_node_outlives_a_checkpoint_for_which_its_disk_has_no_room(tmp_path):
+    """The transaction fits twice, into the log and the WAL, but not a third time."""
+    with taken_down([Machine(tmp_path, "n1", PROGRAM)]) as (node,):
+        disk = SmallDisk(node.folder / "disk", 256)
+        node.data = disk.data
+        node.init(raft=["log_purge_bytes: 1MiB"]).start()
+        node.sql("app.db", "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+        disk.fill(free_share=0.2)
+        with node.client("app.db") as client:
+            client.run("INSERT INTO t VALUES (randomblob(18000000))")
+
+            def postpones_the_purge():
+                client.run("INSERT INTO t VALUES (1)")
+                return "the log cannot be purged yet" in node.log()
+
+            wait_for(postpones_the_purge, LONG, "a checkpoint that fails")
+            client.run("INSERT INTO t VALUES ('still served')")
+            assert "No space left on device" in node.log()
+            disk.free()
+            files = list(node.data.glob("dbs/*/database"))
+            wait_for(lambda: max(map(os.path.getsize, files)) > 18_000_000, LONG, "the checkpoint")
+        node.stop(signal.SIGKILL)
+        rows = node.start().sql("app.db", "SELECT length(x) FROM t WHERE length(x) > 1")
+        assert rows == [[18_000_000], [len("still served")]]

@@ -405,6 +405,22 @@ def test_a_drained_machine_has_neither_applications_nor_the_leadership(cluster, 
     assert second.get()["node"] == "n1"
 
 
+def test_a_drained_machine_is_the_last_resort(cluster, app):
+    """Rule 118."""
+    (first,) = app.start(count=1)
+    second = app.guard(cluster.nodes[1]).start()
+    app.wait("running", standbys=["n2"])
+    try:
+        app.command("app", "drain", "n1")
+        second.kill()
+        app.wait("running", node="n1")
+        assert first.get()["node"] == "n1"
+        app.guard(cluster.nodes[2]).start()
+        app.wait("running", node="n3")
+    finally:
+        app.command("app", "undrain", "n1")
+
+
 def test_application_and_leader_return_to_the_preferred_machine(cluster, app):
     preferred = next(node for node in cluster.followers() if node.name != "n1")
     (first,) = app.start("--prefer", preferred.name, count=1)

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, run, taken_down, token, wait_for
-from harness.backups import Target, back_up, backing_up, refusal
-from harness.exit_codes import TRY_AGAIN, UNAVAILABLE
+from harness.backups import Target, back_up, backing_up, configure, refusal
+from harness.exit_codes import DATA, TRY_AGAIN, UNAVAILABLE
 from harness.processes import free_port
 from harness.small_disk import SmallDisk
 from harness.witness import Witness, witness_of
@@ -195,12 +195,46 @@ def test_blocks_that_only_the_absent_node_has_are_not_lost(tmp_path):
         disks[0].free()
         second.sql("app.db", "INSERT INTO t VALUES (2)")
         assert run("cat", second.mount / "large", check=False).returncode
-        assert "stops voting once" in second.ask_cli("member", "remove", "n1").stdout
+        wait_for(lambda: ": large; start what is down" in problems(second), LONG, "the file's name")
         assert second.ask("/cluster")[1]["blocks"]["lost_bytes"] == 0
-        second.ask_cli("member", "promote", "n1")
         first.start()
         wait_until_it_may_go(second, first)
         assert (second.mount / "large").read_bytes() == content
+
+
+def test_a_file_that_only_a_dead_node_has_stops_neither_the_backup_nor_its_replacement(tmp_path):
+    """Rule 119, nothing-discarded: the file returns if the dead node's disk does."""
+    disks, target = [], Target.in_folder(tmp_path / "backup")
+    with two_nodes(tmp_path, partial(give_small_disk, disks)) as (dead, second, third, _):
+        second.stop()
+        content = write_large_file(dead, "video")
+        disks[0].fill()
+        second.start()
+        wait_for(lambda: "some large files have one copy" in problems(dead), LONG, "the return")
+        wait_for(lambda: witness_of(second)["holder"] is None, LONG, "the return")
+        dead.stop(signal.SIGKILL)
+        disks[0].free()
+        second.sql("app.db", "INSERT INTO t VALUES (2)")
+        invoice = write_large_file(second, "invoice")
+        configure([second], targets=[target.settings], drill_interval="0s")
+        wait_for(lambda: ": video; start what is down" in problems(second), LONG, "the file's name")
+
+        incomplete = back_up(second, check=False)
+        assert incomplete.returncode == DATA and "video" in incomplete.stderr, incomplete
+        target.restore("invoice", tmp_path / "invoice")
+        assert (tmp_path / "invoice").read_bytes() == invoice
+
+        second.ask_cli("member", "remove", "n1")
+        wait_for(lambda: list(second.members()) == ["n2"], 2 * LONG, "the removal")
+        wait_for(lambda: "are lost: video;" in problems(second), LONG, "the loss")
+        third.become_member(second)
+
+        dead.join(token(second), second, check=True, replace=True)
+        dead.start()
+        wait_for(
+            lambda: "video" not in problems(second), 2 * LONG, "the blocks that were set aside"
+        )
+        assert (second.mount / "video").read_bytes() == content
 
 
 def test_the_witness_and_the_nodes_can_be_replaced_and_bad_input_changes_nothing(tmp_path):

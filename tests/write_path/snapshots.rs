@@ -201,6 +201,32 @@ fn a_tree_that_matches_the_state_is_installed_if_it_has_changed_since() {
     });
 }
 
+/// Rule 73: the tree is installed although the node's own change of it waits for a verdict that the state lacks.
+#[test]
+fn a_row_does_not_precede_its_file_while_the_node_changes_another_file() {
+    with_cluster(2, patient(), |cluster| {
+        create(cluster, "wal");
+        std::fs::create_dir(cluster.path(2, "own")).unwrap();
+        cluster.withhold_log(2);
+        insert_and_wait(cluster, 1, 1);
+        let state = cluster.state(1);
+        let changed = cluster.path(2, "own/changed");
+        let change = std::thread::spawn(move || std::fs::create_dir(changed));
+        eventually("the cluster has committed it", || cluster.path(1, "own/changed").exists());
+        std::fs::write(cluster.path(1, "upload"), "upload").unwrap();
+        insert_and_wait(cluster, 1, 2);
+        Installation::begin(cluster, &state).finish();
+        assert!(!change.is_finished(), "only the log has its verdict");
+        assert_eq!(rows(cluster, 2), "0,1,2");
+        let tree =
+            |node: usize| cluster.nodes[node].databases.position_of(&DatabaseName::of_tree());
+        assert_eq!(tree(1), tree(0));
+        cluster.resume_log_after(2, state);
+        change.join().unwrap().unwrap();
+        assert_eq!(std::fs::read_to_string(cluster.path(2, "upload")).unwrap(), "upload");
+    });
+}
+
 /// nothing-discarded: queued entries create an earlier incarnation while a snapshot waits. That incarnation is set
 /// aside, and the snapshot is not installed on top of it.
 #[test]

@@ -18,10 +18,10 @@ use litefs_py_blocks::{Block, BlockId};
 /// How many blocks are sent at the same time.
 const THREADS_MAX: usize = 4;
 
-/// The blocks that were not sent, because they are lost. The other files are backed up without them.
+/// The blocks that were not sent, because nobody provided them. The other files are backed up without them.
 pub type Skipped = BTreeSet<BlockId>;
 
-/// Rule 68: returns when the target has all of these that are not lost.
+/// Rule 68: returns when the target has all of these that are not skipped.
 pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<Skipped, BackupError> {
     let (next, skipped) = (AtomicUsize::new(0), Mutex::new(Skipped::new()));
     let send_next = || {

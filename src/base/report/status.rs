@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::applications::ApplicationStatus;
 use super::backup::BackupStatus;
 use super::safety::{DataDifference, Safety};
+use super::size;
 use crate::{DatabaseName, NodeId};
 
 /// A node's role, as health checks show it.
@@ -89,7 +90,7 @@ pub struct Status {
     /// The applications that `litefs-py run` has registered, sorted by name.
     #[serde(default)]
     pub applications: Vec<ApplicationStatus>,
-    /// The nodes that run no applications, because an operator has drained them.
+    /// The nodes that an operator has drained. They run only applications that no other node can take.
     #[serde(default)]
     pub drained: Vec<String>,
     /// The witness, if one was added.
@@ -132,10 +133,45 @@ pub struct BlockStatus {
     pub missing_bytes: u64,
     /// The size of the blocks that neither a quorum of the nodes nor the backup has.
     pub lost_bytes: u64,
+    /// The size of the blocks that only a node or a backup target that does not answer may have.
+    #[serde(default)]
+    pub unreachable_bytes: u64,
+    /// The paths of up to ten files with lost or unreachable blocks. The node's log names all of them.
+    #[serde(default)]
+    pub unreadable_files: Vec<String>,
     /// The largest number of bytes that any member is missing. A member that has not reported counts as missing all blocks.
     pub under_replicated_bytes: u64,
     /// The number of missing bytes of each member that does not have all blocks.
     pub missing_bytes_by_member: BTreeMap<String, u64>,
+}
+
+impl BlockStatus {
+    pub const FILES_MAX: usize = 10;
+
+    /// Says which files cannot be read and what to do, if any block is lost or unreachable.
+    pub fn describe_unreadable(&self) -> Option<String> {
+        let (bytes, why, advice) = match (self.lost_bytes, self.unreachable_bytes) {
+            (0, 0) => return None,
+            (0, bytes) => (
+                bytes,
+                "are neither on a node that answers nor in a backup that does",
+                "start what is down, or give up a dead node's copy with litefs-py member remove",
+            ),
+            (bytes, _) => (
+                bytes,
+                "are lost",
+                "replace or remove those files, or let a former member that has them join again",
+            ),
+        };
+        let files = match self.unreadable_files.len() {
+            0 => " (the log names the files)".to_owned(),
+            Self::FILES_MAX.. => {
+                format!(": {} (the log names all)", self.unreadable_files.join(", "))
+            }
+            _ => format!(": {}", self.unreadable_files.join(", ")),
+        };
+        Some(format!("{} in large files {why}{files}; {advice}", size(bytes)))
+    }
 }
 
 /// A setting that differs between the nodes.

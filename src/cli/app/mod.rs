@@ -104,7 +104,8 @@ enum Control {
     },
     /// Remove an application whose guards have been stopped. Its files stay.
     Forget(Named),
-    /// Move all applications and the leadership off a machine, for maintenance.
+    /// Move all applications and the leadership off a machine, for maintenance. An application returns there only if no
+    /// other machine can take it.
     Drain(Member),
     /// Let a drained machine run applications again.
     Undrain(Member),

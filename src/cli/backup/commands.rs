@@ -113,14 +113,11 @@ fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
     print(&targets.iter().map(views::backup).collect::<String>())
 }
 
-/// The backup goes on without blocks that are lost, but a script must not take it for complete.
+/// The backup goes on without blocks that nobody provides, but a script must not take it for complete.
 fn check_complete(status: &Status) -> Result<(), Failure> {
-    let lost_bytes @ 1.. = status.blocks.lost_bytes else { return Ok(()) };
-    let why = format!(
-        "the backup lacks {} in large files, which are lost; restore or remove the files that the node's log names",
-        size(lost_bytes)
-    );
-    Err(Failure::new(Exit::Data, why))
+    let Some(why) = status.blocks.describe_unreadable() else { return Ok(()) };
+    let lacking = size(status.blocks.lost_bytes + status.blocks.unreachable_bytes);
+    Err(Failure::new(Exit::Data, format!("the backup lacks {lacking}, because {why}")))
 }
 
 fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {

@@ -49,12 +49,12 @@ fn certificate(name: &'static str, path: &Path) -> Check {
         ..=0 => Check::wrong(
             name,
             format!("{} has ended {} days ago", path.display(), -days),
-            "issue a new one, the other nodes refuse this one; or this machine's clock is ahead: set it (NTP)",
+            "start the node, which renews it, or says in its log what to do; or this machine's clock is ahead: set it (NTP)",
         ),
         1..WARNING_SECONDS => Check::warning(
             name,
             format!("{} ends in {days} days", path.display()),
-            "issue a new one, and restart the node",
+            "a running node renews it; with a CA of your own, issue a new one, and restart the node",
         ),
         _ => Check::fine(name, format!("{} ends in {days} days", path.display())),
     }

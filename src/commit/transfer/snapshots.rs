@@ -311,7 +311,8 @@ fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase
         return false;
     }
     // Rule 73: the other databases may be newer than the state, and the tree must have the files of their rows.
-    !database.has_reached(state) || (database.name.is_tree() && !database.awaits_verdict())
+    // A change of the tree keeps no lock while it waits for its verdict.
+    !database.has_reached(state) || database.name.is_tree()
 }
 
 /// Warns if the data that was converted on this node is ahead of the founder's, or has diverged from it. It is not set
@@ -370,6 +371,7 @@ fn not_yet(error: StoreError) -> io::Error {
         StoreError::Busy { .. } | StoreError::Unpublished { .. } => {
             io::Error::new(io::ErrorKind::ResourceBusy, error)
         }
+        _ if error.is_disk_full() => io::Error::new(io::ErrorKind::StorageFull, error),
         _ => io::Error::other(error),
     }
 }

@@ -30,6 +30,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// How long a requested move waits for a listed standby to be ready. It leaves time for the commit within the request.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A guard's report is retried only this long. The guard then sends a new one, from which a whole lease counts.
 const REPORT_RETRY_TIME: Duration = Duration::from_secs(1);
 
@@ -263,7 +266,23 @@ impl Leader {
         if self.term()? == term { Ok(()) } else { Err(leader_has_changed()) }
     }
 
+    async fn wait_for_standby(&self, name: &str, to: Option<&str>) -> Result<()> {
+        let to = to.map(|to| self.member(to)).transpose()?;
+        let deadline = Instant::now() + STANDBY_TIMEOUT;
+        loop {
+            let (_, _, is_awaited) =
+                self.decide(|scheduler, now, all| scheduler.awaits_standby(now, all, name, to))?;
+            if !is_awaited || Instant::now() >= deadline {
+                return Ok(());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {
+        if let ApplicationAction::Move { to } = action {
+            self.wait_for_standby(name, to.as_deref()).await?;
+        }
         for _ in 0..ROUNDS_MAX {
             let (term, all, step) =
                 self.decide(|scheduler, now, all| self.plan(scheduler, now, all, name, action))?;

@@ -44,10 +44,10 @@ pub struct ApplicationService {
 }
 
 /// Whether the application has reached a state that may last.
-fn is_settled(all: &Applications, application: &Application) -> bool {
+fn is_settled(application: &Application) -> bool {
     match application.state() {
         ApplicationState::Running | ApplicationState::Stopped | ApplicationState::Failed => true,
-        ApplicationState::Waiting => all.standbys(application).is_empty(),
+        ApplicationState::Waiting => application.candidates().next().is_none(),
         ApplicationState::Starting | ApplicationState::Stopping => false,
     }
 }
@@ -146,7 +146,7 @@ impl ApplicationService {
     ) -> Result<Option<ApplicationStatus>> {
         let deadline = Instant::now() + time;
         self.carry_out(&Request::Act { name: name.to_owned(), action }, deadline).await?;
-        let settles = |all: &Applications| all.get(name).is_none_or(|one| is_settled(all, one));
+        let settles = |all: &Applications| all.get(name).is_none_or(is_settled);
         // After a timeout, the returned status shows the progress.
         let _ = timeout_at(deadline, self.leader.until(settles)).await;
         let all = self.leader.applications();
@@ -168,7 +168,7 @@ impl ApplicationService {
         self.carry_out(&Request::Drain { node, is_drained }, deadline).await?;
         if is_drained {
             let is_empty = |all: &Applications| {
-                all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(all, one))
+                all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(one))
             };
             let emptied = timeout_at(deadline, self.leader.until(is_empty)).await;
             emptied.map_err(|_| {

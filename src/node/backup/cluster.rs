@@ -21,7 +21,7 @@ use litefs_py_backup::{
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
 use litefs_py_base::{DatabaseName, QuorumSet};
-use litefs_py_blocks::{Block, BlockError, Blocks, Content};
+use litefs_py_blocks::{Block, Blocks, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_files::{BlockRows, Files};
@@ -205,11 +205,12 @@ impl Cluster for LedCluster {
     }
 
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
-        let (files, blocks) = (self.files()?, &self.blocks);
-        match futures::executor::block_on(blocks.fetch(*block, files.quorums())) {
+        let files = self.files()?;
+        match files.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
-            Err(BlockError::Lost(_)) => Ok(None),
+            // Rule 119. A leader that is cut off leaves the block to its successor.
+            Err(error) if error.absence().is_some() && self.databases.hears_majority() => Ok(None),
             fetched => Ok(Some(fetched?)),
         }
     }

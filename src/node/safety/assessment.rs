@@ -10,7 +10,6 @@ use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DiskCondition, MemberRole, Safety, SafetyArea, SafetyProblem, Status,
 };
-use litefs_py_base::report::size;
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 
@@ -25,7 +24,8 @@ pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
 }
 
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
-    let applications = status.applications.iter().filter_map(|one| application(one, conditions));
+    let applications =
+        status.applications.iter().filter_map(|one| application(one, status, conditions));
     let warnings = conditions.all().flat_map(|one| &one.warnings);
     let applications = applications.chain(warnings.map(|text| (AtRisk, text.clone())));
     let mut problems = Vec::new();
@@ -97,8 +97,10 @@ fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
 
 fn files(status: &Status, conditions: &Conditions) -> Vec<Finding> {
     let mut found = Vec::new();
-    if let lost_bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
-        found.push((Failing, format!("{} in large files are lost", size(lost_bytes))));
+    let counts = conditions.all().map(|one| &one.blocks);
+    if let Some(worst) = counts.max_by_key(|one| (one.lost_bytes, one.unreachable_bytes)) {
+        let level = if worst.lost_bytes > 0 { Failing } else { AtRisk };
+        found.extend(worst.describe_unreadable().map(|why| (level, why)));
     }
     let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
@@ -113,11 +115,22 @@ fn files(status: &Status, conditions: &Conditions) -> Vec<Finding> {
     found
 }
 
-fn application(application: &ApplicationStatus, conditions: &Conditions) -> Option<Finding> {
+fn application(
+    application: &ApplicationStatus,
+    status: &Status,
+    conditions: &Conditions,
+) -> Option<Finding> {
     let ApplicationStatus { name, state, standbys, .. } = application;
+    let drained = status.drained.iter().find(|node| application.guards.contains(node));
     Some(match state {
         ApplicationState::Stopped => return None,
-        ApplicationState::Failed => (Failing, format!("{name} has failed on every machine")),
+        ApplicationState::Failed => match drained {
+            Some(node) => (
+                Failing,
+                format!("{name} keeps failing; litefs-py app undrain {node} lets that machine try"),
+            ),
+            None => (Failing, format!("{name} has failed on every machine")),
+        },
         ApplicationState::Waiting => (Failing, format!("{name} is not running on any machine")),
         ApplicationState::Starting | ApplicationState::Stopping => {
             (Failing, format!("{name} is {}, and serves no clients", state.word()))

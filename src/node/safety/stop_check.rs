@@ -43,14 +43,19 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
         reasons.extend(conditions.of(name).ok().and_then(|own| own.describe_unpublished(name)));
         if let bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
             reasons.push(format!(
-                "{} in large files are lost, and the disk of {name} may have them; restore or remove those files",
+                "{} in large files are lost, and the disk of {name} may have them; replace or remove the files that litefs-py status names",
                 size(bytes)
             ));
         }
     }
     let stranded = status.applications.iter().filter(|one| depends_on(one, conditions, name));
-    reasons.extend(stranded.map(|ApplicationStatus { name: application, .. }| {
-        format!("no other machine could run {application}; start its guard on one, or run litefs-py app stop {application}")
+    reasons.extend(stranded.map(|ApplicationStatus { name: application, guards, .. }| {
+        let drained = status.drained.iter().find(|node| *node != name && guards.contains(node));
+        let advice = drained.map_or_else(
+            || "start its guard on one".to_owned(),
+            |node| format!("run litefs-py app undrain {node}"),
+        );
+        format!("no other machine could run {application}; {advice}, or run litefs-py app stop {application}")
     }));
     let upgrades = conditions.upgrades();
     let others = upgrades.iter().filter(|(other, _)| *other != name);

@@ -170,6 +170,21 @@ fn the_last_machine_of_an_application_has_to_stay() {
     assert_eq!(cluster.can_stop("n1"), [true, true]);
 }
 
+/// The guard runs already, so it would not help to start it.
+#[test]
+fn the_advice_about_an_application_names_a_drained_machine() {
+    let mut cluster = Cluster::of(3);
+    cluster.status.drained = vec!["n2".into()];
+    let web = &mut cluster.status.applications[0];
+    web.guards = vec!["n1".into(), "n2".into()];
+    web.standbys.clear();
+    let reasons = check_stop(&cluster.status, &cluster.conditions, "n1", false).reasons;
+    assert!(reasons[0].contains("app undrain n2"), "{reasons:?}");
+    cluster.status.applications[0].state = ApplicationState::Failed;
+    let problems = assess(&cluster.status, &cluster.conditions).problems;
+    assert!(problems[0].text.contains("app undrain n2"), "{problems:?}");
+}
+
 #[test]
 fn of_two_members_only_a_learner_may_stop() {
     let mut cluster = Cluster::of(2);

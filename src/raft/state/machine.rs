@@ -92,7 +92,8 @@ impl SharedMachine {
         let Some(applied) = now.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(self);
         blocking(move || {
-            shared.sync_committed()?;
+            // The log does not recover from a failure, whatever its kind.
+            shared.sync_committed().map_err(io::Error::other)?;
             shared.replica.make_durable(applied)?;
             let meta = WireMeta::of(now.applied.as_ref(), &now.membership);
             shared.file.write(&meta, &now.state)?;
@@ -240,13 +241,14 @@ impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        // An error would stop openraft. If only an application keeps a database busy, the log stays
-        // as it is and this tries again.
+        // An error would stop openraft. If only an application keeps a database busy, or the disk
+        // is full, the log stays as it is and this tries again.
         while let Err(error) = self.shared.make_durable(self.now.clone()).await {
-            if !matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::ResourceBusy) {
+            use io::ErrorKind::{ResourceBusy, StorageFull, TimedOut};
+            if !matches!(error.kind(), TimedOut | ResourceBusy | StorageFull) {
                 return Err(error);
             }
-            tracing::warn!(%error, "a database is busy; trying again to purge the log");
+            tracing::warn!(%error, "the log cannot be purged yet; trying again");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(snapshot(&self.shared, &self.now))

@@ -52,14 +52,33 @@ impl Database {
         if self.journal_mode()? != JournalMode::Wal || live.max_frame == 0 {
             return Ok(nothing);
         }
+        let file_bytes = u64::from(live.pages) * u64::from(live.page_size);
+        self.check_room(file_bytes.saturating_sub(self.len()?))?;
         vfs::checkpoint(self, self.files()?, mode).map_err(|source| self.checkpoint_failed(source))
+    }
+
+    /// Fails if the disk has no room for so many more bytes. A checkpoint would then take the last ones from the log,
+    /// and fail all the same.
+    fn check_room(&self, growth_bytes: u64) -> Result<(), StoreError> {
+        if growth_bytes == 0 {
+            return Ok(());
+        }
+        let disk = rustix::fs::fstatvfs(&self.files()?.main).ok().filter(|disk| disk.f_blocks > 0);
+        if disk.is_some_and(|disk| disk.f_bfree.saturating_mul(disk.f_frsize) < growth_bytes) {
+            return Err(self.no_room_for_checkpoint());
+        }
+        Ok(())
+    }
+
+    fn no_room_for_checkpoint(&self) -> StoreError {
+        let full = io::Error::from_raw_os_error(libc::ENOSPC);
+        io_at("a checkpoint", &self.folder().join("database"))(full)
     }
 
     /// Reports a full disk like every other failed write, with the path of the file.
     pub(crate) fn checkpoint_failed(&self, source: rusqlite::Error) -> StoreError {
         if source.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull) {
-            let full = io::Error::from_raw_os_error(libc::ENOSPC);
-            return io_at("a checkpoint", &self.folder().join("database"))(full);
+            return self.no_room_for_checkpoint();
         }
         StoreError::Sqlite { name: self.name().clone(), what: "a checkpoint", source }
     }
@@ -93,8 +112,8 @@ impl Database {
     /// being replayed may be there in part, as after a crash.
     ///
     /// # Errors
-    /// `Unpublished`, `Busy`: try again later. After an I/O error the caller must stop the process,
-    /// because nobody knows what a failed sync has written.
+    /// `Unpublished`, `Busy`, [`StoreError::is_disk_full`]: try again later. After any other I/O error the
+    /// caller must stop the process, because nobody knows what a failed sync has written.
     pub fn make_durable(
         self: &Arc<Self>,
         up_to: EntryId,
@@ -143,11 +162,13 @@ impl Database {
             Ok(files) => files.main.sync_all(),
             Err(_) => File::open(&path).and_then(|main| main.sync_all()),
         };
-        synced.map_err(durable::sync_error).map_err(io_at("syncing", &path))?;
+        // A failed sync counts neither as damage nor as a full disk, so it is never repeated.
+        synced.map_err(io::Error::other).map_err(io_at("syncing", &path))?;
         let sums = self.state().sums.to_sync();
         let synced = sums.and_then(|sums| sums.map_or(Ok(()), |sums| sums.sync_data()));
-        synced.map_err(durable::sync_error).map_err(io_at("syncing the checksums in", &folder))?;
-        durable::sync_folder(&folder).map_err(io_at("syncing the directory", &folder))?;
+        synced.map_err(io::Error::other).map_err(io_at("syncing the checksums in", &folder))?;
+        let synced = durable::sync_folder(&folder).map_err(io::Error::other);
+        synced.map_err(io_at("syncing the directory", &folder))?;
         self.replace_record(record)
     }
 
@@ -203,6 +224,7 @@ impl Database {
         }
         let mut pages = self.pages_in_frames(&view, first, tip.frame)?;
         pages.retain(|pgno| *pgno <= point.pages && *pgno != lock_page(page_size));
+        self.check_room(pages.len() as u64 * u64::from(page_size))?;
         let header = Header {
             page_size,
             commit: point.pages,

@@ -308,7 +308,10 @@ impl Scheduler {
             && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= FAULT_DELAY);
         let disks = [grant.node, to].map(|node| heard(node)?.lasting_disk_fault);
         let has_better_disk = disks == [Some(true), Some(false)];
-        (returns || has_better_machine || has_better_disk || all.drained().contains(&grant.node))
+        // Rule 118: only a fault moves an application to a drained machine.
+        let is_drained = |node| all.drained().contains(&node);
+        let is_wanted = !is_drained(to) && (returns || is_drained(grant.node));
+        (is_wanted || has_better_machine || has_better_disk)
             .then_some(Step::Move(Move { to, is_requested: false }))
     }
 
@@ -326,12 +329,27 @@ impl Scheduler {
         if to.is_some() && to == application.holder() && !application.is_ending() {
             return Ok(None);
         }
-        let to = to.or_else(|| self.choose(now, all, name, None)).ok_or(Conflict::NoStandby)?;
-        all.check_candidate(application, to)?;
+        let best = || self.choose(now, all, name, None).filter(|to| !all.drained().contains(to));
+        let to = to.or_else(best).ok_or(Conflict::NoStandby)?;
+        all.check_standby(application, to)?;
         if !self.is_available(now, name, to) {
             return Err(Conflict::NoGuard);
         }
         Ok(Some(Move { to, is_requested: true }))
+    }
+
+    /// Whether a move to this node, or to any, lacks only a report that a listed standby is ready. A guard is listed a
+    /// moment before its node has caught up, and stays listed while that node restarts.
+    pub fn awaits_standby(
+        &self,
+        now: Duration,
+        all: &Applications,
+        name: &str,
+        to: Option<NodeId>,
+    ) -> bool {
+        let mut standbys = all.get(name).map(|one| all.standbys(one)).unwrap_or_default();
+        standbys.retain(|node| to.is_none_or(|to| to == *node));
+        !standbys.is_empty() && !standbys.iter().any(|node| self.is_available(now, name, *node))
     }
 
     /// The best node for the next grant, other than the holder. `asking` wins a tie, which saves waiting for a report.
@@ -348,6 +366,8 @@ impl Scheduler {
             let failures = application.failures_on(*node).min(FAILURES_MAX);
             (
                 self.has_fault(name, *node),
+                // Rule 118.
+                all.drained().contains(node),
                 application.planned_move.is_none_or(|planned| planned.to != *node),
                 failures,
                 // Rule 61: the machines on which it keeps failing take turns.
@@ -357,8 +377,7 @@ impl Scheduler {
                 asking != Some(*node),
             )
         };
-        let standbys = all.standbys(application).into_iter();
-        standbys.filter(|node| self.is_available(now, name, *node)).min_by_key(rank)
+        application.candidates().filter(|node| self.is_available(now, name, *node)).min_by_key(rank)
     }
 
     fn note(&mut self, now: Duration, report: &Report, is_available: bool) {

@@ -102,7 +102,7 @@ pub enum Step {
 pub enum ApplicationChange {
     /// It is refused unless the application was last changed by the entry `base`, which is 0 for a new one.
     Step { name: String, base: u64, step: Step },
-    /// A drained node gets no grants.
+    /// A drained node gets a grant only as the last resort.
     Drain { node: NodeId, is_drained: bool },
 }
 
@@ -125,7 +125,7 @@ pub enum Conflict {
     Stopped,
     #[error("no guard is ready there; start litefs-py run on that machine, or read its log")]
     NoGuard,
-    #[error("no other machine can take it; start litefs-py run on one")]
+    #[error("no other machine can take it; start its guard on one, or undrain one")]
     NoStandby,
     #[error("that node is drained; run litefs-py app undrain first")]
     Drained,
@@ -204,6 +204,21 @@ impl Application {
 
     pub fn failures_on(&self, node: NodeId) -> u32 {
         self.failures.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Rule 62: whether this node may get the grant.
+    fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
+        let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
+        match (&guard.version, &self.version) {
+            (Some(own), Some(last)) if is_older(own, last) => Err(Conflict::Version(last.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// The nodes that may get the grant, apart from its holder.
+    pub fn candidates(&self) -> impl Iterator<Item = NodeId> {
+        let others = self.guards.keys().copied().filter(|node| Some(*node) != self.holder());
+        others.filter(|node| self.check_candidate(*node).is_ok())
     }
 
     fn grant_to(&mut self, first: TransactionId, epoch: u64) {
@@ -305,23 +320,17 @@ impl Applications {
         })
     }
 
-    /// Rule 62: whether this node may get the application's grant.
-    pub fn check_candidate(&self, application: &Application, node: NodeId) -> Result<(), Conflict> {
-        let guard = application.guards.get(&node).ok_or(Conflict::NoGuard)?;
-        if self.drained.contains(&node) {
+    /// Whether an operator may move the application to this node.
+    pub fn check_standby(&self, application: &Application, node: NodeId) -> Result<(), Conflict> {
+        if application.guards.contains_key(&node) && self.drained.contains(&node) {
             return Err(Conflict::Drained);
         }
-        match (&guard.version, &application.version) {
-            (Some(own), Some(last)) if is_older(own, last) => Err(Conflict::Version(last.clone())),
-            _ => Ok(()),
-        }
+        application.check_candidate(node)
     }
 
-    /// The nodes that may get the application's grant, apart from its holder.
+    /// The application's candidates that are not drained.
     pub fn standbys(&self, application: &Application) -> Vec<NodeId> {
-        let nodes = application.guards.keys().copied();
-        let others = nodes.filter(|node| Some(*node) != application.holder());
-        others.filter(|node| self.check_candidate(application, *node).is_ok()).collect()
+        application.candidates().filter(|node| !self.drained.contains(node)).collect()
     }
 
     /// Whether an application with these options fits beside the others.

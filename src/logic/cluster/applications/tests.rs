@@ -395,7 +395,7 @@ fn an_application_returns_to_the_preferred_node_unless_an_operator_moved_it() {
 }
 
 #[test]
-fn a_drained_node_gives_its_application_away_and_gets_none() {
+fn a_drained_node_gives_its_application_away() {
     let mut leader = Leader::new();
     let epoch = leader.hear(idle(1)).unwrap();
     leader.commit(ApplicationChange::Drain { node: NodeId(1), is_drained: true }).unwrap();
@@ -409,6 +409,90 @@ fn a_drained_node_gives_its_application_away_and_gets_none() {
     let planned =
         leader.scheduler.plan_move(leader.now, all, ("web", leader.web()), Some(NodeId(1)));
     assert_eq!(planned, Err(Conflict::Drained));
+}
+
+#[test]
+fn a_move_waits_only_for_a_standby_that_is_listed_and_not_ready_yet() {
+    let mut leader = Leader::new();
+    leader.hear(idle(1)).unwrap();
+    let awaits = |leader: &Leader| {
+        let all = leader.state.applications();
+        [None, Some(NodeId(2)), Some(NodeId(3))]
+            .map(|to| leader.scheduler.awaits_standby(leader.now, all, "web", to))
+    };
+    assert_eq!(awaits(&leader), [false, false, false]);
+    leader.hear(Report { is_fit: false, ..idle(2) });
+    assert_eq!(awaits(&leader), [true, true, false]);
+    leader.hear(idle(3));
+    assert_eq!(awaits(&leader), [false, true, false]);
+    leader.hear(idle(2));
+    assert_eq!(awaits(&leader), [false, false, false]);
+}
+
+/// The application runs on the last of so many nodes, and the first one is drained. Returns the epoch, too.
+fn beside_a_drained_node(nodes: u64) -> (Leader, u64) {
+    let mut leader = Leader::new();
+    let epoch = leader.hear(idle(nodes)).unwrap();
+    leader.commit(ApplicationChange::Drain { node: NodeId(1), is_drained: true }).unwrap();
+    for node in 1..nodes {
+        assert_eq!(leader.hear(idle(node)), None);
+    }
+    (leader, epoch)
+}
+
+/// Rule 118: the machines die one by one. The drained one always asks first.
+#[test]
+fn a_drained_node_is_the_last_resort() {
+    for nodes in [2, 3, 5] {
+        let (mut leader, mut epoch) = beside_a_drained_node(nodes);
+        for dead in (2..=nodes).rev() {
+            for _ in 0..=LEASE_MS / 1000 {
+                assert_eq!(leader.web().holder(), Some(NodeId(dead)));
+                for node in 1..dead {
+                    leader.hear(idle(node));
+                }
+                leader.pass(1000);
+            }
+            let granted = (1..dead).find_map(|node| Some((node, leader.hear(idle(node))?)));
+            let (node, next) = granted.expect("a machine takes it");
+            assert_eq!(node == 1, dead == 2, "{nodes} nodes, of which {dead} has died");
+            epoch = next;
+            if node != dead - 1 {
+                leader.take(Step::Move(Move { to: NodeId(dead - 1), is_requested: true }));
+                leader.hear(ended(node, epoch, None));
+                epoch = leader.hear(idle(dead - 1)).unwrap();
+            }
+        }
+        leader.hear(idle(2));
+        leader.pass(100);
+        assert_eq!(leader.hear(ended(1, epoch, None)), None, "it leaves as soon as it can");
+        assert!(leader.hear(idle(2)).is_some());
+    }
+}
+
+/// Rule 118.
+#[test]
+fn only_a_fault_moves_an_application_to_a_drained_node() {
+    let (mut leader, epoch) = beside_a_drained_node(2);
+    let guard = Guard { version: None, is_preferred: true };
+    let run = |leader: &mut Leader, has_disk_fault| {
+        for _ in 0..30 {
+            leader.hear(Report { has_disk_fault, ..running(2, epoch) });
+            leader.hear(Report { guard: guard.clone(), ..idle(1) });
+            leader.pass(1000);
+        }
+        leader.web().is_ending()
+    };
+    assert!(!run(&mut leader, false), "it is preferred");
+    leader.commit(ApplicationChange::Drain { node: NodeId(2), is_drained: true }).unwrap();
+    assert!(!run(&mut leader, false), "both are drained");
+    let all = leader.state.applications();
+    let planned = leader.scheduler.plan_move(leader.now, all, ("web", leader.web()), None);
+    assert_eq!(planned, Err(Conflict::NoStandby));
+    leader.commit(ApplicationChange::Drain { node: NodeId(2), is_drained: false }).unwrap();
+    assert!(run(&mut leader, true));
+    assert_eq!(leader.hear(Report { has_disk_fault: true, ..ended(2, epoch, None) }), None);
+    assert!(leader.hear(idle(1)).is_some());
 }
 
 #[test]

@@ -170,6 +170,8 @@ class Blocks:
     lost_bytes: int = 0
     under_replicated_bytes: int = 0
     missing_bytes_by_member: dict[str, int] = field(default_factory=dict)
+    unreachable_bytes: int = 0
+    unreadable_files: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,81 @@
+//! Lets a node return after a long absence, in which its certificate may have expired and the members may have changed.
+
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+
+use super::endpoints::MembersCall;
+use super::membership::{ANSWER_TIMEOUT, Membership};
+use super::roster::Known;
+use litefs_py_logic::cluster::{Root, Rotation};
+use litefs_py_mesh::Stranger;
+
+/// The log reports it if no member has confirmed a new one for this long.
+const REPORTED_AFTER: Duration = Duration::from_secs(5);
+
+/// Since when this node has been refusing a node that may be a member.
+#[derive(Default)]
+pub(super) struct Refusal {
+    since: Option<Instant>,
+    is_reported: bool,
+}
+
+impl Membership {
+    /// Rule 116: while this node's certificate is expired, it shows an interim one, until the leader has renewed it.
+    pub fn bridge_expiry(&self) {
+        self.certificates.bridge_expiry(&self.mesh, || self.own_cas());
+    }
+
+    /// The CAs whose keys this node has. The one that signs comes first.
+    fn own_cas(&self) -> Vec<Root> {
+        let state = self.raft.state();
+        let Some(authority) = state.registry().authority() else {
+            let configured = self.certificates.configured_ca().and_then(Result::ok);
+            let root = |(certificate_pem, key_pem)| Root { certificate_pem, key_pem };
+            return configured.map(root).into_iter().collect();
+        };
+        match &authority.rotation {
+            Some(Rotation::Spreading { next }) => vec![authority.signs.clone(), next.clone()],
+            Some(Rotation::Renewing { .. }) | None => vec![authority.signs.clone()],
+        }
+    }
+
+    /// This node's list of the members, if it is known to be committed.
+    pub(super) fn committed_members(&self) -> Option<Known> {
+        let known = self.roster.now();
+        let applied = self.raft.applied().borrow().map(|entry| entry.index);
+        known.index.is_some_and(|index| applied >= Some(index)).then(|| (*known).clone())
+    }
+
+    /// Rule 117: if an unknown node says that it is a member by a later entry of the log, asks the known members for
+    /// their lists. Returns whether the roster has changed.
+    pub(super) async fn learn_of_new_members(&self, refusal: &mut Refusal) -> bool {
+        let known = self.roster.now();
+        let stranger = self.mesh.strangers().borrow().clone();
+        let is_new = |stranger: &Stranger| {
+            Some(stranger.index) > known.index && !known.members.contains_key(&stranger.node)
+        };
+        let Some(stranger) = stranger.filter(is_new) else {
+            *refusal = Refusal::default();
+            return false;
+        };
+        let others = self.roster.others(self.me).into_iter().filter(|id| self.mesh.is_up(*id));
+        let calls = others.map(|id| MembersCall::call(&self.mesh, id, &(), ANSWER_TIMEOUT));
+        let lists = join_all(calls).await.into_iter().filter_map(|answer| answer.ok().flatten());
+        let newest =
+            lists.filter(|list| list.members.contains_key(&self.me)).max_by_key(|list| list.index);
+        if newest.is_some_and(|list| self.roster.adopt(list)) {
+            return true;
+        }
+        let is_lasting = refusal.since.get_or_insert_with(Instant::now).elapsed() >= REPORTED_AFTER;
+        if is_lasting && !std::mem::replace(&mut refusal.is_reported, true) {
+            let (name, me) = (stranger.name, known.name_of(self.me));
+            tracing::error!(
+                "{name} has joined while this node was away, and no member that this node knows confirms that; start \
+                 one, and upgrade it. If all were replaced, run litefs-py member remove {me} on {name}, and \
+                 litefs-py join --replace here"
+            );
+        }
+        false
+    }
+}
