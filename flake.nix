@@ -16,35 +16,14 @@
         lib.genAttrs systems (
           system: make system (nixpkgs.legacyPackages.${system}.extend self.overlays.default)
         );
-
-      # The overlay and the modules make the same derivation, so the program is compiled once.
-      programOf =
-        pkgs:
-        pkgs.callPackage ./nixos/package.nix {
-          sourceCommit = self.shortRev or self.dirtyShortRev or null;
-        };
-      withProgram = module: {
-        imports = [
-          module
-          (
-            { pkgs, ... }:
-            {
-              key = "litefs-py-program-of-the-flake";
-              # This takes the place of the option's default, and yields to every other definition.
-              services.litefs-py.package = lib.mkOverride 1499 (pkgs.litefs-py or (programOf pkgs));
-            }
-          )
-        ];
-      };
     in
     {
-      overlays.default =
-        final: prev: import ./nixos/overlay.nix final prev // { litefs-py = programOf final; };
+      overlays.default = import ./nixos/overlay.nix;
 
-      nixosModules.default = withProgram ./nixos/module.nix;
+      nixosModules.default = ./nixos/module.nix;
       # The modules of the images, for an operator's own flake. `metal` has the drivers, the disk layout and the boot
       # loader, and `cloud` has cloud-init.
-      nixosModules.appliance = withProgram ./images/appliance.nix;
+      nixosModules.appliance = ./images/appliance.nix;
       nixosModules.metal = ./images/metal.nix;
       nixosModules.cloud = ./images/cloud.nix;
 
@@ -55,7 +34,7 @@
       };
 
       packages = eachSystem (
-        system: pkgs:
+        _: pkgs:
         let
           inherit (pkgs.python3Packages) litefs-py litefs-django litefs-fastapi;
           portable = pkgs.python3Packages.overrideScope (
@@ -84,22 +63,39 @@
             cp -r ${./docs} $out/share/doc/litefs-py
           '';
         }
-        // import ./images {
-          inherit self lib system;
-          inherit (nixpkgs.lib) nixosSystem;
-        }
       );
 
-      checks = eachSystem (
+      checks = eachSystem (_: pkgs: import ./nixos/checks.nix { inherit self lib pkgs; });
+
+      # Each system takes about 400 MiB to evaluate. `nix flake check` leaves these alone, and `nix build .#NAME` finds them.
+      legacyPackages = eachSystem (
         system: pkgs:
-        import ./nixos/checks.nix {
+        let
+          inherit (lib) nixosSystem;
+          images = import ./images {
+            inherit
+              self
+              lib
+              system
+              nixosSystem
+              ;
+          };
+        in
+        images
+        // import ./nixos/example-checks.nix {
           inherit
             self
             lib
             pkgs
-            system
+            nixosSystem
             ;
-          inherit (nixpkgs.lib) nixosSystem;
+        }
+        // (import ./nixos/vm-checks.nix { inherit lib pkgs; }).separate
+        // {
+          vm-image = import ./nixos/image-check.nix {
+            inherit pkgs;
+            image = images.image-qemu-efi;
+          };
         }
       );
 

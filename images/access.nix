@@ -1,5 +1,9 @@
 # Shared by the appliance and its installer: password logins are disabled, and the console is on the screen and on the
 # serial port.
+{ pkgs, ... }:
+let
+  serialPort = if pkgs.stdenv.hostPlatform.isAarch64 then "ttyAMA0" else "ttyS0";
+in
 {
   services.openssh.settings = {
     PasswordAuthentication = false;
@@ -7,6 +11,6 @@
   };
   boot.kernelParams = [
     "console=tty0"
-    "console=ttyS0,115200"
+    "console=${serialPort},115200"
   ];
 }

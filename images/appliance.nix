@@ -40,6 +40,21 @@ in
     anyInterface = lib.mkDefault true;
     timeout = lib.mkDefault 30;
   };
+  # The DHCP identity follows from the card, so a reservation still applies after a reinstallation.
+  systemd.network.networks = lib.mkIf (config.networking.useNetworkd && config.networking.useDHCP) {
+    "99-ethernet-default-dhcp".dhcpV4Config.ClientIdentifier = lib.mkDefault "mac";
+  };
+  # The same for DHCPv6, and for the networks that cloud-init writes.
+  systemd.network.config = {
+    dhcpV4Config.DUIDType = lib.mkDefault "link-layer";
+    dhcpV6Config.DUIDType = lib.mkDefault "link-layer";
+  };
+
+  # For a backup on a NAS.
+  boot.supportedFilesystems = {
+    cifs = lib.mkDefault true;
+    nfs = lib.mkDefault true;
+  };
 
   services.litefs-py = {
     enable = true;

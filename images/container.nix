@@ -16,6 +16,8 @@ let
   engine = linkFarm "litefs-py-engine" {
     "usr/bin/litefs" = "${litefs}/litefs";
     "usr/bin/fusermount3" = lib.getExe' fuse3 "fusermount3";
+    "usr/share/doc/litefs-py/litefs-py-licenses.txt" =
+      "${litefs-py}/share/doc/litefs-py/litefs-py-licenses.txt";
     "usr/share/doc/litefs-py/LiteFS-licenses" = "${litefs}/licenses";
   };
 

@@ -13,6 +13,22 @@ let
       builtins.readFile (./debian/etc/systemd/system + "/${path}")
     );
   mark = "0x00200000";
+  # A cloud serves the user data at one of these addresses, and so the seed with its keys. Some serve DNS there too.
+  metadata4 = [
+    "169.254.169.254"
+    "169.254.42.42"
+    "169.254.0.23"
+    "100.100.100.200"
+    "168.63.129.16"
+  ];
+  metadata6 = [
+    "fd00:ec2::254"
+    "fe80::a9fe:a9fe"
+    "fd00:42::42"
+    "fd20:ce::254"
+    "fd00:c1::a9fe:a9fe"
+    "fd00:a9fe:a9fe::1"
+  ];
 in
 lib.mkMerge [
   {
@@ -44,6 +60,24 @@ lib.mkMerge [
       '';
       # The kernel that checks the rules during the build may lack this match.
       preCheckRuleset = "sed -i '/socket cgroupv2/d' ruleset.conf";
+    };
+
+    networking.nftables.tables.metadata = {
+      family = "inet";
+      content = ''
+        chain refuse {
+          ip daddr { ${lib.concatStringsSep ", " metadata4} } tcp dport != 53 reject
+          ip6 daddr { ${lib.concatStringsSep ", " metadata6} } tcp dport != 53 reject
+        }
+        chain output {
+          type filter hook output priority filter
+          meta skuid != 0 jump refuse
+        }
+        chain forward {
+          type filter hook forward priority filter - 1
+          jump refuse
+        }
+      '';
     };
 
     networking.firewall = {

@@ -1,21 +1,19 @@
-# `nix flake check`: the build, lints, tests, the module over whole systems, and the scenarios on machines.
+# `nix flake check`: the build, lints, tests, and the scenarios on three virtual machines.
 {
   self,
   lib,
   pkgs,
-  system,
-  nixosSystem,
 }:
 
 let
   inherit (pkgs) litefs-py runCommand;
 
-  # Runs cargo on the whole tree, for the checks that the package leaves out.
+  # Runs cargo for the checks that the package leaves out.
   cargo =
     name: inputs: command:
     litefs-py.overrideAttrs (package: {
       pname = "litefs-py-${name}";
-      src = "${self}";
+      src = (import ./source.nix { inherit lib; }).checks;
       nativeBuildInputs = package.nativeBuildInputs ++ inputs;
       buildPhase = command;
       installPhase = "touch $out";
@@ -39,7 +37,9 @@ let
     packages.aiosqlite
     packages.alembic
     packages.anyio
+    packages.dj-database-url
     packages.django-debug-toolbar
+    packages.fastapi
     packages.flask
     packages.hatchling
     packages.hypothesis
@@ -50,44 +50,16 @@ let
     packages.uvicorn
   ]);
 
-  # Checks that a whole system with the module evaluates down to its derivation. Nothing is built.
-  evaluated =
-    name: module:
-    let
-      machine = nixosSystem {
-        modules = [
-          self.nixosModules.default
-          module
-          {
-            nixpkgs.hostPlatform = system;
-            boot.isContainer = true;
-            documentation.enable = false;
-            system.stateVersion = "26.05";
-          }
-        ];
-      };
-    in
-    pkgs.writeText "litefs-py-module-${name}" (
-      builtins.unsafeDiscardStringContext machine.config.system.build.toplevel.drvPath
-    );
-
-  fleet = import ./examples/fleet/machines.nix;
-  modules = {
-    declarative = import ./examples/declarative.nix;
-    tokens = (import ./examples/tokens.nix).n2;
-    vaultwarden = import ./examples/vaultwarden.nix;
-    litefs.services.litefs-py = {
-      enable = true;
-      engine = "litefs";
-    };
-  }
-  // lib.mapAttrs' (name: lib.nameValuePair "fleet-${name}") fleet;
+  # A newer Clippy has new lints, so only the one of rust-toolchain.toml fails the check.
+  pinned = (lib.importTOML ../rust-toolchain.toml).toolchain.channel;
+  isPinned = lib.versions.majorMinor pkgs.clippy.version == lib.versions.majorMinor pinned;
+  strictness = if isPinned then "-D warnings" else "--cap-lints warn";
 in
 {
   package = litefs-py;
   clippy = cargo "clippy" [
     pkgs.clippy
-  ] "cargo clippy --offline --locked --workspace --all-targets -- -D warnings";
+  ] "cargo clippy --offline --locked --workspace --all-targets -- ${strictness}";
   # The sandbox cannot mount, so the tests that do are left to `make verify`.
   tests = cargo "tests" [
     pkgs.python3
@@ -98,10 +70,6 @@ in
     # The versions come from nixpkgs and not from the lock file, so their warnings are not failures.
     python -m pytest -q -p no:cacheprovider -W default
   '';
-  vm-image = import ./image-check.nix {
-    inherit pkgs;
-    image = self.packages.${system}.image-qemu-efi;
-  };
   lint =
     over "lint"
       [
@@ -115,5 +83,4 @@ in
         shellcheck .ci/run tests/scripts/*.sh tests/scripts/isolated images/packaging/deb/p* images/install images/machine/*
       '';
 }
-// lib.mapAttrs' (name: module: lib.nameValuePair "module-${name}" (evaluated name module)) modules
-// import ./vm-checks.nix { inherit lib pkgs; }
+// (import ./vm-checks.nix { inherit lib pkgs; }).shared

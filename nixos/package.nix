@@ -6,8 +6,8 @@
   stdenv,
   testers,
   pkgs,
-  # For `--version`. The flake passes it.
-  sourceCommit ? null,
+  musl,
+  python3,
 }:
 
 let
@@ -17,31 +17,15 @@ rustPlatform.buildRustPackage (finalAttrs: {
   pname = manifest.package.name;
   inherit (manifest.workspace.package) version;
 
-  src = lib.fileset.toSource {
-    root = ../.;
-    fileset = lib.fileset.unions [
-      ../.cargo/config.toml
-      ../Cargo.toml
-      ../Cargo.lock
-      ../src
-      ../images/packaging/litefs-py.service
-      ../images/packaging/litefs-py-apps.service
-      ../images/packaging/litefs-py-seed.path
-      ../images/packaging/litefs-py-seed.service
-      ../images/packaging/litefs-py-stop.service
-      ../images/packaging/litefs-py-upgrade.service
-      ../images/packaging/litefs-py-witness.service
-      ../images/packaging/litefs-py.target
-      ../images/packaging/exec.conf
-      # Cargo.toml names some of them, and three members of the workspace are here.
-      ../tests
-    ];
-  };
+  # The commit is left out of `--version`, because each commit would otherwise be another program.
+  src = (import ./source.nix { inherit lib; }).program;
   cargoLock.lockFile = ../Cargo.lock;
   buildType = "dist";
-  env = lib.optionalAttrs (sourceCommit != null) { LITEFS_PY_COMMIT = sourceCommit; };
 
-  nativeBuildInputs = [ installShellFiles ];
+  nativeBuildInputs = [
+    installShellFiles
+    python3
+  ];
 
   # The tests need to mount. nixos/checks.nix runs them in virtual machines.
   doCheck = false;
@@ -49,7 +33,14 @@ rustPlatform.buildRustPackage (finalAttrs: {
   postInstall = ''
     install -Dm644 -t $out/lib/systemd/system images/packaging/litefs-py*
     install -Dm644 -t $out/share/litefs-py images/packaging/exec.conf
+    install -Dm644 -t $out/share/doc/litefs-py LICENSE
+    licenses=$out/share/doc/litefs-py/litefs-py-licenses.txt
+    python3 python/litefs-py/crate_licenses.py >$licenses
     substituteInPlace $out/lib/systemd/system/*.service --replace-quiet /usr/bin $out/bin
+  ''
+  + lib.optionalString stdenv.hostPlatform.isMusl ''
+    printf '\n%s\nmusl\n\n' ${lib.strings.replicate 79 "="} >>$licenses
+    tar --extract --to-stdout --wildcards --file ${musl.src} '*/COPYRIGHT' >>$licenses
   ''
   + lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
     $out/bin/litefs-py man man1
@@ -70,7 +61,7 @@ rustPlatform.buildRustPackage (finalAttrs: {
     version = testers.testVersion { package = finalAttrs.finalPackage; };
   }
   # The scenarios on machines, where this is a package of `pkgs`.
-  // lib.optionalAttrs (pkgs ? litefs-py) (import ./vm-checks.nix { inherit lib pkgs; });
+  // lib.optionalAttrs (pkgs ? litefs-py) (import ./vm-checks.nix { inherit lib pkgs; }).separate;
 
   meta = {
     inherit (manifest.package) description;

@@ -4,8 +4,10 @@ final: _:
 let
   inherit (final) pkgs;
   litefs = pkgs.callPackage ./litefs.nix { };
+  programOf = isPortable: (if isPortable then pkgs.pkgsStatic else pkgs).litefs-py;
   programs = isPortable: {
-    LITEFS_PY_BINARY = "${(if isPortable then pkgs.pkgsStatic else pkgs).litefs-py}/bin/litefs-py";
+    LITEFS_PY_BINARY = "${programOf isPortable}/bin/litefs-py";
+    LITEFS_PY_LICENSES = "${programOf isPortable}/share/doc/litefs-py/litefs-py-licenses.txt";
     LITEFS_PY_LITEFS = "${litefs}/litefs";
     LITEFS_PY_LITEFS_LICENSES = "${litefs}/licenses";
   };
@@ -54,7 +56,6 @@ in
   litefs-django = package "litefs-django" [ final.django final.litefs-py ] (_: { });
   litefs-fastapi = package "litefs-fastapi" (
     [
-      final.fastapi
       final.litefs-py
       final.sqlalchemy
     ]

@@ -58,61 +58,85 @@ let
     ''
   );
 
-  # Machines are slow to evaluate, and take half a GB each, so scenarios with the same machines share the evaluation.
-  # Each scenario is still a separate test. The driver reads its script from a file that the test names.
-  machines = lib.listToAttrs (
-    map (
-      file:
-      lib.nameValuePair (kindOf file) (
-        pkgs.testers.runNixOSTest {
-          name = "litefs-py-${kindOf file}";
-          nodes = lib.genAttrs (said "machines" file) (name: {
-            imports = [
-              machine
-              ((modulesOf file).${name} or { })
-            ]
-            ++ lib.optional (wantsNewer file) newer;
-          });
-          testScript = ''
-            import os
-            exec(compile(open(os.environ["SCENARIO"]).read(), "scenario", "exec"), globals())
-          '';
-          globalTimeout = 15 * 60;
-        }
-      )
-    ) (lib.attrValues scenarios)
-  );
   wantsNewer = file: lib.elem "newer" (said "wants" file);
   # A `NAME.nix` beside `NAME.py` has additional configuration for each of its machines.
   wantsModules = file: lib.elem "modules" (said "wants" file);
   nameOf = file: lib.removeSuffix ".py" (baseNameOf file);
   modulesOf =
     file: lib.optionalAttrs (wantsModules file) (import (dirOf file + "/${nameOf file}.nix"));
-  kindOf =
-    file:
-    lib.concatStringsSep "-" (
-      said "machines" file
-      ++ lib.optional (wantsNewer file) "newer"
-      ++ lib.optional (wantsModules file) (nameOf file)
-    );
 
   scriptOf = engine: file: "ENGINE = \"${engine}\"\n" + prelude + builtins.readFile file;
 
-  scenario =
-    engine: name: file:
-    machines.${kindOf file}.config.rawTestDerivation.overrideAttrs {
-      name = "vm-test-run-litefs-py-${name}-${engine}";
-      SCENARIO = pkgs.writeText "${name}-${engine}.py" (scriptOf engine file);
+  testOf =
+    name: nodes: testScript:
+    pkgs.testers.runNixOSTest {
+      name = "litefs-py-${name}";
+      inherit nodes testScript;
+      globalTimeout = 15 * 60;
     };
+
+  # An ordinary test, with machines of its own.
+  separateTest =
+    engine: name: file:
+    let
+      node = host: {
+        imports = [
+          machine
+          ((modulesOf file).${host} or { })
+        ]
+        ++ lib.optional (wantsNewer file) newer;
+      };
+    in
+    testOf "${name}-${engine}" (lib.genAttrs (said "machines" file) node) (scriptOf engine file);
+
+  # Each machine takes about 400 MiB to evaluate, so the checks share one driver, which reads its script from a file.
+  three = [
+    "n1"
+    "n2"
+    "n3"
+  ];
+  forThree = lib.filterAttrs (_: file: said "machines" file == three) scenarios;
+  plain = lib.filterAttrs (_: file: !wantsNewer file && !wantsModules file) forThree;
+  inherit (testOf "shared" (lib.genAttrs three (_: machine)) runScenario) driver;
+  # The driver would show only the lines of its own script for a failed assertion.
+  runScenario = ''
+    import os
+    import traceback
+
+    path = os.environ["SCENARIO"]
+    try:
+        exec(compile(open(path).read(), path, "exec"), globals())
+    except AssertionError:
+        traceback.print_exc()
+        raise
+  '';
+
+  # It runs the driver as nixos/lib/testing/run.nix of nixpkgs does.
+  sharedTest =
+    engine: name: file:
+    pkgs.runCommand "vm-test-run-litefs-py-${name}-${engine}"
+      {
+        SCENARIO = pkgs.writeText "${name}-${engine}.py" (scriptOf engine file);
+        LOGFILE = "/dev/null";
+        requiredSystemFeatures = [
+          "kvm"
+          "nixos-test"
+        ];
+        passthru.driverInteractive = (separateTest engine name file).driverInteractive;
+      }
+      ''
+        mkdir $out
+        ${driver}/bin/nixos-test-driver -o $out
+      '';
 
   # The build of a driver runs its type check and its linter on `testScript`. These drivers are built only for that.
   linted = lib.mapAttrs (
     name: file:
-    machines.${kindOf file}.driver.overrideAttrs {
+    driver.overrideAttrs {
       name = "litefs-py-linted-${name}";
       testScript = scriptOf "embedded" file;
     }
-  ) scenarios;
+  ) forThree;
 
   isFor =
     engine: file:
@@ -121,14 +145,20 @@ let
     in
     engines == [ ] || lib.elem engine engines;
 
-  checksOf =
-    engine: prefix:
-    lib.mapAttrs' (name: file: lib.nameValuePair "${prefix}${name}" (scenario engine name file)) (
-      lib.filterAttrs (_: isFor engine) scenarios
-    );
+  testsOf =
+    test: files:
+    let
+      withEngine =
+        engine: prefix:
+        lib.mapAttrs' (name: file: lib.nameValuePair "${prefix}${name}" (test engine name file)) (
+          lib.filterAttrs (_: isFor engine) files
+        );
+    in
+    withEngine "embedded" "vm-" // withEngine "litefs" "vm-litefs-";
 in
-checksOf "embedded" "vm-"
-// checksOf "litefs" "vm-litefs-"
-// {
-  scenarios = pkgs.linkFarm "litefs-py-scenarios" linted;
+{
+  separate = testsOf separateTest scenarios;
+  shared = testsOf sharedTest plain // {
+    scenarios = pkgs.linkFarm "litefs-py-scenarios" linted;
+  };
 }

@@ -10,7 +10,7 @@ let
       services.litefs-py = {
         enable = true;
         openFirewall = true;
-        applications = [ "myapp" ];
+        apps.myapp.everyMachine = true;
         settings.mount.group = "myapp";
       };
       systemd.services.myapp = {

@@ -92,39 +92,51 @@ def test_the_example_with_tokens_evaluates(evaluate, node):
     if node != "n1":
         join = services["litefs-py-join"]
         assert join["wantedBy"] == ["multi-user.target"] and "requiredBy" not in join
-        assert join["script"].endswith("systemctl start --no-block litefs-py.service\n")
+        assert "systemctl start --no-block litefs-py.service\n" in join["script"]
         assert "--server 10.0.0.1:4321" in join["script"] and f"--name {node}" in join["script"]
-        assert "file=/run/secrets/litefs-py-token\n" in join["script"]
+        assert join["serviceConfig"]["LoadCredential"] == "token:/run/secrets/litefs-py-token"
 
 
 def test_joining_waits_for_its_token_and_for_the_cluster_without_failing(evaluate, tmp_path):
-    """A switch fails if a unit does. Each pause of the script removes one obstacle."""
+    """A switch fails if a unit does. Before each run of the script, one obstacle is removed."""
     programs = {
-        "litefs-py": 'read -r token; test -e up && echo "joined by $token"',
+        "litefs-py": 'read -r token; test -e up && echo "joined by $token" && touch config.yml',
         "systemctl": 'echo "$@"',
-        "sleep": """
-            if [ ! -e token ]; then (umask 022 && echo SECRET > token)
-            elif [ "$(stat -c %a token)" != 600 ]; then chmod 600 token
-            else touch up; fi""",
     }
     for name, text in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    join = f'join = {{ tokenFile = "{tmp_path}/token"; servers = [ "a:1" ]; address = "b:1"; }};'
+    token = tmp_path / "given"
+    join = f'join = {{ tokenFile = "{token}"; servers = [ "a:1" ]; address = "b:1"; }};'
     told = evaluate(module(f'{join} configFile = "{tmp_path}/config.yml";'))
     unit = told["services"]["litefs-py-join"]
-    assert unit["serviceConfig"] == {"Type": "exec"}
-    done = subprocess.run(
-        ["sh", "-euc", unit["script"].replace("/nix/store/litefs-py/bin", str(tmp_path))],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        cwd=tmp_path,
-        env={"PATH": f"{tmp_path}:/usr/bin:/bin"},
-    )
-    missing, readable = done.stderr.splitlines()
-    assert "there is no" in missing and "chmod 600" in readable
-    assert done.stdout == "joined by SECRET\nstart --no-block litefs-py.service\n"
+    (tmp_path / "token").write_text("SECRET\n")
+
+    def attempt():
+        done = subprocess.run(
+            ["sh", "-euc", unit["script"].replace("/nix/store/litefs-py/bin", str(tmp_path))],
+            capture_output=True,
+            text=True,
+            timeout=60,
+            cwd=tmp_path,
+            env={"PATH": f"{tmp_path}:/usr/bin:/bin", "CREDENTIALS_DIRECTORY": str(tmp_path)},
+        )
+        return done.returncode, done.stdout + done.stderr
+
+    code, said = attempt()
+    assert code == 0 and "there is no" in said
+    token.touch()
+    token.chmod(0o644)
+    code, said = attempt()
+    assert code == 0 and "chmod 600" in said
+    token.chmod(0o600)
+    assert attempt() == (0, "")
+    (tmp_path / "up").touch()
+    code, said = attempt()
+    assert said == "joined by SECRET\nstart --no-block litefs-py.service\n"
+    settings = unit["serviceConfig"]
+    assert code == settings["SuccessExitStatus"] == settings["RestartPreventExitStatus"] != 0
+    assert settings["Restart"] == "always"
 
 
 def test_a_seed_takes_the_place_of_the_file_in_the_units_of_the_package(evaluate):
@@ -186,6 +198,10 @@ WRONG = {
         "join.tokenFile is in the Nix store",
     ),
     "a seed in the store": ('{ seedFile = "/nix/store/x-seed"; }', "seedFile is in the Nix store"),
+    "a credential in the store": (
+        '{ credentials.s3 = "/nix/store/x"; }',
+        "credentials.s3 is in the Nix store",
+    ),
     "a seed and a token": (f'{{ seedFile = "/run/s"; {JOIN} }}', "remove `join`"),
     "a seed and a declared file": ('{ seedFile = "/run/s"; declarative = true; }', "remove `join`"),
     "a backup's key in the store": (
@@ -244,34 +260,42 @@ def module(options, besides=""):
     return f'{{ networking.hostName = "n1"; {besides} services.litefs-py = {{ enable = true; {options} }}; }}'
 
 
-def test_settings_are_merged_into_the_local_configuration(evaluate, tmp_path):
-    """Nothing else in the file changes. The settings are checked beforehand against a sample configuration of a
-    machine."""
+def test_settings_are_a_file_in_the_store_that_a_rollback_takes_away(evaluate):
+    """They are checked beforehand against a sample configuration of a machine. test_nix_override.py has the program's
+    part."""
     settings = 'settings = { mount.group = "myapp"; write.lock_wait = "20ms"; };'
     told = evaluate(module(f"{JOIN} {settings}"))
     (made,) = told["made"]
     assert made["source"] == {"mount": {"group": "myapp"}, "write": {"lock_wait": "20ms"}}
-    assert made["checked"].keys() == {"cluster", "node", "members", "mount", "write"}
-    assert evaluate(module(JOIN))["made"] == []
-    merger = os.environ.get("LITEFS_PY_TEST_YQ")
-    if not merger:
-        pytest.skip("LITEFS_PY_TEST_YQ names no yq-go")
-    own = tmp_path / "config.yml"
-    own.write_text('# mine\ncluster: app\nmount:\n  path: /data\n  mode: "0640"\n  group: root\n')
-    own.chmod(0o644)
-    (tmp_path / "settings").write_text(json.dumps(made["source"]))
-    script = told["services"]["litefs-py"]["preStart"]
-    for path, stands_for in {
-        "/etc/litefs-py/config.yml": own,
-        "/nix/store/yq-go/bin/yq": merger,
-        "/nix/store/litefs-py-settings.yml": tmp_path / "settings",
-    }.items():
-        assert path in script
-        script = script.replace(path, str(stands_for))
-    subprocess.run(["sh", "-euc", f"umask 077; {script}"], check=True)
-    wanted = '# mine\ncluster: app\nmount:\n  path: /data\n  mode: "0640"\n  group: myapp\nwrite:\n  lock_wait: 20ms\n'
-    assert own.read_text() == wanted
-    assert own.stat().st_mode & 0o777 == 0o644
+    assert made["checked"].keys() == {"bootstrap", "cluster", "node", "members", "mount", "write"}
+    link = "/etc/litefs-py/config.override.yml"
+    assert f"L+ {link} - - - - /nix/store/{made['name']}" in told["folders"]
+    assert "preStart" not in told["services"]["litefs-py"]
+    without = evaluate(module(JOIN))
+    assert without["made"] == [] and f"r {link}" in without["folders"]
+    assert evaluate(f"(import {DECLARATIVE})")["folders"] == [f"r {link}"]
+
+
+@pytest.mark.parametrize("name", ["a.b/node", "a.b/node.yaml", "a/node.old.yml", "a/.node"])
+def test_the_overrides_are_beside_any_configuration(evaluate, name):
+    own = Path("/", name)
+    assert (
+        f"r {own.with_suffix('.override.yml')}"
+        in evaluate(module(f'configFile = "{own}";'))["folders"]
+    )
+
+
+def test_systemd_hands_the_credentials_to_the_node(evaluate):
+    told = evaluate(module('credentials.s3 = "/run/secrets/aws";'))
+    assert told["services"]["litefs-py"]["serviceConfig"]["LoadCredential"] == [
+        "s3:/run/secrets/aws"
+    ]
+
+
+def test_the_node_needs_nothing_of_the_applications(evaluate):
+    told = evaluate(module('seedFile = "/run/s";'), entry=ROOT / "nixos/modules/node.nix")
+    assert told["failed"] == [] and "litefs-py-seed" in told["services"]
+    assert [option for option in told["options"] if ".app" in option["name"]] == []
 
 
 def test_backup_webhooks_and_files_reach_the_program_as_they_were_set(evaluate, tmp_path):
@@ -356,9 +380,13 @@ def test_a_witness_needs_no_node(evaluate):
     }
 
 
-def test_the_old_option_users_still_works(evaluate):
-    told = evaluate(module('users = [ "myapp" ];'))
+@pytest.mark.parametrize("option", ["users", "applications"])
+def test_the_former_options_mean_every_machine(evaluate, option):
+    engine = 'engine = "litefs";'
+    told = evaluate(module(f'{engine} {option} = [ "myapp" ];'))
+    assert (told["failed"], told["warnings"]) == ([], [])
     assert told["services"]["myapp"]["requires"] == ["litefs-py.target"]
+    assert told == evaluate(module(f"{engine} apps.myapp.everyMachine = true;"))
 
 
 def test_the_identity_must_be_on_persistent_storage(evaluate):
@@ -370,7 +398,10 @@ def test_the_identity_must_be_on_persistent_storage(evaluate):
     kept = 'configFile = "/persist/litefs-py/config.yml";'
     told = evaluate(module(f"{kept} {JOIN}", fixed + wiped + 'fileSystems."/persist" = { };'))
     assert (told["failed"], told["warnings"]) == ([], [])
-    assert told["folders"] == ["d /persist/litefs-py 0750 root litefs-py -"]
+    assert told["folders"] == [
+        "d /persist/litefs-py 0750 root litefs-py -",
+        "r /persist/litefs-py/config.override.yml",
+    ]
     found = {"LITEFS_PY_CONFIG": "/persist/litefs-py/config.yml"}
     assert told["sessionVariables"] == found
     for name in ("litefs-py", "litefs-py-join"):
@@ -442,12 +473,27 @@ def scenarios():
     return wanted
 
 
+def shared_scenarios():
+    """The names of those that `nix flake check` runs: three machines that want nothing of their own."""
+    return {
+        name
+        for name, (machines, _, text) in scenarios().items()
+        if machines == ["n1", "n2", "n3"]
+        and not re.search("^# wants:.* (modules|newer)", text, re.M)
+    }
+
+
 def test_the_checks_are_each_scenario_with_each_engine():
     nixpkgs = named_nixpkgs()
     asked = ["--eval", "--strict", "--json", "--arg", "nixpkgs", nixpkgs, CHECKS]
     done = nix(*asked)
     assert done.returncode == 0, done.stderr
-    checks, wanted = json.loads(done.stdout), scenarios()
+    told = json.loads(done.stdout)
+    checks = told["separate"]
+    wanted = scenarios()
+    assert set(told["shared"]) == shared_scenarios() >= {"vm-crash_machine", "vm-cut_off"}
+    for name, check in told["shared"].items():
+        assert check["script"] == check["interactive"] == checks[name]["script"], name
     assert set(checks) == set(wanted)
     for name, (nodes, head, text) in wanted.items():
         assert checks[name]["nodes"] == nodes, name

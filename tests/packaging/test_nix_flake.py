@@ -1,16 +1,17 @@
-"""Every output of the flake, evaluated down to its derivations with a whole nixpkgs. One evaluation for each
-architecture serves all tests, and takes some minutes. Nothing is built."""
+"""Every output of the flake, evaluated down to its derivations with a whole nixpkgs. Each part has a process of its own,
+because all together would need more than 16 GB. Nothing is built."""
 
 import json
 import os
 import re
 import shutil
 import subprocess
+from functools import cache
 from pathlib import Path
 
 import pytest
 from conftest import ROOT, SCENARIOS, need
-from test_nix import nix, scenarios, whole_nixpkgs
+from test_nix import nix, scenarios, shared_scenarios, whole_nixpkgs
 from test_nix_apps import flags_of
 
 WHOLE = ROOT / "tests" / "packaging" / "nix" / "whole.nix"
@@ -25,6 +26,7 @@ OUTPUTS = [
     "checks",
     "devShells",
     "formatter",
+    "legacyPackages",
     "nixosModules",
     "overlays",
     "packages",
@@ -33,23 +35,13 @@ OUTPUTS = [
 PACKAGES = {
     *("default", "litefs-py", "static", "container", "docs", "wheels"),
     *("python-litefs-py", "python-litefs-django", "python-litefs-fastapi"),
-    *("image-qemu-efi", "image-raw-efi", "image-iso", "system-cloud", "system-metal"),
 }
-BUILT_CHECKS = {
-    *("package", "clippy", "tests", "python-tests", "lint", "scenarios", "vm-image"),
-    *(
-        f"module-{name}"
-        for name in (
-            "declarative",
-            "vaultwarden",
-            "litefs",
-            "tokens",
-            "fleet-n1",
-            "fleet-n2",
-            "fleet-n3",
-        )
-    ),
-}
+IMAGES = ["image-qemu-efi", "image-raw-efi", "image-iso", "system-cloud", "system-metal"]
+BUILT_CHECKS = {"package", "clippy", "tests", "python-tests", "lint", "scenarios"}
+EXAMPLES = ["declarative", "vaultwarden", "litefs", "tokens", "fleet-n1", "fleet-n2", "fleet-n3"]
+NAMED = [*IMAGES, "vm-image", *(f"module-{name}" for name in EXAMPLES)]
+# The scenarios whose machines differ from those of the checks.
+OTHER_SCENARIOS = sorted(set(scenarios()) - shared_scenarios())
 INITRD = {
     *("virtio_pci", "virtio_blk", "virtio_scsi"),
     *("ahci", "sd_mod", "sr_mod", "nvme"),
@@ -77,23 +69,32 @@ def source(tmp_path_factory):
     return folder
 
 
+def evaluated(source, store, system, attribute):
+    """An attribute of whole.nix. Its derivations are written below `store`."""
+    done = nix(
+        *("--option", "store", store, "--option", "fsync-metadata", "false"),
+        *("--read-write-mode", "--eval", "--strict", "--json", "--attr", attribute),
+        *("--arg", "nixpkgs", whole_nixpkgs(), "--arg", "source", source),
+        *("--argstr", "system", system, WHOLE),
+        timeout=1800,
+    )
+    assert done.returncode == 0, done.stderr[-4000:]
+    assert "evaluation warning" not in done.stderr
+    return json.loads(done.stdout)
+
+
 @pytest.fixture(scope="module", params=["x86_64-linux", "aarch64-linux"])
 def told(request, source, tmp_path_factory):
-    """The result of whole.nix, with the root of the store that has its derivations."""
+    """Evaluates an attribute of whole.nix, once."""
     store = tmp_path_factory.mktemp("store")
-    result = {"system": request.param, "store": store, "log": ""}
-    # Two processes need less memory than one.
-    for part in ("checks", "others"):
-        done = nix(
-            *("--option", "store", store, "--option", "fsync-metadata", "false"),
-            *("--read-write-mode", "--eval", "--strict", "--json", "--attr", part),
-            *("--arg", "nixpkgs", whole_nixpkgs(), "--arg", "source", source),
-            *("--argstr", "system", request.param, WHOLE),
-            timeout=1800,
-        )
-        assert done.returncode == 0, done.stderr[-4000:]
-        result |= json.loads(done.stdout) | {"log": result["log"] + done.stderr}
-    return result
+
+    @cache
+    def told(attribute):
+        return evaluated(source, store, request.param, attribute)
+
+    told.store = store
+    told.system = request.param
+    return told
 
 
 def needed_by(told, derivations):
@@ -102,7 +103,7 @@ def needed_by(told, derivations):
     while waiting:
         path = waiting.pop()
         if path not in found:
-            found[path] = Path(f"{told['store']}{path}").read_text(errors="replace")
+            found[path] = Path(f"{told.store}{path}").read_text(errors="replace")
             waiting += re.findall(r'\("(/nix/store/[^"]+\.drv)",\[', found[path])
     return found
 
@@ -116,69 +117,119 @@ def compilations(told, derivations):
     )
 
 
-def test_every_output_evaluates(told):
-    assert told["outputs"] == OUTPUTS
-    assert set(told["fleet"]) == {"n1", "n2", "n3"}
-    assert told["modules"] == ["appliance", "cloud", "default", "metal"]
-    assert set(told["packages"]) == PACKAGES
-    assert set(told["checks"]) == BUILT_CHECKS | set(scenarios())
-    assert [line for line in told["log"].splitlines() if "evaluation warning" in line] == []
+def test_the_outputs_have_these_names(told):
+    names = told("names")
+    assert names["outputs"] == OUTPUTS
+    assert names["modules"] == ["appliance", "cloud", "default", "metal"]
+    assert set(names["packages"]) == PACKAGES
+    assert set(names["checks"]) == BUILT_CHECKS | shared_scenarios()
+    assert set(names["named"]) == {*NAMED, *scenarios()}
+
+
+def test_the_small_outputs_evaluate(told):
+    assert set(told("others")["apps"]) == {"default", "dev", "demo"}
+
+
+def test_the_template_evaluates(told):
+    assert set(told("fleet")) == {"n1", "n2", "n3"}
 
 
 def test_the_manual_names_every_output():
-    page = (ROOT / "docs/install/nixos.md").read_text()
-    assert [name for name in PACKAGES | BUILT_CHECKS if f"`{name}`" not in page] == []
+    pages = [ROOT / "docs/install/nixos.md", ROOT / "docs/internals/nix.md"]
+    text = "".join(page.read_text() for page in pages)
+    assert [name for name in {*PACKAGES, *BUILT_CHECKS, *NAMED} if f"`{name}`" not in text] == []
 
 
-def test_the_checks_and_the_images_share_one_program(told):
-    images = [
-        path for name, path in told["packages"].items() if name.startswith(("image", "system"))
-    ]
-    found = compilations(told, [*told["checks"].values(), *images])
+def test_the_checks_compile_the_program_once(told):
+    found = compilations(told, told("checks").values())
     assert found == ["litefs-py", "litefs-py-clippy", "litefs-py-tests"]
 
 
-def test_the_program_knows_its_commit(told):
-    path = told["packages"]["default"]
-    assert '("LITEFS_PY_COMMIT","0000000")' in needed_by(told, [path])[path]
+@pytest.mark.parametrize("name", NAMED + OTHER_SCENARIOS)
+def test_what_is_built_by_name_compiles_no_other_program(told, name):
+    path = told(f"named.{name}")
+    assert compilations(told, [path]) == ([] if name.startswith("module-") else ["litefs-py"])
+    assert name.startswith("module-") or told("packages.default") in needed_by(told, [path])
+
+
+def test_only_a_change_of_the_program_builds_it_again(told, source, tmp_path):
+    changed = shutil.copytree(source, tmp_path / "source")
+
+    def after_a_change_of(*names):
+        for name in names:
+            with (changed / name).open("a") as file:
+                file.write("\n")
+        return evaluated(changed, told.store, told.system, "packages.default")
+
+    manual = ["README.md", "docs/install/nixos.md", "docs/reference/configuration.md"]
+    tests = ["tests/packaging/test_nix.py", "tests/record/record.py", "tests/dev.rs"]
+    assert after_a_change_of(*manual, *tests) == told("packages.default")
+    assert after_a_change_of("src/cli/main.rs") != told("packages.default")
+
+
+def test_clippy_is_strict_only_in_the_pinned_version(told):
+    path = told("checks")["clippy"]
+    needed = needed_by(told, [path])
+    version = re.search(r"-clippy-(\d+\.\d+)\.\d+\.drv", needed[path])[1]
+    is_pinned = f'"{version}.' in (ROOT / "rust-toolchain.toml").read_text()
+    assert ("-- -D warnings" if is_pinned else "-- --cap-lints warn") in needed[path]
+
+
+def test_the_interactive_driver_has_its_scenario(told, source):
+    path = told("interactive")
+    assert script_of(needed_by(told, [path])[path]).endswith(
+        (source / "vm-tests/scenarios/kill_daemon.py").read_text()
+    )
+
+
+def script_of(derivation):
+    return json.loads(re.search(r'\("testScript",("(?:[^"\\]|\\.)*")\)', derivation)[1])
 
 
 @pytest.mark.parametrize("name", ["wheels", "container"])
 def test_what_leaves_nix_has_the_static_program_and_litefs(told, name):
-    assert compilations(told, [told["packages"][name]]) == ["litefs-py-static"]
-    assert any("-litefs-py-litefs-" in path for path in needed_by(told, [told["packages"][name]]))
+    assert compilations(told, [told("packages")[name]]) == ["litefs-py-static"]
+    needed = needed_by(told, [told("packages")[name]])
+    assert any("-litefs-py-litefs-" in path for path in needed)
+    # The program's derivation writes the file, and another one takes it.
+    assert (
+        sum("/share/doc/litefs-py/litefs-py-licenses.txt" in text for text in needed.values()) >= 2
+    )
 
 
 def test_the_driver_checks_the_text_of_each_scenario(told, source):
-    needed = needed_by(told, [told["checks"]["scenarios"]])
+    needed = needed_by(told, [told("checks")["scenarios"]])
     for scenario in SCENARIOS:
+        if not scenario.read_text().startswith("# machines: n1 n2 n3\n"):
+            continue
         (text,) = [needed[path] for path in needed if path.endswith(f"-linted-{scenario.stem}.drv")]
-        script = re.search(r'\("testScript",("(?:[^"\\]|\\.)*")\)', text)[1]
-        assert json.loads(script).endswith((source / scenario.relative_to(ROOT)).read_text())
+        assert script_of(text).endswith((source / scenario.relative_to(ROOT)).read_text())
         assert "ruff check" in text and "ty check" in text
 
 
 @pytest.mark.parametrize("name", [*APPLIANCES, "iso"])
 def test_each_image_finds_its_disk(told, name):
-    system = told["systems"][name]
-    wanted = INITRD | (INITRD_OF_X86 if told["system"] == "x86_64-linux" else set())
+    system = told(f"systems.{name}")
+    wanted = INITRD | (INITRD_OF_X86 if told.system == "x86_64-linux" else set())
     assert wanted - {module.replace("-", "_") for module in system["initrd"]} == set()
     assert system["hasFirmware"]
+    port = "ttyS0" if told.system == "x86_64-linux" else "ttyAMA0"
+    assert f"console={port},115200" in system["kernelParameters"]
 
 
 @pytest.mark.parametrize(
     ("name", "size"), [("qemu-efi", "truncate -s 32768M"), ("raw-efi", "'2048M'")]
 )
 def test_each_disk_image_has_room(told, name, size):
-    path = told["packages"][f"image-{name}"]
+    path = told(f"named.image-{name}")
     text = needed_by(told, [path])[path]
     assert size in text and "--from=iec '1024M'" in text
-    assert told["systems"][name]["generations"] == 5
+    assert told(f"systems.{name}")["generations"] == 5
 
 
 @pytest.mark.parametrize("name", APPLIANCES)
 def test_each_appliance_takes_a_seed_and_runs_applications(told, name):
-    system = told["systems"][name]
+    system = told(f"systems.{name}")
     units = system["units"]
     seed = units["litefs-py-seed.service"]
     assert re.search(r"\nExecStart=\nExecStart=\S+ apply-seed /etc/litefs-py/seed\n", seed)
@@ -202,9 +253,44 @@ def test_each_appliance_takes_a_seed_and_runs_applications(told, name):
         assert "NFTSet=" in system["dropIns"][f"{unit}.d"]
 
 
+@pytest.mark.parametrize("name", APPLIANCES)
+def test_each_appliance_keeps_its_dhcp_identity_has_only_root_and_mounts_a_nas(told, name):
+    system = told(f"systems.{name}")
+    assert "ClientIdentifier=mac" in system["networks"]["99-ethernet-default-dhcp.network"]
+    assert system["networkd"].count("DUIDType=link-layer") == 2
+    assert system["people"] == []
+    assert {"nfs-utils", "cifs-utils"} <= set(system["mounters"])
+
+
+def test_cloud_init_runs_only_with_a_source_and_leaves_keys_and_accounts_alone(told):
+    system = told("systems.qemu-efi")
+    stages = {name: text for name, text in system["units"].items() if name.startswith("cloud-")}
+    assert len(stages) == 4
+    for name, text in stages.items():
+        assert re.search(r"\nExecCondition=\S+-ds-identify\n", text), name
+        assert ("TimeoutSec=5min" in text) == name.startswith("cloud-init")
+    settings = system["cloudSettings"]
+    assert (settings["ssh_deletekeys"], settings["users"]) == (False, ["root"])
+    assert "default_user" not in settings["system_info"]
+
+
+def test_only_root_reaches_a_metadata_service(told):
+    """It reads the rules that the kernel has loaded, in a namespace without a network. Nothing is sent."""
+    need("nft", "unshare", root=True)
+    rules = f"table inet metadata {{\n{told('systems.qemu-efi')['firewall']['metadata']}\n}}"
+    command = ["unshare", "--net", "sh", "-ec", "nft -f - && nft list ruleset"]
+    loaded = subprocess.run(command, input=rules, capture_output=True, text=True, check=True).stdout
+    chains = dict(re.findall(r"chain (\w+) {(.*?)\n\t}", loaded, re.DOTALL))
+    assert re.search(r"hook output .*\n\s+meta skuid != 0 jump refuse$", chains["output"])
+    assert re.search(r"hook forward .*\n\s+jump refuse$", chains["forward"])
+    for family, address in (("ip", "169.254.169.254"), ("ip6", "fd00:ec2::254")):
+        rule = rf"{family} daddr {{[^}}]*{address}[^}}]*}} tcp dport != 53 reject"
+        assert re.search(rule, chains["refuse"])
+
+
 def test_the_kernel_takes_the_firewall_and_a_reload_keeps_its_set(told):
     need("nft", "unshare", root=True)
-    firewall = told["systems"]["installed"]["firewall"]
+    firewall = told("systems.installed")["firewall"]
     assert not firewall["flushRuleset"]
     # This rule of NixOS needs a kind of set that some kernels lack.
     table = re.sub(r".*@temp-ports.*", "", firewall["table"])
@@ -226,7 +312,7 @@ def test_the_kernel_takes_the_firewall_and_a_reload_keeps_its_set(told):
 
 
 def test_the_template_moves_vaultwarden_together_with_its_certificates(told):
-    system = told["systems"]["template"]
+    system = told("systems.template")
     flags = flags_of(system["scripts"]["litefs-py-app-vaultwarden"])
     assert flags["unit"] == ["vaultwarden.service", "caddy.service"]
     assert (flags["data-at"], flags["replicate"]) == (["/var/lib/vaultwarden"], ["/var/lib/caddy"])

@@ -24,6 +24,7 @@ MEMBERS = WORKSPACE["tool"]["uv"]["workspace"]["members"]
 NOT_FOR_UNIT_TESTS = {
     "import-linter": "a lint",
     "mypy": "a lint",
+    "django-stubs": "for mypy",
     "types-pyyaml": "for mypy",
     "pytest-xdist": "the check runs one test at a time",
     "gunicorn": "serves the examples, on clusters",
@@ -66,6 +67,10 @@ def python_of_the_check():
 def test_the_python_tests_have_the_tools_of_the_workspace():
     tools = names_of(WORKSPACE["dependency-groups"]["dev"])
     assert set(NOT_FOR_UNIT_TESTS) <= tools
+    for member in MEMBERS:
+        project = tomllib.loads((PYTHON / member / "pyproject.toml").read_text())["project"]
+        for extra in project.get("optional-dependencies", {}).values():
+            tools |= names_of(extra) - set(MEMBERS)
     assert python_of_the_check() == set(MEMBERS) | tools - set(NOT_FOR_UNIT_TESTS)
 
 
@@ -107,25 +112,10 @@ def test_the_flake_has_the_architectures_of_the_other_packages():
     assert set(list_after("systems =", "flake.nix")) == wanted
 
 
-def test_the_source_of_the_package_has_what_its_build_reads():
-    source = [word.removeprefix("../") for word in list_after("unions", "nixos/package.nix")]
-    assert [path for path in source if not (ROOT / path).exists()] == []
-    read = re.findall(r'\b(?:path|build) = "(.+?)"', text_of("Cargo.toml"))
-    read += tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["members"]
-    read += re.findall(r"(?<= )images/packaging/[\w.-]+(?=\s)", text_of("nixos/package.nix"))
-    for name in steps.git_files("src/*.rs"):
-        # The package builds no tests.
-        code = (ROOT / name).read_text().split("#[cfg(test)]\nmod tests {")[0]
-        for included in re.findall(r'include_(?:str|bytes)!\("(.+?)"\)', code):
-            read.append(str(((ROOT / name).parent / included).resolve().relative_to(ROOT)))
-    for path in [*read, "Cargo.toml", "Cargo.lock"]:
-        assert any(f"{path}/".startswith(f"{part}/") for part in source), path
-
-
 def test_the_package_installs_what_the_debian_package_does():
     package = text_of("nixos/package.nix")
     pattern = re.search(r"-t \$out/lib/systemd/system (.+)", package)[1]
-    source = [word.removeprefix("../") for word in list_after("unions", "nixos/package.nix")]
+    source = [word.removeprefix("../") for word in list_after("program =", "nixos/source.nix")]
     units = [path for path in source if fnmatch(path, pattern)]
     assert sorted(units) == sorted(f"images/packaging/{unit}" for unit in deb.UNITS)
     assert re.search(r"for shell in (.+);", package)[1].split() == list(deb.COMPLETIONS)
@@ -144,6 +134,13 @@ def test_the_files_that_the_images_share_with_debian_exist():
         assert re.search(
             rf"table {family} {table} {{\s+set {name} ", text_of("images/firewall.nix")
         )
+
+
+def test_both_kinds_of_image_guard_the_same_metadata_addresses():
+    rules = text_of("images/debian/etc/nftables.conf")
+    for family, name in (("ip", "metadata4 ="), ("ip6", "metadata6 =")):
+        listed = re.search(rf"\b{family} daddr {{(.+?)}}", rules, re.DOTALL)[1]
+        assert set(list_after(name, "images/firewall.nix")) == set(listed.replace(",", " ").split())
 
 
 def test_the_native_library_is_written_after_the_fixup():
@@ -203,13 +200,13 @@ def test_nixos_machines_have_the_same_tools_as_debian_machines():
 def test_the_module_and_the_guard_agree_on_what_belongs_to_the_machine():
     of_the_guard = list_after("const OF_THE_MACHINE: [&str; ", "src/guard/places.rs")
     wanted = [word.strip('",') for word in of_the_guard]
-    assert list_after("ofTheMachine =", "nixos/units.nix") == wanted
+    assert list_after("ofTheMachine =", "nixos/modules/units.nix") == wanted
 
 
 def test_the_drop_ins_of_the_module_replace_those_of_the_guard():
     names = dict(re.findall(r'const (\w+): &str = "(.+)"', text_of("src/guard/systemd/unit.rs")))
-    assert f'permits = "{names["PERMITS"]}"' in text_of("nixos/apps.nix")
-    assert f'.d/{names["DROP_IN"]}"' in text_of("nixos/apps.nix")
+    assert f'permits = "{names["PERMITS"]}"' in text_of("nixos/modules/apps.nix")
+    assert f'.d/{names["DROP_IN"]}"' in text_of("nixos/modules/apps.nix")
 
 
 # The module. docs/reference/nix-options.md is made from it, and docs/reference/configuration.md from the program's types.
@@ -255,13 +252,15 @@ def test_the_choices_of_the_module_are_those_of_the_program():
     def named(setting):
         return re.findall(r"`(\w+)`", settings()[setting][1])
 
-    assert list_after("eventType =", "nixos/module.nix") == named("webhooks.types")
-    assert list_after("engine = mkOption", "nixos/module.nix") == named("engine")
+    assert list_after("eventType =", "nixos/modules/settings.nix") == named("webhooks.types")
+    assert list_after("engine = mkOption", "nixos/modules/node.nix") == named("engine")
 
 
 def test_the_module_keeps_each_secret_of_the_program_out_of_the_store():
     secret = re.compile(r"(key|token|secret|password)(_file)?$|credentials$")
-    guarded = re.search(r"\n  secrets =.*?\n    };", text_of("nixos/module.nix"), re.DOTALL)[0]
+    guarded = re.search(
+        r"\n  secrets =.*?\n    };", text_of("nixos/modules/secrets.nix"), re.DOTALL
+    )[0]
     for short, whole in {"targetFiles": "backup.targets", "webhookFiles": "webhooks"}.items():
         guarded = guarded.replace(f'{short} "', f'"settings.{whole}.')
     assert set(re.findall(r'"settings\.(\S+)"', guarded)) == set(filter(secret.search, settings()))

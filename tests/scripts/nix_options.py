@@ -25,15 +25,25 @@ This page lists the options below `services.litefs-py`. [NixOS](../install/nixos
 """
 
 
-def evaluate(nixpkgs, module, scratch, cross=False):
+def evaluate(nixpkgs, module, scratch, cross=False, entry=ROOT / "nixos/module.nix"):
     """Evaluates the module with a temporary store in `scratch`. With `cross`, another architecture builds the
-    system."""
+    system. `entry` is the part of our module that is imported."""
     stores = {
         name: str(Path(scratch) / name)
         for name in ("NIX_STATE_DIR", "NIX_LOG_DIR", "NIX_LOCALSTATE_DIR")
     }
     store = ["--option", "store", str(Path(scratch) / "store")]
-    arguments = ["--arg", "nixpkgs", nixpkgs, "--arg", "module", module]
+    arguments = [
+        "--arg",
+        "nixpkgs",
+        nixpkgs,
+        "--arg",
+        "module",
+        module,
+        "--arg",
+        "entry",
+        str(entry),
+    ]
     arguments += ["--arg", "cross", "true" if cross else "false", str(EVALUATE)]
     done = subprocess.run(
         ["nix-instantiate", *store, "--eval", "--strict", "--json", *arguments],

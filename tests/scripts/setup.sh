@@ -21,6 +21,7 @@
 #     packages  what packages are built and tried with
 #     images  what the disk image is made of, and started with
 #     nix     deadnix and nixfmt in target/tools
+#     actions  actionlint in target/tools; without micromamba, Go builds it
 #     deny    cargo-deny in target/tools
 #     posix   pjdfstest and fsx in target/tools, always compiled
 #     keepalived  Debian's package, for the benchmark
@@ -45,6 +46,7 @@ CARGO_DENY=0.19.0
 NEXTEST=0.9.132
 MINIO_SERVER=2025.01.20.14.49.07
 MINIO_CLIENT=2025.08.13.08.35.41
+ACTIONLINT=1.7.12
 DEADNIX=1.3.1
 NIXFMT=0.5.3
 ZIG=0.17.1
@@ -413,6 +415,19 @@ setup_nix() {
     crate nixfmt nixfmt_rs "$NIXFMT"
 }
 
+setup_actions() {
+    if has micromamba; then
+        cached_program actionlint "$ACTIONLINT" conda_into "actionlint=$ACTIONLINT"
+    else
+        has go || optional golang-go
+        cached_program actionlint "$ACTIONLINT" build_actionlint
+    fi
+}
+
+build_actionlint() {
+    GOBIN=$1/bin go install "github.com/rhysd/actionlint/cmd/actionlint@v$ACTIONLINT"
+}
+
 setup_deny() {
     prebuilt cargo-deny "$CARGO_DENY"
 }
@@ -458,7 +473,7 @@ setup_applications() {
     prometheus_program prometheus
 }
 
-(($# > 0)) || set -- system rust lints python uv nextest web go litefs s3 static packages deny nix
+(($# > 0)) || set -- system rust lints python uv nextest web go litefs s3 static packages deny nix actions
 for part in "$@"; do
     declare -F "setup_$part" >/dev/null || fail "there is no part '$part'; see the head of this file"
     # These parts only say what is missing, and need nothing but bash for that.

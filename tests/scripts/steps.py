@@ -101,7 +101,7 @@ def tools_step(*more: str) -> Step:
 def downloads_step() -> Step:
     """Fetches what the background steps need. On a busy machine, a server would drop their slow connections."""
     commands = [
-        [SETUP, "deny", "nix"],
+        [SETUP, "deny", "nix", "actions"],
         ["cargo", "fetch", "--locked"],
         [sys.executable, "tests/sqlite_programs/source.py", "--download"],
     ]
@@ -131,7 +131,7 @@ def clippy_step(*needs: str) -> Step:
 
 
 def other_lint_steps() -> list[Step]:
-    """Dependencies, shell and Nix."""
+    """Dependencies, shell, Nix and the workflow."""
     deny = [
         [SETUP, "deny"],
         ["cargo", "fetch", "--locked"],
@@ -146,10 +146,13 @@ def other_lint_steps() -> list[Step]:
         [str(TOOLS / "deadnix"), "--fail", *nix],
         ["nix-instantiate", "--parse", *nix],
     ]
+    shellcheck = f"-shellcheck={VENV / 'shellcheck'}"
+    actionlint = [str(TOOLS / "actionlint"), shellcheck, *git_files(".github/workflows/*")]
     return [
         Step("deny", deny),
         Step("shellcheck", [[str(VENV / "shellcheck"), *scripts]], needs=("tools",)),
         Step("nix", nix_lints),
+        Step("workflow", [[SETUP, "actions"], actionlint], needs=("tools",)),
     ]
 
 

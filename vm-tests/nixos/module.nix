@@ -12,7 +12,7 @@ let
     services.litefs-py = {
       enable = true;
       openFirewall = true;
-      applications = [ "myapp" ];
+      apps.myapp.everyMachine = true;
     };
   };
   address = number: "192.168.1.${toString number}:4321";
@@ -26,6 +26,8 @@ in
     imports = [ application ];
     services.litefs-py = {
       settings.mount.group = "users";
+      credentials.api = "/etc/machine-id";
+      settings.api.token_file = "/run/credentials/litefs-py.service/api";
       join = {
         tokenFile = "/root/token";
         servers = [ (address 1) ];

@@ -1,7 +1,7 @@
 # machines: n1 n2 n3
 # engines: embedded
 # wants: modules
-# What the NixOS module makes of `join`, `declarative`, `settings` and `applications` (module.nix): the services start
+# What the NixOS module makes of `join`, `declarative`, `settings` and `everyMachine` (module.nix): the services start
 # without anybody's help, each as soon as it can. vm-tests/run has the same units on Debian.
 
 
@@ -25,16 +25,24 @@ with subtest("one that is set up by hand: its settings are the module's"):
     begin(n1)
     started(n1, 1)
     t.assertEqual(n1.succeed("stat -c %G /litefs/n1.db").strip(), "users")
+    n1.fail("grep users /etc/litefs-py/config.yml")
 
 with subtest("one that joins, though its token comes later"):
     n2.wait_until_succeeds(
         "journalctl -u litefs-py-join | grep 'there is no /root/token'", timeout=30
     )
+    n2.succeed("(umask 077 && echo wrong > /root/token)")
+    n2.wait_until_succeeds("journalctl -u litefs-py-join | grep 'litefs-py: '", timeout=30)
+    t.assertEqual(n2.get_unit_property("litefs-py-join", "ExecMainStatus"), "0")
     token = n1.succeed("litefs-py token create").strip()
-    n2.succeed(f"(umask 077 && echo {token} > /root/token)")
+    n2.succeed(f"echo {token} > /root/token")
     ready(n2)
     started(n2, 1)
     t.assertEqual(n2.succeed("stat -c %G /litefs/n2.db").strip(), "users")
+    n2.wait_until_succeeds(
+        "systemctl show -P ActiveState litefs-py-join | grep -x inactive", timeout=30
+    )
+    n2.succeed("cmp /etc/machine-id /run/credentials/litefs-py.service/api")
 
 with subtest("one whose configuration is declared, with certificates from elsewhere"):
     token = n1.succeed("litefs-py token create").strip()

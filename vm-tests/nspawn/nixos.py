@@ -18,8 +18,6 @@ UNITS = "etc/systemd/system"
 # Where the module finds the programs.
 STORE = {"litefs-py/bin/litefs-py": "/usr/bin/litefs-py"}
 SCRIPTS = {"preStart": "ExecStartPre", "script": "ExecStart", "postStop": "ExecStopPost"}
-# mikefarah's, which Debian does not have.
-MERGER = "nix/store/yq-go/bin/yq"
 
 
 def missing():
@@ -28,8 +26,6 @@ def missing():
         return "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
     if not shutil.which("nix-instantiate"):
         return "there is no nix-instantiate"
-    if not os.environ.get("LITEFS_PY_TEST_YQ"):
-        return "LITEFS_PY_TEST_YQ names no yq-go (go install github.com/mikefarah/yq/v4@latest)"
     return None
 
 
@@ -44,9 +40,6 @@ def set_up(root, name, modules):
         link = root / "nix/store" / path
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(program)
-    merger = root / MERGER
-    merger.parent.mkdir(parents=True)
-    shutil.copy(os.environ["LITEFS_PY_TEST_YQ"], merger)
     for made in told["made"]:
         (root / "nix/store" / made["name"]).write_text(json.dumps(made["source"]))
     if told["configuration"]:

@@ -3,7 +3,7 @@
 
   inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-26.05";
   # A checkout of litefs-py.
-  inputs.litefs-py.url = "path:/srv/src/litefs-py";
+  inputs.litefs-py.url = "git+file:///srv/src/litefs-py";
   inputs.litefs-py.inputs.nixpkgs.follows = "nixpkgs";
 
   outputs =

@@ -2,15 +2,21 @@
 #   nix-instantiate --eval --strict --json --arg nixpkgs PATH checks.nix
 { nixpkgs }:
 
-removeAttrs (import ../../../nixos/vm-checks.nix {
-  lib = import (nixpkgs + "/lib");
-  pkgs = {
-    writeText = _: text: text;
-    testers.runNixOSTest = test: {
-      config.rawTestDerivation.overrideAttrs = changed: {
-        script = changed.SCENARIO;
+let
+  tests = import ../../../nixos/vm-checks.nix {
+    lib = import (nixpkgs + "/lib");
+    pkgs = {
+      writeText = _: text: text;
+      runCommand = _: environment: _: {
+        script = environment.SCENARIO;
+        interactive = environment.passthru.driverInteractive;
+      };
+      testers.runNixOSTest = test: {
+        script = test.testScript;
         nodes = builtins.attrNames test.nodes;
+        driverInteractive = test.testScript;
       };
     };
   };
-}) [ "scenarios" ]
+in
+tests // { shared = removeAttrs tests.shared [ "scenarios" ]; }

@@ -4,6 +4,7 @@
   nixpkgs,
   module,
   cross ? false,
+  entry ? ../../../nixos/module.nix,
 }:
 
 let
@@ -52,11 +53,6 @@ let
       name = "fuse3";
       outPath = "/nix/store/fuse3";
     };
-    yq-go = package // {
-      name = "yq-go";
-      outPath = "/nix/store/yq-go";
-      meta.mainProgram = "yq";
-    };
     formats.yaml = _: {
       type = yaml;
       generate = _: value: value;
@@ -79,7 +75,7 @@ let
   };
   system = lib.evalModules {
     modules = [
-      ../../../nixos/module.nix
+      entry
       module
       {
         config._module.args.pkgs = pkgs;

@@ -8,7 +8,7 @@ let
     name = baseNameOf (dirOf package.destination);
     value = package.text;
   };
-  isOurs = name: builtins.match "litefs-py.*|docker.service" name != null;
+  isOurs = name: builtins.match "litefs-py.*|docker.service|cloud-.*[.]service" name != null;
   others = filter (name: !isOurs name) (builtins.attrNames config.systemd.units);
   inherit (config.boot) initrd;
   inherit (config.networking) firewall nftables;
@@ -28,11 +28,19 @@ in
   networks = mapAttrs (_: unit: unit.text) config.systemd.network.units;
   udev = config.services.udev.extraRules;
   cloudInit = config.services.cloud-init.enable;
+  cloudSettings = config.services.cloud-init.settings;
+  networkd = config.environment.etc."systemd/networkd.conf".text or "";
+  mounters = map (package: package.pname or "") config.system.fsPackages;
+  kernelParameters = config.boot.kernelParams;
+  people = filter (name: config.users.users.${name}.isNormalUser) (
+    builtins.attrNames config.users.users
+  );
   keys = config.services.openssh.authorizedKeysFiles;
   uids = mapAttrs (_: user: user.uid) config.users.users;
   ports = firewall.allowedTCPPorts;
   firewall = {
     inherit (nftables) ruleset flushRuleset;
     table = nftables.tables.nixos-fw.content or null;
+    metadata = nftables.tables.metadata.content or null;
   };
 }

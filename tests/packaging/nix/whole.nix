@@ -1,5 +1,6 @@
 # The flake over a whole nixpkgs, without a network: the derivation of each output, and some facts of its systems.
-#   nix-instantiate --eval --strict --json --arg nixpkgs PATH --arg source PATH --argstr system SYSTEM whole.nix
+#   nix-instantiate --eval --strict --json --arg nixpkgs PATH --arg source PATH --argstr system SYSTEM \
+#     --attr systems.iso whole.nix
 {
   nixpkgs,
   source,
@@ -27,7 +28,9 @@ let
     in
     self;
   ours = flake source { nixpkgs = flake nixpkgs { }; };
-  derivations = builtins.mapAttrs (_: output: builtins.unsafeDiscardStringContext output.drvPath);
+  derivationOf = output: builtins.unsafeDiscardStringContext output.drvPath;
+  derivations = builtins.mapAttrs (_: derivationOf);
+  named = ours.legacyPackages.${system};
   # The example, whose hardware's files the test writes.
   fleet = flake (source + "/nixos/examples/fleet") {
     nixpkgs = flake nixpkgs { };
@@ -35,27 +38,32 @@ let
   };
 in
 {
-  checks = {
-    checks = derivations ours.checks.${system};
+  checks = derivations ours.checks.${system};
+  packages = derivations ours.packages.${system};
+  named = derivations named;
+  interactive = derivationOf ours.checks.${system}.vm-kill_daemon.driverInteractive;
+  fleet = builtins.mapAttrs (
+    _: machine: derivationOf machine.config.system.build.toplevel
+  ) fleet.nixosConfigurations;
+  systems = builtins.mapAttrs (_: import ./system.nix) {
+    qemu-efi = named.image-qemu-efi.passthru.config;
+    raw-efi = named.image-raw-efi.passthru.config;
+    iso = named.image-iso.passthru.config;
+    installed = named.system-metal.passthru.config;
+    template = fleet.nixosConfigurations.n1.config;
   };
   others = {
-    fleet = builtins.mapAttrs (
-      _: machine: builtins.unsafeDiscardStringContext machine.config.system.build.toplevel.drvPath
-    ) fleet.nixosConfigurations;
-    systems = builtins.mapAttrs (_: import ./system.nix) {
-      qemu-efi = ours.packages.${system}.image-qemu-efi.passthru.config;
-      raw-efi = ours.packages.${system}.image-raw-efi.passthru.config;
-      iso = ours.packages.${system}.image-iso.passthru.config;
-      installed = ours.packages.${system}.system-metal.passthru.config;
-      template = fleet.nixosConfigurations.n1.config;
-    };
-    packages = derivations ours.packages.${system};
     devShells = derivations ours.devShells.${system};
-    formatter = builtins.unsafeDiscardStringContext ours.formatter.${system}.drvPath;
+    formatter = derivationOf ours.formatter.${system};
     apps = builtins.mapAttrs (
       _: app: builtins.unsafeDiscardStringContext app.program
     ) ours.apps.${system};
-    modules = builtins.attrNames ours.nixosModules;
-    outputs = builtins.attrNames (removeAttrs ours (builtins.attrNames known ++ [ "outPath" ]));
+  };
+  names = builtins.mapAttrs (_: builtins.attrNames) {
+    inherit named;
+    checks = ours.checks.${system};
+    packages = ours.packages.${system};
+    modules = ours.nixosModules;
+    outputs = removeAttrs ours (builtins.attrNames known ++ [ "outPath" ]);
   };
 }

@@ -41,16 +41,18 @@ def ssh(name: str, command: str) -> str:
     return f"ssh -n -i /root/key {options} root@{ADDRESSES[name]} {shlex.quote(command)}"
 
 
-def guest(name: str, seed: str) -> QemuMachine:
+def guest(name: str, seed: str | None) -> QemuMachine:
+    """Without a seed, it boots the disk that it had before, and its drive is empty."""
     disk = os.path.abspath(f"{name}.qcow2")
-    subprocess.run(
-        [QEMU_IMG, "create", "-f", "qcow2", "-F", "qcow2", "-b", IMAGE, disk], check=True
-    )
+    if seed:
+        subprocess.run(
+            [QEMU_IMG, "create", "-f", "qcow2", "-F", "qcow2", "-b", IMAGE, disk], check=True
+        )
     command = [
         f"{QEMU} -m 2048 -smp 2",
         f"-drive if=pflash,format=raw,unit=0,readonly=on,file={FIRMWARE}",
         f"-drive if=none,id=root,format=qcow2,file={disk} {DISKS[name]},bootindex=1",
-        f"-drive if=none,id=seed,format=raw,readonly=on,file={seed}",
+        "-drive if=none,id=seed,readonly=on" + (f",format=raw,file={seed}" if seed else ""),
         "-device virtio-scsi-pci -device scsi-cd,drive=seed",
         '-netdev vde,id=lan,sock="$QEMU_VDE_SOCKET_1"',
         f"-device virtio-net-pci,netdev=lan,mac=52:54:00:12:34:0{name[1]}",
@@ -91,10 +93,18 @@ with subtest("the machine that runs it loses its power"):
     guests[running].crash()
     client.wait_until_succeeds(f"test $({STARTS}) -gt {before}", timeout=180)
 
-with subtest("it boots again, and keeps its name and its place in the cluster"):
+with subtest("it boots without the seed, and keeps its name, its host key and its place"):
+    guests[running] = guest(running, None)
     guests[running].start()
     is_ready = f"uname -n | grep -x {running} && curl -sf http://127.0.0.1:8008/readiness"
+    # The client knows the old key, and refuses another one.
     client.wait_until_succeeds(ssh(running, is_ready), timeout=600)
+    client.succeed(
+        ssh(
+            running,
+            "grep -x 1 /run/cloud-init/.ds-identify.result && ! systemctl is-active cloud-init",
+        )
+    )
 
 for one in guests.values():
     one.crash()

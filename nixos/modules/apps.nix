@@ -1,4 +1,4 @@
-# `services.litefs-py.apps`: an existing service runs on one machine at a time, under a guard (docs/install/nixos.md).
+# `services.litefs-py.apps`: an existing service runs on one machine at a time under a guard, or on every machine.
 #
 # The names of a service's companions come from `systemd.services`, so they cannot define anything there. They get
 # drop-ins from `systemd.packages` instead.
@@ -37,18 +37,29 @@ let
       text =
         default: shown: description:
         option types.str default description // { defaultText = lib.literalExpression shown; };
+      ofTheGuard = removeAttrs options [
+        "_module"
+        "everyMachine"
+        "service"
+        "stated"
+      ];
+      stated = lib.attrNames (lib.filterAttrs (_: each: each.highestPrio < 1500) ofTheGuard);
     in
     {
       options = {
         service = text (serviceOf name) "name" ''
           The service to run, without `.service`. For `paperless`, the default is `paperless-web`.
         '';
+        everyMachine = option types.bool false ''
+          Whether it runs on every machine at once, without a guard. It then starts when the mount is there, stops before
+          that goes, and takes no other option than `service`.
+        '';
         directory = text name "name" "Its directory, relative to the mount.";
         stateDirectory = text (read.homeOf config.service) ''"/var/lib/''${service}"'' ''
           Where the service expects its files. The directory on the mount is bound over it. If the service names another
           directory as its own, that one is the default.
         '';
-        isStated = option types.bool (options.stateDirectory.highestPrio < 1500) "" // {
+        stated = option (types.listOf types.str) stated "The guard's options that are set." // {
           internal = true;
         };
         replicate = texts "Further directories to keep on the mount.";
@@ -88,13 +99,16 @@ let
   program = "${system}/bin/litefs-py";
   permits = "/run/litefs-py-permits";
 
-  # The options of each application, with what follows from its units. Earlier releases required `uid`, and replicated
+  guarded = lib.filterAttrs (_: app: !app.everyMachine) cfg.apps;
+  unguarded = lib.filterAttrs (_: app: app.everyMachine) cfg.apps;
+  servicesOf = set: lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues set);
+
+  # The options of each guarded application, with what follows from its units. Earlier releases required `uid`, and replicated
   # only `stateDirectory`. So with `uid`, nothing else is replicated unasked, and a mismatch is only a warning.
   apps = lib.mapAttrs (
     name: app:
     let
-      taken = lib.concatMap (other: [ other.service ] ++ other.companions) (lib.attrValues cfg.apps);
-      relatives = lib.subtractLists (taken ++ cfg.applications) (read.relativesOf name app.service);
+      relatives = lib.subtractLists (servicesOf cfg.apps) (read.relativesOf name app.service);
       services = lib.unique ([ app.service ] ++ app.companions ++ relatives);
       real = read.realPath services;
       named = map real (lib.concatMap read.directoriesOf services);
@@ -120,7 +134,7 @@ let
       undecided = read.outside (decided ++ replicate) named;
       triggers = lib.concatMap read.triggersOf services;
     }
-  ) cfg.apps;
+  ) guarded;
 
   commandOf =
     app:
@@ -237,7 +251,7 @@ let
       if missing != [ ] then
         [ "there is no service ${list missing}; enable it, or correct `service` and `companions`" ]
       else
-        optional (!app.isNamed && !app.isStated) (
+        optional (!app.isNamed && !lib.elem "stateDirectory" app.stated) (
           "${app.service} does not say where it keeps its data; set `stateDirectory`"
         )
         ++ optional (!app.isNamed && read.stateOf app.service != [ ]) (
@@ -259,14 +273,18 @@ let
 
   all = lib.attrValues apps;
   mismatches = isChosen: lib.concatMap mismatchesOf (lib.filter isChosen all);
-  withUid =
-    make: lib.mkMerge (map make (lib.filter (app: app.uid != null) (lib.attrValues cfg.apps)));
-  listed = lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues cfg.apps);
+  withUid = make: lib.mkMerge (map make (lib.filter (app: app.uid != null) (lib.attrValues guarded)));
+  allowsGuards = cfg.engine == "embedded" && cfg.settings.mount.files != false;
 in
 {
+  imports = [
+    ./native.nix
+    ./renamed.nix
+  ];
+
   options.services.litefs-py = {
     apps = option (types.attrsOf (types.submodule app)) { } ''
-      Services that run on one machine at a time, and fail over by themselves (docs/install/nixos.md).
+      Services that use the mount. By default, each runs on one machine at a time, and fails over (docs/install/nixos.md).
     '';
     addedApps.enable = option types.bool false ''
       Whether this machine runs the applications of `litefs-py app add`. They run as root, and root on any machine of the
@@ -279,20 +297,22 @@ in
       {
         assertions = [
           {
-            assertion =
-              (cfg.apps != { } || cfg.addedApps.enable)
-              -> (cfg.engine == "embedded" && cfg.settings.mount.files != false);
+            assertion = (guarded != { } || cfg.addedApps.enable) -> allowsGuards;
             message = "services.litefs-py: an application needs the embedded engine and `settings.mount.files`.";
           }
           {
-            assertion = !lib.any (lib.hasSuffix ".service") listed;
+            assertion = !lib.any (lib.hasSuffix ".service") (servicesOf cfg.apps);
             message = "services.litefs-py.apps has names of services without `.service`.";
           }
           {
-            assertion = lib.intersectLists listed cfg.applications == [ ];
-            message = "services.litefs-py: a service in `apps` is started by its guard, so remove it from `applications`.";
+            assertion = lib.intersectLists (servicesOf guarded) (servicesOf unguarded) == [ ];
+            message = "services.litefs-py: a guard starts its service on one machine only, so remove it from `applications` and from the `apps` with `everyMachine`.";
           }
         ]
+        ++ lib.mapAttrsToList (name: app: {
+          assertion = app.stated == [ ];
+          message = "services.litefs-py.apps.${name}: with `everyMachine` there is no guard, so remove ${lib.concatStringsSep ", " app.stated}.";
+        }) unguarded
         ++ map (message: {
           assertion = false;
           inherit message;
@@ -301,9 +321,18 @@ in
 
         systemd.services = lib.mapAttrs' (
           name: _: lib.nameValuePair "litefs-py-app-${name}" (guard apps.${name})
-        ) cfg.apps;
+        ) guarded;
         systemd.packages = lib.concatMap dropInsOf all;
         systemd.tmpfiles.rules = lib.concatMap rulesOf all;
+      }
+
+      {
+        systemd.services = lib.genAttrs (servicesOf unguarded) (_: {
+          requires = [ "litefs-py.target" ];
+          after = [ "litefs-py.target" ];
+          wantedBy = [ "litefs-py.target" ];
+        });
+        services.litefs-py.addedApps.enable = lib.mkIf (cfg.seedFile != null) (lib.mkDefault allowsGuards);
       }
 
       {
