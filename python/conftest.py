@@ -1,5 +1,6 @@
 """Shared fixtures. A test's directory determines its marker, unless it has the marker `integration`."""
 
+import functools
 import http.server
 import os
 import sqlite3
@@ -9,6 +10,7 @@ import threading
 from contextlib import contextmanager
 from pathlib import Path
 
+import httpx
 import hypothesis
 import pytest
 from litefs_py import QuorumLost
@@ -52,6 +54,16 @@ def _patient_connections(request, monkeypatch):
     """
     if request.node.get_closest_marker("unit"):
         monkeypatch.setattr("litefs_py.adapters.http.wire._CONNECT", 600.0)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _certificates_once():
+    """httpx loads all CA certificates for each client, which costs far more than the tests' requests."""
+    context = httpx.create_ssl_context()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(httpx, "get", functools.partial(httpx.get, verify=context))
+        patch.setattr(httpx, "request", functools.partial(httpx.request, verify=context))
+        yield
 
 
 @pytest.fixture

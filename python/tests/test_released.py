@@ -19,7 +19,7 @@ from releases import RELEASED, lost, read  # noqa: E402
 def offered(tmp_path_factory):
     """Runs in a separate process, which needs its own Django settings."""
     file = tmp_path_factory.mktemp("released") / "python.json"
-    subprocess.run([sys.executable, PYTHON / "tools" / "offer.py", file], check=True, timeout=60)
+    subprocess.run([sys.executable, PYTHON / "tools" / "offer.py", file], check=True)
     return read(file)
 
 

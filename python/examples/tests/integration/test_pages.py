@@ -23,10 +23,17 @@ def blocks(page, language="python"):
     return re.findall(rf"^```{language}\n(.*?)^```", (DOCS / page).read_text(), re.M | re.S)
 
 
-def commands(page, word):
-    """The indented block with this word in it."""
-    found = re.findall(r"(?:^    .*\n)+", (DOCS / page).read_text(), re.M)
-    return next(re.sub("^    ", "", block, flags=re.M) for block in found if word in block)
+def run_console(machine, page):
+    """Runs the commands of the page's console block, and checks that they print the lines that it shows."""
+    lines = blocks(page, "console")[0].splitlines()
+    script = "\n".join(line[2:] for line in lines if line.startswith("$ "))
+    said = machine.run(
+        "bash", "-ec", f"trap 'kill $(jobs -p) 2>/dev/null || :; wait' EXIT\n{script}"
+    )
+    for line in lines:
+        if not line.startswith("$ "):
+            assert re.search(".*".join(map(re.escape, line.split("…"))), said), said
+    return said
 
 
 class Machine:
@@ -96,8 +103,9 @@ def test_python(machine):
     machine.python(sql + "print(connection.execute('SELECT text FROM notes').fetchall(), token)\n")
     assert "this machine does it" in machine.python(job)
     machine.python(nodes)
-    assert "state ['app.db']" in machine.python(events.replace("databases))", "databases)); break"))
-    assert "def test_survives(" in tests
+    assert "state ['notes/app.db']" in machine.python(
+        events.replace("databases))", "databases)); break")
+    )
     (machine.folder / "test_example.py").write_text(tests)
     assert "1 passed" in machine.run("python", "-m", "pytest", "-q", "test_example.py")
 
@@ -105,18 +113,7 @@ def test_python(machine):
 def test_fastapi(machine):
     (app,) = blocks("fastapi.md")
     (machine.folder / "app.py").write_text(app)
-    assert "LITEFS_SECRET" in machine.run("uvicorn", "app:app", check=False)
-    script = (
-        f"{commands('fastapi.md', 'uvicorn app:app').strip()} & server=$!; trap 'kill $server; wait $server' EXIT\n"
-        "url=http://127.0.0.1:8000\n"
-        "for i in $(seq 300); do curl -sf $url/health/readiness >ready.json && break; sleep 0.1; done\n"
-        """curl -sSf --json '{"text": "kept"}' $url/notes && curl -sSf $url/notes\n"""
-        "curl -s --json '{}' --write-out 'status %{http_code}' $url/notes\n"
-    )
-    # The note that was added, and the list with it.
-    said = machine.run("bash", "-c", script)
-    assert said.count('"text":"kept"') == said.count('"id":1') == 2, said
-    assert "status 422" in said
+    run_console(machine, "fastapi.md")
 
 
 def test_sqlalchemy(machine):
@@ -133,14 +130,15 @@ def test_sqlalchemy(machine):
         "with op.batch_alter_table('parent') as batch: batch.alter_column('name', type_=sa.String(50))",
         "op.execute('DELETE FROM parent')",
     )):  # fmt: skip
+        if number == 2:
+            run_console(machine, "sqlalchemy.md")
         (machine.folder / f"migrations/versions/{number}.py").write_text(
             "import sqlalchemy as sa\nfrom alembic import op\n"
             f"revision, down_revision = '{number}', {str(number - 1) if number else None!r}\n"
             f"def upgrade():\n    {what}\n"
         )
-    machine.run("alembic", "upgrade", "1")
     assert "refer to missing rows" in machine.run("alembic", "upgrade", "2", check=False)
-    look = "import litefs_py; c = litefs_py.connect('/litefs/app.db'); print(c.execute('SELECT * FROM child, parent, alembic_version').fetchall())"
+    look = "import litefs_py; c = litefs_py.connect('/litefs/shop/app.db'); print(c.execute('SELECT * FROM child, parent, alembic_version').fetchall())"
     assert "[(1, 1, 1, None, '1')]" in machine.python(look)
 
 
@@ -166,7 +164,7 @@ def append(path, text):
 
 
 def test_django_from_an_existing_site_to_production(machine):
-    settings, _, receiver = blocks("django.md")
+    settings, from_url, _, job, receiver = blocks("django.md")
     machine.run("django-admin", "startproject", "mysite", ".")
     append(machine.folder / "mysite/urls.py", UPLOADS)
     machine.run(*MANAGE, "migrate", "auth")
@@ -176,11 +174,11 @@ def test_django_from_an_existing_site_to_production(machine):
     (machine.folder / "new.txt").write_text("a new upload")
 
     append(machine.folder / "mysite/settings.py", settings)
-    said = machine.run("bash", "-c", commands("django.md", "litefs_import"))
+    said = run_console(machine, "django.md")
     assert "Applying sessions.0001" in said
     assert "Applying auth" not in said
     script = (
-        f"{commands('django.md', 'gunicorn').strip()} & server=$!; trap 'kill $server; wait $server' EXIT\n"
+        "gunicorn --bind :8000 mysite.wsgi & server=$!; trap 'kill $server; wait $server' EXIT\n"
         "url=http://127.0.0.1:8000/uploads\n"
         "until curl -s $url >/dev/null; do kill -0 $server || exit; sleep 0.2; done\n"
         "curl -sS --form file=@new.txt $url\n"
@@ -193,13 +191,16 @@ def test_django_from_an_existing_site_to_production(machine):
         "sqlite3 -cmd '.timeout 60000' db.sqlite3 'DELETE FROM auth_group WHERE id = 1'",
         PATH="/usr/bin:/bin",
     )  # fmt: skip
-    machine.run(*MANAGE, "litefs_check")
-    machine.run(*MANAGE, "shell", "-c", receiver)
-    assert machine.run(*MANAGE, "dbshell", "--", "SELECT name FROM auth_group") == "new.txt\n"
+    append(machine.folder / "mysite/settings.py", from_url)
+    code = (
+        f"{job}{receiver}print(list(Group.objects.order_by('id').values_list('name', flat=True)))"
+    )
+    url = "sqlite:////litefs/mysite/db.sqlite3"
+    assert "['new.txt', 'editors']" in machine.run(*MANAGE, "shell", "-c", code, DATABASE_URL=url)
 
 
-def test_django_on_a_laptop(machine):
-    production, laptop, _ = blocks("django.md")
+def test_django_on_a_laptop(machine, tmp_path):
+    production, _, laptop, *_ = blocks("django.md")
     machine.run("django-admin", "startproject", "mysite", ".")
     settings = machine.folder / "mysite/settings.py"
     append(settings, "".join(production.splitlines(keepends=True)[:-2]))
@@ -207,10 +208,13 @@ def test_django_on_a_laptop(machine):
     said = machine.run(*MANAGE, "migrate", check=False)
     assert '{"DEV": True}' in said
     assert "Traceback" not in said
-    for line in laptop.splitlines(keepends=True):
+    # The node of the last line is the one that this machine already has.
+    cluster = next(tmp_path.parent.glob("machine*/cluster"))
+    append(settings, 'DATABASES["default"]["NAME"] = "laptop/db.sqlite3"\n')
+    for line in laptop.replace("/tmp/cluster", str(cluster)).splitlines(keepends=True):
         append(settings, line)
         assert "Applying sessions.0001" in machine.run(*MANAGE, "migrate", "sessions")
-    assert (machine.folder / ".litefs/mysite/db.sqlite3").is_file()
+    assert (machine.folder / ".litefs/laptop/db.sqlite3").is_file()
 
 
 @pytest.fixture(scope="module")
@@ -223,8 +227,6 @@ def checkout(tmp_path_factory):
     subprocess.run(command, check=True, capture_output=True, env=environment)
     for package in (REPOSITORY / "python").glob("litefs-*"):
         (folder / "python" / package.name).symlink_to(package)
-    (folder / "bin").mkdir()
-    shutil.copy("/bin/true", folder / "bin/litefs-py")
     return folder
 
 
@@ -232,11 +234,12 @@ def installed(checkout, command, into):
     """Returns the packages that a command installs, without their dependencies from PyPI."""
     environment = {
         **os.environ,
-        "PATH": f"{Path(sys.executable).parent}:{checkout}/bin:{os.environ['PATH']}",
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "REPOSITORY": f"file://{REPOSITORY}",
         "LITEFS_PY_LITEFS": "none",
         "PIP_TARGET": str(into),
         "PIP_NO_DEPS": "1",
+        "PIP_NO_INDEX": "1",
         # The build has what it needs in this environment.
         "PIP_NO_BUILD_ISOLATION": "0",
         "PIP_DISABLE_PIP_VERSION_CHECK": "1",
@@ -245,18 +248,22 @@ def installed(checkout, command, into):
         ["bash", "-ec", command], cwd=checkout, env=environment, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    return {path.name for path in into.iterdir() if path.name.startswith("litefs_")} & MODULES
+    return {path.name for path in into.iterdir()} & MODULES
 
 
-@pytest.mark.parametrize("page", ["python.md", "django.md", "fastapi.md", "sqlalchemy.md"])
-def test_how_it_is_installed(page, checkout, tmp_path):
-    command = commands(page, "./python/litefs-py").replace(" sqlmodel uvicorn", "")
-    expected = {"litefs_py", f"litefs_{page.removesuffix('.md')}"} & MODULES or {"litefs_py"}
-    if page == "sqlalchemy.md":
-        expected = {"litefs_py", "litefs_fastapi"}
-    assert installed(checkout, command, tmp_path) == expected
+@pytest.mark.parametrize(
+    ("system", "has_program"),
+    [("", True), ("--platform macosx_14_0_arm64", False), ("--platform win_amd64", False)],
+    ids=["linux", "macos", "windows"],
+)
+def test_pip_finds_the_wheels_for_each_system(checkout, tmp_path, system, has_program):
+    command = blocks("python.md", "sh")[0].splitlines()[0]
+    assert installed(checkout, f"{command} {system}", tmp_path) == MODULES
+    assert (tmp_path / "bin/litefs-py").exists() == has_program
 
 
-@pytest.mark.parametrize("source", ["git+$REPOSITORY", "python/dist"], ids=["git", "wheels"])
-def test_how_all_packages_are_installed(source, checkout, tmp_path):
-    assert installed(checkout, commands("python.md", source), tmp_path) == MODULES
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["./python/{}", "git+$REPOSITORY#subdirectory=python/{}"])
+def test_pip_builds_the_packages_from_their_sources(source, checkout, tmp_path):
+    packages = " ".join(source.format(module.replace("_", "-")) for module in MODULES)
+    assert installed(checkout, f"LITEFS_PY_BINARY=none pip install {packages}", tmp_path) == MODULES

@@ -6,7 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import httpx
@@ -30,6 +30,13 @@ class Site:
 
     def __init__(self, cluster, database, folder):
         self.cluster, self.database, self.folder = cluster, database, folder
+        self.settings_module = "settings"
+
+    def more_settings(self, text):
+        """Appends to the project's settings, and returns the file that has the text."""
+        self.settings_module = "more_settings"
+        (self.folder / "more_settings.py").write_text(f"from settings import *\n{text}\n")
+        return self.folder / "more_settings.py"
 
     def environment(self, node, **settings):
         given = (
@@ -40,17 +47,18 @@ class Site:
             "PROJECT_DIR": str(self.folder),
             "PROJECT_DATABASE": self.database,
             "PROJECT_LITEFS": json.dumps(given),
-            "DJANGO_SETTINGS_MODULE": "settings",
+            "DJANGO_SETTINGS_MODULE": self.settings_module,
             "PYTHONPATH": os.pathsep.join(
-                filter(None, [str(PROJECT), os.environ.get("PYTHONPATH")])
+                filter(None, [str(PROJECT), str(self.folder), os.environ.get("PYTHONPATH")])
             ),
         }
 
-    def start(self, node, *arguments, **settings):
+    def start(self, node, *arguments, stdin=None, **settings):
         """Starts manage.py."""
         return subprocess.Popen(
             [sys.executable, PROJECT / "manage.py", *arguments],
             env=self.environment(node, **settings),
+            stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -94,7 +102,9 @@ class Site:
             wait_for(lambda: self.answers(url, process, log), 90, f"a server: {log.read_text()}")
             yield url
         finally:
-            process.terminate()
+            # The server of `runserver` is a child of this process.
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGTERM)
             try:
                 process.wait(20)
             except subprocess.TimeoutExpired:
@@ -103,9 +113,12 @@ class Site:
             # pytest shows this if the test fails.
             sys.stderr.write(log.read_text())
 
-    @staticmethod
-    def answers(url, process, log):
+    def answers(self, url, process, log):
         assert process.poll() is None, log.read_text()
+        return self.is_serving(url)
+
+    @staticmethod
+    def is_serving(url):
         try:
             # Otherwise each poll would load all CA certificates, which takes 0.1 s.
             answer = httpx.get(f"{url}/health/liveness", timeout=5, verify=False)

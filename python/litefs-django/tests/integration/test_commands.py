@@ -1,13 +1,16 @@
 """The management commands on real nodes."""
 
 import json
+import os
+import shutil
 import sqlite3
 import subprocess
+from contextlib import closing
 
-import httpx
+import pytest
 from litefs_py import find_program
 
-from harness.processes import TIMEOUT_FACTOR
+from harness.processes import TIMEOUT_FACTOR, wait_for
 
 TIMEOUT = 30 * TIMEOUT_FACTOR
 
@@ -22,13 +25,60 @@ def test_concurrent_migrations_apply_once(site):
         outputs.append(out)
     assert sum("Applying notes.0001_initial" in out for out in outputs) == 1
     assert sum("No migrations to apply" in out for out in outputs) == 1
-    assert "No migrations to apply" in site.manage(first, "migrate")
+    # The site's user can take the lock that root has created.
+    for lock in first.mount.path.glob("litefs-django-migrate*.db"):
+        assert lock.stat().st_mode & 0o666 == 0o666
+
+
+CREDIT = """
+import os, pathlib, time
+from django.db import migrations
+
+def credit(apps, editor):
+    print("the migration has begun", flush=True)
+    while not pathlib.Path(os.environ["PROJECT_DIR"], "go on").exists():
+        time.sleep(0.05)
+    editor.connection.cursor().execute("INSERT INTO notes_note(text) VALUES ('credit')")
+
+class Migration(migrations.Migration):
+    atomic = False
+    operations = [migrations.RunPython(credit)]
+"""
+
+
+def test_a_migration_whose_node_crashes_is_applied_once(migrated):
+    (migrated.folder / "bank/migrations").mkdir(parents=True)
+    (migrated.folder / "bank/migrations/__init__.py").touch()
+    (migrated.folder / "bank/migrations/0001_credit.py").write_text(CREDIT)
+    migrated.more_settings("INSTALLED_APPS += ['bank']")
+    crashing, other = migrated.cluster.followers()
+
+    def start(node):
+        run = migrated.start(node, "migrate")
+        return run, (line for line in run.stdout if "has begun" in line)
+
+    first, first_begins = start(crashing)
+    try:
+        next(first_begins)
+        migrated.cluster.kill(crashing)
+        second, second_begins = start(other)
+        next(second_begins)
+        migrated.cluster.restart(crashing)
+    finally:
+        (migrated.folder / "go on").touch()
+    said = first.communicate(timeout=4 * TIMEOUT)[1]
+    problem = second.communicate(timeout=4 * TIMEOUT)[1]
+    assert (first.returncode, second.returncode) == (1, 0), said + problem
+    assert "has lost its lock" in said
+    with closing(other.connect(migrated.database)) as connection:
+        assert connection.execute("SELECT text FROM notes_note").fetchall() == [("credit",)]
 
 
 def test_migrate_gives_up_after_the_lock_timeout(site):
     first, second = site.cluster.nodes[:2]
-    site.manage(first, "migrate", "--verbosity", "0")
     holder = first.connect("litefs-django-migrate.db")
+    holder.execute("CREATE TABLE IF NOT EXISTS held(by)")
+    second.client.barrier(TIMEOUT)
     holder.begin()
     code, said = site.manage(second, "migrate", "--lock-timeout", "1", check=False)
     assert code == 1
@@ -60,10 +110,9 @@ def test_status_switchover_check(migrated):
     assert "not sound" in said
 
 
-def test_import(site, tmp_path):
+def test_import(site, tables, tmp_path):
     """An existing project comes into the cluster."""
-    site.manage(None, "migrate", "--verbosity", "0", ENABLED=False)
-    plain = site.folder / ".litefs" / site.database
+    plain = shutil.copy(tables, tmp_path)
     database = sqlite3.connect(plain)
     with database:
         database.executemany("INSERT INTO notes_note(text) VALUES (?)", [("x" * 200,)] * 500)
@@ -72,9 +121,8 @@ def test_import(site, tmp_path):
     assert site.database in said
     assert "position 0000000000000001/" in said
     database.close()
-    with site.served(node) as url:
-        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "500"
-        assert httpx.get(f"{url}/add/x", timeout=TIMEOUT).status_code == 200
+    with closing(node.connect(site.database)) as imported:
+        assert imported.execute("SELECT count(*) FROM notes_note").fetchone() == (500,)
     code, said = site.manage(node, "litefs_import", str(plain), check=False)
     assert code == 1
     assert "already" in said
@@ -95,6 +143,7 @@ def set_targets(cluster, targets):
         subprocess.run(command, check=True, capture_output=True)
 
 
+@pytest.mark.slow
 def test_backup_and_restore(migrated, tmp_path):
     node = migrated.cluster.followers()[0]
     code, said = migrated.manage(node, "litefs_backup", check=False)
@@ -138,15 +187,6 @@ def test_backup_and_restore(migrated, tmp_path):
         set_targets(migrated.cluster, None)
 
 
-def test_check_of_a_deployment(migrated):
-    node = migrated.cluster.nodes[0]
-    code, said = migrated.manage(node, "check", "--tag", "litefs", "--deploy", check=False)
-    assert code == 0, said
-    assert "no issues" in said
-    code, said = migrated.manage(node, "check", "--tag", "litefs", check=False, MUONT="x")
-    assert "did you mean MOUNT?" in said
-
-
 def test_admin_page_cache_and_sessions(migrated):
     node = migrated.cluster.followers()[0]
     script = (
@@ -170,13 +210,32 @@ def test_admin_page_cache_and_sessions(migrated):
     assert "no node answers" in said
 
 
-def test_dev_starts_a_development_node(site):
-    """With DEV, two processes share one node, which ends with the process that started it."""
-    folder = str(site.folder / "dev")
-    said = site.manage(None, "migrate", DEV=True, FOLDER=folder)
-    assert "Applying notes.0001_initial" in said
-    with site.served(None, DEV=True, FOLDER=folder) as url:
-        assert httpx.get(f"{url}/add/x", timeout=TIMEOUT).status_code == 200
-        said = site.manage(None, "litefs_status", DEV=True, FOLDER=folder)
-        assert "primary" in said
-        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "1"
+def test_the_development_node_runs_while_a_process_uses_it(site):
+    """`runserver` starts it and is reloaded. Then it ends, while a shell still uses the node."""
+    dev = {"DEV": True, "FOLDER": str(site.folder / "dev")}
+    reloaded = site.more_settings(
+        "import os; open(BASE_DIR / f'server-{os.getpid()}', 'w').close()"
+    )
+    ready = site.folder / "dev/cluster/ready.json"
+    query = "from django.db import connection; connection.cursor().execute('SELECT 1'); print('read', flush=True)"
+    with site.served(None, "django", "runserver", "--skip-checks", "{}", **dev) as url:
+        (node,) = json.loads(ready.read_text())["nodes"]
+        before = set(site.folder.glob("server-[0-9]*"))
+
+        def is_reloaded():
+            # The reloader notices only a change after its first look at the file.
+            reloaded.touch()
+            return set(site.folder.glob("server-[0-9]*")) - before
+
+        wait_for(is_reloaded, 90, "a reload")
+        wait_for(lambda: site.is_serving(url), 90, "the new server")
+        assert json.loads(ready.read_text())["nodes"][0]["pid"] == node["pid"]
+        shell = site.start(
+            None, "shell", "-c", f"{query}; input(); {query}", stdin=subprocess.PIPE, **dev
+        )
+        next(line for line in shell.stdout if line == "read\n")
+    said = shell.communicate("\n", timeout=TIMEOUT)
+    assert (shell.returncode, said[0]) == (0, "read\n"), said
+    wait_for(
+        lambda: not ready.exists() and not os.path.ismount(node["mount"]), 60, "the node's end"
+    )

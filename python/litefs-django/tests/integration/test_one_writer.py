@@ -30,7 +30,11 @@ def served(site, *command):
         yield here, there, replica, leader
 
 
-@pytest.mark.parametrize(("command", "prefix"), [((), ""), (ASGI, "/async")], ids=["wsgi", "asgi"])
+@pytest.mark.parametrize(
+    ("command", "prefix"),
+    [((), ""), pytest.param(ASGI, "/async", marks=pytest.mark.slow)],
+    ids=["wsgi", "asgi"],
+)
 def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, prefix):
     """The browser reads its forwarded writes at once, including that of a GET that turns out to write."""
     with served(one_writer, *command) as (here, there, replica, leader):

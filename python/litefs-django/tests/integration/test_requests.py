@@ -4,9 +4,11 @@ import concurrent.futures
 import os
 import signal
 import time
+from contextlib import closing
 from pathlib import Path
 
 import httpx
+import pytest
 from litefs_py import Token
 from litefs_py.domain import cookie
 
@@ -27,33 +29,40 @@ def add_and_count(one, other, rounds, prefix=""):
             assert int(browser.get(f"{other}{prefix}/count").text) >= before + number
 
 
-def test_a_client_reads_its_writes_on_another_node(migrated):
+def test_concurrent_clients_on_two_nodes(migrated):
     first, second = migrated.cluster.nodes[:2]
     with migrated.served(first, **PATIENT) as one, migrated.served(second, **PATIENT) as other:
-        add_and_count(one, other, 40)
         with concurrent.futures.ThreadPoolExecutor(4) as pool:
             for done in [pool.submit(add_and_count, one, other, 10) for _ in range(4)]:
                 done.result()
         with httpx.Client(timeout=TIMEOUT) as browser:
             seen = [browser.get(f"{url}/session").text for url in (one, other, one, other)]
         assert seen == ["1", "2", "3", "4"]
+        # Each of these pages writes twice, and none may lose a race or an update.
+        with (
+            httpx.Client(timeout=TIMEOUT) as client,
+            concurrent.futures.ThreadPoolExecutor(4) as pool,
+        ):
+            visits = list(pool.map(client.get, [f"{one}/visit", f"{other}/visit"] * 15))
+        assert {visit.status_code for visit in visits} == {200}
+        assert len({visit.text for visit in visits}) == 30
 
 
 def test_a_request_waits_for_its_position(migrated):
-    """The transaction that the cookie names is made while the request waits for it."""
+    """The transaction that the header names is made while the request waits for it."""
     first, second = migrated.cluster.nodes[:2]
     txid = first.mount.position(migrated.database).txid + 1
     value = cookie.sign(Token({migrated.database: txid}), b"k" * 50, time.time())
     with (
         migrated.served(second, WAIT_TIMEOUT=60) as url,
-        migrated.served(first) as other,
+        closing(first.connect(migrated.database)) as other,
         concurrent.futures.ThreadPoolExecutor() as pool,
     ):
-        headers = {"cookie": f"litefs_position={value}"}
+        headers = {"Litefs-Position": value}
         waits = pool.submit(httpx.get, f"{url}/count", headers=headers, timeout=90)
         assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "0"
         assert not concurrent.futures.wait([waits], timeout=1).done
-        assert httpx.get(f"{other}/add/x", timeout=TIMEOUT).status_code == 200
+        other.run_in_transaction(lambda c: c.execute("INSERT INTO notes_note(text) VALUES ('x')"))
         assert waits.result(60).text == "1"
 
 
@@ -108,17 +117,17 @@ def test_workers_that_are_forked_after_the_first_query(migrated):
     )
     command = ["gunicorn", "--preload", "--workers", "3", "--bind", "{}", "--pythonpath"]
     with migrated.served(node, *command, str(migrated.folder), "preloaded", **PATIENT) as url:
-        with concurrent.futures.ThreadPoolExecutor(6) as pool:
-            codes = list(
-                pool.map(
-                    lambda n: httpx.get(f"{url}/add/{n}", timeout=TIMEOUT).status_code, range(60)
-                )
-            )
-        assert set(codes) == {200}
+        with (
+            httpx.Client(timeout=TIMEOUT) as client,
+            concurrent.futures.ThreadPoolExecutor(6) as pool,
+        ):
+            answers = list(pool.map(client.get, [f"{url}/add/x"] * 60))
+        assert {answer.status_code for answer in answers} == {200}
         assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "61"
         assert httpx.get(f"{url}/health/primary", timeout=TIMEOUT).status_code in (200, 503)
 
 
+@pytest.mark.slow
 def test_a_server_leaks_no_file_descriptors(migrated):
     node = migrated.cluster.nodes[0]
     pid_file = migrated.folder / "pid"

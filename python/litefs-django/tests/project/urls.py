@@ -8,6 +8,7 @@ urlpatterns = [
     path("add/<str:text>", views.add),
     path("add-again/<str:text>", views.add_again),
     path("async/add/<str:text>", views.add_async),
+    path("visit", views.visit),
     path("count", views.count),
     path("async/count", views.count_async),
     path("session", views.session),

@@ -20,6 +20,15 @@ async def add_async(request, text):
     return HttpResponse("added")
 
 
+def visit(request):
+    Note.objects.create(text="a visit")
+    with transaction.atomic():
+        counter = Note.objects.earliest("id")
+        counter.text += "+"
+        counter.save()
+    return HttpResponse(counter.text)
+
+
 def count(request):
     return HttpResponse(str(Note.objects.count()))
 

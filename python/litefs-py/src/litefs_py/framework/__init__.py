@@ -1,7 +1,21 @@
 """The public interface for authors of framework adapters, such as `litefs-django` and `litefs-fastapi`.
 
-This module has the settings and a few helpers. The submodules `sql`, `writes`, `cookie` and `forwarding` have the rest.
-Applications need none of it.
+Applications need none of it. This module has the settings (`AppSettings`), the exceptions of a transaction that was not
+committed (`SAFE_TO_REPEAT`), and a few helpers. The submodules have the rest:
+
+- `sql` prepares and reopens connections, and classifies statements.
+- `writes` tracks what a request wrote. The request may be retried only if it has committed nothing.
+- `cookie` converts between a `Token` and the value of the read-your-writes cookie and header.
+- `forwarding` decides whether a request is served, refused or forwarded.
+
+A database backend handles its connections in five steps:
+
+1. Before it opens one, it calls `before_connecting()`, `require_database(name)` and `make_directory(name)` of the
+   `Mount`. It remembers the device number that the first call returns, and the process ID.
+2. It passes the new connection to `prepare`. Then it calls `catch_up`, which waits up to 2 s if the daemon was restarted.
+3. Between transactions, it replaces the connection if `retain_if_inherited` or `reason_to_reopen` says so.
+4. It passes SQLite's errors to `Mount.explain`, which returns a more specific exception or None.
+5. It calls `Commits.before` for each statement and COMMIT, and then `settle` or `failed`.
 """
 
 from litefs_py.adapters.config.app import AppSettings
