@@ -15,6 +15,7 @@ from rover import Rover
 from harness import LOG_SCHEMA, is_alive, run, wait_for
 from harness.backups import refusal
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 from harness.witness import Witness, witness_of
 
 # The number of rounds under load. `make torture` runs more.
@@ -152,10 +153,11 @@ def test_a_switchover_goes_to_the_named_node_or_is_rejected(cluster, db):
     assert target.ask("/history")[1][-1]["cause"] == "switchover"
 
 
-def test_a_killed_litefs_is_restarted(cluster, db, tmp_path, measured):
+@pytest.mark.parametrize("kills", [2, slow(ROUNDS)])
+def test_a_killed_litefs_is_restarted(cluster, db, tmp_path, kills, measured):
     """Its session ends at once, and its mount is removed before the restart."""
     with Rover(cluster, db, tmp_path / "log") as rover:
-        pauses = [rover.gap(moment) for moment in rover.kill_primaries(ROUNDS)]
+        pauses = [rover.gap(moment) for moment in rover.kill_primaries(kills)]
     cluster.same(db)
     lost = len(rover.acknowledged() - rows(cluster.leader(), db))
     assert not ended_with_99(cluster)

@@ -16,6 +16,7 @@ from harness import wait_for
 from harness.bare_litefs import Bare, bare, position
 from harness.consul import Consul
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 FOREIGN = {"Litefs-Id": "00000000006C6670"}
 # So many seconds may a timer of LiteFS be late.
@@ -80,7 +81,7 @@ def test_404_on_a_renewal_ends_a_primary_at_once(three):
     assert "lease renewal error" not in one.log(), "it has retried"
 
 
-@pytest.mark.parametrize("how", ["500", "silent"])
+@pytest.mark.parametrize("how", ["500", slow("silent")])
 def test_a_primary_stops_writing_soon_after_its_last_renewal(litefs, tmp_path, how, measured):
     """With a TTL of 1 s, it stops half of the TTL plus one second after the last successful renewal, which
     src/litefs/timing.rs relies on. If the call hangs, it never stops, so the facade answers every call."""

@@ -7,12 +7,16 @@ import pytest
 from torture import run_torture
 
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 
 @pytest.mark.parametrize(
     ("seed", "seconds", "faults", "least"),
-    [(1, 40, (), 6), (1, 12, ("--faults", "planned"), 5)],
-    ids=["all-faults", "planned"],
+    [
+        pytest.param(1, 10, (), 4, id="short"),
+        slow(1, 40, (), 6, id="all-faults"),
+        slow(1, 12, ("--faults", "planned"), 5, id="planned"),
+    ],
 )
 def test_the_promises_hold_under_a_nemesis(tmp_path, seed, seconds, faults, least, measured):
     """one-primary, one-history, nothing-discarded, converges: what the clients recorded is judged by

@@ -6,24 +6,23 @@ import pytest
 from torture import run_torture
 
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 # After a cut a primary goes on for at most 4 s (src/litefs/timing.rs), and a busy machine may be late.
 GIVES_UP = 4 + 0.4 * TIMEOUT_FACTOR
 
 
-@pytest.fixture(scope="module")
-def partitions(tmp_path_factory):
-    """Runs all partitions in turn on one cluster, and checks each like a round of the nemesis."""
-    folder = tmp_path_factory.mktemp("partitions")
-    run_torture("litefs_partitions.py", "--folder", folder, deadline=180)
-    return json.loads((folder / "partitions.json").read_text())
+def partition(name, folder):
+    """Cuts the links of a new cluster, and checks the result like a round of the nemesis."""
+    run_torture("litefs_partitions.py", "--folder", folder, "--scenarios", name, deadline=180)
+    return json.loads((folder / "partitions.json").read_text())[name]
 
 
-@pytest.mark.parametrize("which", ["alone", "unheard", "deaf"])
-def test_a_partitioned_primary_stops_before_another_starts(partitions, which, measured):
+@pytest.mark.parametrize("which", ["alone", slow("unheard"), slow("deaf")])
+def test_a_partitioned_primary_stops_before_another_starts(tmp_path, which, measured):
     """one-primary, nothing-discarded, converges: what the primary acknowledged during the partition is set aside,
     and all nodes are equal afterwards. The cut is tried in both directions and in one."""
-    seen = partitions[f"primary-{which}"]
+    seen = partition(f"primary-{which}", tmp_path)
     assert seen["problems"] == []
     assert seen["before"] > 20 and seen["written_after"] > 10
     assert seen["stopped_after"] < GIVES_UP
@@ -37,8 +36,9 @@ def test_a_partitioned_primary_stops_before_another_starts(partitions, which, me
     )
 
 
-def test_a_partitioned_replica_blocks_nobody_and_catches_up(partitions, measured):
-    seen = partitions["replica-alone"]
+@pytest.mark.slow
+def test_a_partitioned_replica_blocks_nobody_and_catches_up(tmp_path, measured):
+    seen = partition("replica-alone", tmp_path)
     assert seen["problems"] == [] and not any(seen["lost"].values())
     assert seen["written_there"] == 0
     measured(f"a replica alone: the longest pause {seen['longest_pause_elsewhere']:.2f} s")

@@ -5,11 +5,14 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from harness import LOG_SCHEMA, run, wait_for
+from harness.tiers import slow
 
 RECONNECTING_READER = """
 import sqlite3, sys
-for _ in range(1500):
+for _ in range(int(sys.argv[2])):
     connection = sqlite3.connect(sys.argv[1], timeout=60)
     connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
     connection.close()
@@ -41,12 +44,13 @@ def switch_over(cluster):
     return old, new
 
 
-def test_a_program_that_reconnects_on_a_busy_replica_survives(cluster, db):
+@pytest.mark.parametrize("connections", [200, slow(1500)])
+def test_a_program_that_reconnects_on_a_busy_replica_survives(cluster, db, connections):
     """It died of SIGBUS if LiteFS extended the new wal-index while SQLite asked for its size."""
     replica = cluster.followers()[0]
     wait_until_held(replica, db)
     with cluster.writing(db, cluster.leader(), pause=0.002):
-        run(sys.executable, "-c", RECONNECTING_READER, replica.db(db), deadline=60)
+        run(sys.executable, "-c", RECONNECTING_READER, replica.db(db), connections, deadline=60)
     cluster.same(db)
     assert (replica.mount / f"{db}-shm").stat().st_size == 32768
 

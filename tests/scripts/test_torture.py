@@ -1,5 +1,6 @@
 """What `make torture` selects, and which results it keeps."""
 
+import re
 import runpy
 import subprocess
 
@@ -20,6 +21,17 @@ def test_samples_fit_their_time_and_reach_every_part_that_can_fit():
     missed = set(table).difference(*samples)
     assert missed == {"mutants"}
     assert all(names[: len(ALWAYS)] == ALWAYS for names in samples)
+
+
+def test_each_suite_with_slow_cases_is_in_a_part():
+    marked = {
+        name.split("/")[1]
+        for name in steps.git_files("tests/*/test_*.py")
+        if re.search(r"^from harness.tiers|mark\.slow", (ROOT / name).read_text(), re.M)
+    }
+    words = {word for part in parts(1).values() for word in part.step.commands[-1]}
+    # The tests of the scripts only mention the marker.
+    assert {suite for suite in marked if f"tests/{suite}" not in words} == {"scripts"}
 
 
 def test_each_input_exists():

@@ -135,6 +135,8 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "soak": nemesis(30, "soak", "--seconds=1800"),
         "cluster": pytest(20, "tests/cluster", "--ignore=tests/cluster/test_rolling_upgrade.py"),
         "files": pytest(15, "tests/files"),
+        "security": pytest(2, "tests/security"),
+        "rounds": pytest(5, "tests/torture"),
         "litefs": suite(15, "tests/litefs").after(LITEFS_PY_ROUNDS="100"),
         "programs": pytest(35, programs, f"--ignore={programs}/test_tcl_files.py"),
         "programs-tcl": suite(35, f"{programs}/test_tcl_files.py"),
@@ -152,7 +154,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "fuzz": script(25, "tests/scripts/fuzz.py", chosen, inputs=(*PROGRAM, "tests/fuzz")),
         "mutants": script(240, "tests/scripts/mutants.py", inputs=everything),
         "mutants-sample": script(15, "tests/scripts/mutants.py", "--sample=10", inputs=everything),
-        "python": python(15, "-m", "slow", "--deselect=litefs-py/tests/integration/test_sdist.py"),
+        "python": python(15, "-m", "integration", "-k", "not test_sdist"),
         "pythons": script(15, "tests/scripts/pythons.py", inputs=("python",)),
         "wheels": wheels(),
         "packages": replace(

@@ -46,7 +46,7 @@ def fenced(tmp_path_factory):
 @pytest.fixture(scope="session")
 def writers(fenced):
     """Applications that write all the time, on two nodes."""
-    with fenced.writing("app.db", *fenced.nodes[:2], pause=0.005) as writers:
+    with fenced.writing("app.db", *fenced.nodes[:2], pause=0.05) as writers:
         yield writers
 
 

@@ -2,12 +2,14 @@
 
 import os
 import time
+from contextlib import suppress
 
 import meshclient as mesh
 import pytest
 from fenced import API, MESH, TOKEN
 
 from harness import shell, wait_for
+from harness.tiers import slow
 
 DATABASES = 60
 
@@ -32,32 +34,28 @@ def status(stream):
     return mesh.read(stream, 12)[9:12]
 
 
-def test_slow_and_silent_clients_are_disconnected(fenced, attack, target):
-    """An endless head and a silent connection time out after half a minute, and a body after ten seconds. All three
-    run at once."""
-    silent, slow, body = (fenced.connect(target, API, HEAD) for _ in range(3))
-    began = time.monotonic()
-    body.sendall(head("/switchover", Content_Length=100))
-    text = b"GET /health HTTP/1.1\r\n" + b"X-Slow: 1\r\n" * 100
-    sent, ended = 0, {}
-    while len(ended) < 3 and time.monotonic() - began < HEAD:
-        for stream, bytes_left in (
-            (slow, text[sent : sent + 1]),
-            (body, b" " if sent < 90 else b""),
-        ):
-            if stream not in ended:
-                try:
-                    stream.sendall(bytes_left)
-                except ConnectionError:
-                    ended[stream] = time.monotonic() - began
-        for stream in (silent, slow, body):
-            if stream not in ended and over(stream):
-                ended[stream] = time.monotonic() - began
+@pytest.mark.parametrize("kinds", [["body"], slow(["head", "silent"])], ids="-and-".join)
+def test_slow_and_silent_clients_are_disconnected(fenced, attack, target, kinds):
+    """A body times out after ten seconds. An endless head and a silent connection do after half a minute."""
+    dripped = {
+        "body": b" " * 90,
+        "head": b"GET /health HTTP/1.1\r\n" + b"X-Slow: 1\r\n" * 100,
+        "silent": b"",
+    }
+    streams = {kind: fenced.connect(target, API, HEAD) for kind in kinds}
+    if "body" in streams:
+        streams["body"].sendall(head("/switchover", Content_Length=100))
+    end = time.monotonic() + (BODY if "body" in streams else HEAD)
+    sent = 0
+    while streams and time.monotonic() < end:
+        for kind, stream in streams.items():
+            with suppress(ConnectionError):
+                stream.sendall(dripped[kind][sent : sent + 1])
+        streams = {kind: stream for kind, stream in streams.items() if not over(stream)}
         sent += 1
         # The test is about a client that sends slowly.
         time.sleep(0.25)
-    assert len(ended) == 3, [round(seconds) for seconds in ended.values()]
-    assert ended[body] < BODY
+    assert list(streams) == []
 
 
 def over(stream):

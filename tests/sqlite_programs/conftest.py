@@ -1,12 +1,13 @@
 """Fixtures: SQLite's own programs, of three versions of SQLite, on the mount and beside it.
 
     pytest tests/sqlite_programs    needs what tests/cluster needs, and apt, dpkg-source, tclsh, cc, make
-    LITEFS_PY_SLOW=1                all programs with all versions and for longer (make torture)
+    -m slow                         all programs with all versions and for longer (make torture)
 
 The first run gets and builds the programs, below target/sqlite-programs: a minute or two.
 """
 
 import functools
+import itertools
 import os
 import signal
 import subprocess
@@ -23,8 +24,16 @@ from harness.fixtures import (  # noqa: F401
     pytest_collection_modifyitems,
 )
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
-SLOW = bool(os.environ.get("LITEFS_PY_SLOW"))
+
+def tiers(quick, everything):
+    """The cases of a test whose last parameters are `version` and `is_long`. CI runs the quick ones briefly, each with
+    the next version of SQLite. The slow tier runs everything with every version, and for longer."""
+    return [
+        *((*case, version, False) for case, version in zip(quick, itertools.cycle(VERSIONS))),
+        *(slow(*case, version, True) for case in everything for version in VERSIONS),
+    ]
 
 
 @dataclass

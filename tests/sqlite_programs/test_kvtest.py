@@ -5,9 +5,9 @@ integrity check, and the number of bytes read.
 """
 
 import pytest
-from conftest import SLOW, longest_lock_wait, run_in, same_everywhere
+from conftest import longest_lock_wait, run_in, same_everywhere, tiers
 
-COUNT = 3000 if SLOW else 100
+JOURNALS = [("wal",), ("delete",), ("persist",)]
 RUNS = [
     ["--random", "--blob-api"],
     ["--asc", "--mmap", "100000000"],
@@ -16,8 +16,12 @@ RUNS = [
 ]
 
 
-@pytest.mark.parametrize("journal", ["wal", "delete", "persist"] if SLOW else ["wal", "delete"])
-def test_statistics_match_the_plain_file_system(cluster_for, sqlite, journal, tmp_path):
+@pytest.mark.parametrize("journal,version,is_long", tiers(JOURNALS[:2], JOURNALS))
+def test_statistics_match_the_plain_file_system(
+    cluster_for, versions, journal, version, is_long, tmp_path
+):
+    sqlite = versions[version]
+    count = "3000" if is_long else "100"
     cluster = cluster_for(journal)
     db = f"kv-{sqlite.name}-{journal}.db"
 
@@ -27,9 +31,9 @@ def test_statistics_match_the_plain_file_system(cluster_for, sqlite, journal, tm
         return [line for line in done.output.splitlines() if not is_a_time(line)]
 
     def use(path):
-        told = [kvtest(path, "init", "--count", str(COUNT), "--size", "6000", "--pagesize", "1024")]
+        told = [kvtest(path, "init", "--count", count, "--size", "6000", "--pagesize", "1024")]
         for options in RUNS:
-            told.append(kvtest(path, "run", "--count", str(COUNT), "--jmode", journal, *options))
+            told.append(kvtest(path, "run", "--count", count, "--jmode", journal, *options))
         told.append(kvtest(path, "stat"))
         return told + [kvtest(path, "stat", "--vacuum")]
 

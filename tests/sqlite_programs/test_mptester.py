@@ -14,12 +14,12 @@ import re
 import stat
 
 import pytest
-from conftest import SLOW, VERSIONS, content, run_in, same_everywhere
+from conftest import VERSIONS, content, run_in, same_everywhere, tiers
 
 from harness import Client, SqlError, wait_for
 from harness.programs import native_library
+from harness.tiers import slow
 
-REPEAT = "3" if SLOW else "1"
 TABLES = ["t1", "t2", "t3", "t4", "t5"]
 NO_JOURNAL = "without a journal (MEMORY, OFF) a transaction has no commit point"
 # `--finish` ends the task and removes its client in two transactions (`finishScript` in mptest.c). If the next task is
@@ -40,16 +40,8 @@ LONGER = [
     *(("multiwrite01", mode) for mode in ("truncate", "persist")),
     ("config02", "delete"),
 ]
-# In the short round each script runs once, each with another version; crash01 in WAL mode runs across the
-# nodes there.
-SHORT = [
-    (*case, version) for case, version in zip([*WAL, *ROLLBACK][1:], itertools.cycle(VERSIONS))
-]
-CASES = (
-    [(*case, version) for case in WAL + ROLLBACK + LONGER for version in VERSIONS]
-    if SLOW
-    else SHORT
-)
+# In CI, crash01 in WAL mode runs only across the nodes.
+CASES = tiers([*WAL, *ROLLBACK][1:], WAL + ROLLBACK + LONGER)
 
 
 def scripts(source, folder, name):
@@ -65,9 +57,9 @@ def scripts(source, folder, name):
     return script
 
 
-def mptester(program, folder, db, script, journal, **options):
+def mptester(program, folder, db, script, journal, is_long, **options):
     # The config scripts want a new database: a second time they fail on the plain file system, too.
-    repeat = "1" if script.name.startswith("config") else REPEAT
+    repeat = "3" if is_long and not script.name.startswith("config") else "1"
     done = run_in(
         folder, program, db, script, "--journalmode", journal, "--repeat", repeat, deadline=300,
         **options,
@@ -95,28 +87,29 @@ def rows(path):
         }
 
 
-@pytest.mark.parametrize("script,journal,version", CASES, ids=lambda part: part)
+@pytest.mark.parametrize("script,journal,version,is_long", CASES)
 def test_scripts_pass_on_one_node(
-    cluster_for, versions, source, script, journal, version, tmp_path
+    cluster_for, versions, source, script, journal, version, is_long, tmp_path
 ):
     cluster = cluster_for(journal)
     program = versions[version].program("mptester")
     path = scripts(source, tmp_path, script)
     db = f"mp-{script}-{journal}-{version}.db"
-    expected = mptester(program, tmp_path, db, path, journal)
+    expected = mptester(program, tmp_path, db, path, journal, is_long)
     mount = cluster.leader().mount
-    assert mptester(program, mount, db, path, journal) == expected
+    assert mptester(program, mount, db, path, journal, is_long) == expected
     assert rows(mount / db) == rows(tmp_path / db)
     same_everywhere(cluster, db)
     (mount / db).unlink()
 
 
 @pytest.mark.parametrize(
-    "script,journal",
-    WAL + [("crash01", "delete"), ("multiwrite01", "delete")] if SLOW else WAL[:1],
-    ids=lambda part: part,
+    "script,journal,is_long",
+    [(*WAL[0], False), *(slow(*case, True) for case in WAL + ROLLBACK[:2])],
 )
-def test_scripts_pass_across_all_nodes(cluster_for, versions, source, script, journal, tmp_path):
+def test_scripts_pass_across_all_nodes(
+    cluster_for, versions, source, script, journal, is_long, tmp_path
+):
     """Each of the five tasks is a process on the next node, with the next version of SQLite. mptester starts them by
     its own argv[0], which here is a script that enters that node. Every other task uses the native library."""
     cluster = cluster_for(journal)
@@ -131,9 +124,11 @@ def test_scripts_pass_across_all_nodes(cluster_for, versions, source, script, jo
     start.write_text("\n".join([*lines, "esac", "exit 70", ""]))
     start.chmod(start.stat().st_mode | stat.S_IXUSR)
     path = scripts(source, tmp_path, script)
-    expected = mptester(versions["debian"].program("mptester"), tmp_path, db, path, journal)
+    expected = mptester(
+        versions["debian"].program("mptester"), tmp_path, db, path, journal, is_long
+    )
     program = versions["newest"].program("mptester")
-    found = mptester(program, cluster.leader().mount, db, path, journal, called=start)
+    found = mptester(program, cluster.leader().mount, db, path, journal, is_long, called=start)
     assert found == expected
     left = rows(tmp_path / db)
     for node in cluster.nodes:

@@ -7,9 +7,7 @@ has to hold the same on all nodes, and the same as the one on the plain file sys
 import re
 
 import pytest
-from conftest import SLOW, longest_lock_wait, run_in, same_everywhere
-
-SIZE = "25" if SLOW else "2"
+from conftest import longest_lock_wait, run_in, same_everywhere, tiers
 
 # Name, journal mode, options.
 CASES = [
@@ -36,14 +34,17 @@ MORE = [
 SETS = ["main", "orm", "fp", "cte"]
 
 
-@pytest.mark.parametrize("case", CASES + MORE if SLOW else CASES, ids=lambda case: case[0])
-def test_results_match_the_plain_file_system(cluster_for, sqlite, case, tmp_path):
-    name, journal, options = case
+@pytest.mark.parametrize("name,journal,options,version,is_long", tiers(CASES, CASES + MORE))
+def test_results_match_the_plain_file_system(
+    cluster_for, versions, name, journal, options, version, is_long, tmp_path
+):
+    sqlite = versions[version]
+    size = "25" if is_long else "2"
     cluster = cluster_for(journal)
     db = f"speed-{sqlite.name}-{name}.db"
 
     def run(path, which):
-        arguments = ["--size", SIZE, "--verify", "--testset", which, "--journal", journal, *options]
+        arguments = ["--size", size, "--verify", "--testset", which, "--journal", journal, *options]
         done = run_in(
             path.parent, sqlite.program("speedtest1"), *arguments, path.name, deadline=400
         )
@@ -53,7 +54,7 @@ def test_results_match_the_plain_file_system(cluster_for, sqlite, case, tmp_path
 
     node = cluster.followers()[0]
     plain, mount = tmp_path / db, node.mount / db
-    for which in SETS if SLOW or name == "wal" else SETS[:1]:
+    for which in SETS if is_long or name == "wal" else SETS[:1]:
         with longest_lock_wait(node):
             expected, found = run(plain, which), run(mount, which)
         assert without_times(found) == without_times(expected)

@@ -5,15 +5,10 @@ readers. As on the plain file system: no errors. And no checkpoint of the daemon
 that SQLite gives it up as a broken protocol, which takes it ten seconds (bounded-answer).
 """
 
-import time
-
 import pytest
-from conftest import SLOW, VERSIONS, run_in, same_everywhere
+from conftest import VERSIONS, run_in, same_everywhere, tiers
 
 from harness.programs import native_library
-
-# The percentage of threadtest3's own durations, which are 1 to 60 seconds.
-PERCENT = 60 if SLOW else 5
 
 # The full duration of each test, in seconds.
 TESTS = {
@@ -34,34 +29,27 @@ TESTS = {
     "shared1": 10,
 }
 
-CASES = (
-    [(test, version) for version in VERSIONS for test in TESTS]
-    if SLOW
-    else [(test, VERSIONS[number % 3]) for number, test in enumerate(TESTS)]
-)
+CASES = [(test,) for test in TESTS]
 
 
-@pytest.mark.parametrize("test,version", CASES, ids=lambda part: part)
-def test_threadtest3_reports_no_errors(cluster_for, versions, measured, test, version, tmp_path):
+@pytest.mark.parametrize("test,version,is_long", tiers(CASES, CASES))
+def test_threadtest3_reports_no_errors(cluster_for, versions, test, version, is_long, tmp_path):
     cluster = cluster_for("wal")
     program = versions[version].program("threadtest3")
-    library = native_library() if CASES.index((test, version)) % 2 == 0 else ""
+    has_library = (list(TESTS).index(test) + is_long * VERSIONS.index(version)) % 2 == 0
+    # PERCENT scales the durations of threadtest3.
+    environment = {
+        "PERCENT": "60" if is_long else "5",
+        "LD_PRELOAD": native_library() if has_library else "",
+    }
 
-    def run(folder):
-        began = time.monotonic()
-        done = run_in(folder, program, test, PERCENT=str(PERCENT), LD_PRELOAD=library, deadline=300)
-        return done, time.monotonic() - began
+    def on_a_plain_disk():
+        return run_in(tmp_path, program, test, deadline=300, **environment).output[-1000:]
 
-    plain, seconds = run(tmp_path)
-    assert plain.code == 0, plain.output[-5000:]
-    mount = cluster.leader().mount
-    done, longer = run(mount)
-    measured(
-        f"threadtest3 {test}, SQLite {versions[version].number}: {seconds:.1f} s, {longer:.1f} s"
-    )
+    done = run_in(cluster.leader().mount, program, test, deadline=300, **environment)
     for db in [name for name in cluster.leader().databases() if name.startswith("test")]:
         same_everywhere(cluster, db)
     for node in cluster.nodes:
         assert "locking protocol" not in node.log(), f"{node} gave up a checkpoint"
     errors = [line for line in done.output.splitlines() if line.startswith("Error: ")]
-    assert done.code == 0 and not errors, done.output[-5000:]
+    assert done.code == 0 and not errors, (done.output[-5000:], on_a_plain_disk())

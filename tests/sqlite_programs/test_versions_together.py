@@ -9,13 +9,14 @@ checkpoints and writers take for versions with the WAL-reset bug (3.7.0 to 3.51.
 import subprocess
 
 import pytest
-from conftest import SLOW, die_with_parent, run_in, same_everywhere
+from conftest import die_with_parent, run_in, same_everywhere
 
 from harness.processes import TIMEOUT_FACTOR
+from harness.tiers import slow
 
 # The number of transactions for each of nine clients.
-COUNT = 300 if SLOW else 60
-MODES = ["wal", "delete", "truncate", "persist"] if SLOW else ["wal", "delete"]
+SHORT, LONG = 60, 300
+MODES = ["wal", "delete", "truncate", "persist"]
 
 
 def number(text):
@@ -28,14 +29,17 @@ def test_there_are_three_versions(versions):
     assert old < (3, 35) and old < debian < newest
 
 
-@pytest.mark.parametrize("journal", MODES)
-def test_all_versions_write_at_once(cluster_for, versions, journal):
-    together(cluster_for(journal), versions, f"together-{journal}.db", [journal] * 3)
+@pytest.mark.parametrize("journal,count", [("wal", SHORT), *(slow(mode, LONG) for mode in MODES)])
+def test_all_versions_write_at_once(cluster_for, versions, journal, count):
+    together(cluster_for(journal), versions, f"together-{journal}-{count}.db", [journal] * 3, count)
 
 
-def test_each_node_in_a_mode_of_its_own(cluster_for, versions):
+@pytest.mark.parametrize("count", [SHORT, slow(LONG)])
+def test_each_node_in_a_mode_of_its_own(cluster_for, versions, count):
     """The programs of a node that left WAL mode see by the change counter what others have changed."""
-    together(cluster_for("wal"), versions, "modes.db", ["wal", "delete", "truncate"])
+    together(
+        cluster_for("wal"), versions, f"modes-{count}.db", ["wal", "delete", "truncate"], count
+    )
 
 
 def test_each_version_changes_the_mode(cluster_for, sqlite):
@@ -49,7 +53,7 @@ def test_each_version_changes_the_mode(cluster_for, sqlite):
         assert (node.sql(db, "PRAGMA journal_mode") == [["wal"]]) == (journal == "wal")
 
 
-def together(cluster, versions, db, journals):
+def together(cluster, versions, db, journals, count):
     """`journals`: the mode for each node."""
     cluster.create(
         db,
@@ -68,23 +72,23 @@ def together(cluster, versions, db, journals):
             for name, version in versions.items():
                 who = f"{node.name}-{name}"
                 clients[who] = subprocess.Popen(
-                    [version.program("client"), "write", node.db(db), who, str(COUNT), journal],
+                    [version.program("client"), "write", node.db(db), who, str(count), journal],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE,
                     text=True,
                     preexec_fn=die_with_parent,
                 )
         for who, client in clients.items():
-            output, _ = client.communicate(timeout=(1200 if SLOW else 180) * TIMEOUT_FACTOR)
+            output, _ = client.communicate(timeout=4 * count * TIMEOUT_FACTOR)
             assert client.returncode == 0, f"{who}: {output}"
     finally:
         for client in clients.values():
             client.kill()
             client.wait(30)
     cluster.settle(db)
-    wanted = ["ok", str(COUNT * len(clients))]
+    wanted = ["ok", str(count * len(clients))]
     wanted += [
-        f"{who} {COUNT} {COUNT * (COUNT + 1) // 2} {sum(50 + k * 37 % 3000 for k in range(1, COUNT + 1))}"
+        f"{who} {count} {count * (count + 1) // 2} {sum(50 + k * 37 % 3000 for k in range(1, count + 1))}"
         for who in sorted(clients)
     ]
     for node in cluster.nodes:

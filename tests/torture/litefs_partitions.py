@@ -144,7 +144,9 @@ def scenario(run, name):
 def main():
     parser = argparse.ArgumentParser(description="Partitions of a cluster with LiteFS.")
     parser.add_argument("--folder", type=Path, required=True)
-    folder = parser.parse_args().folder.resolve()
+    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS)
+    options = parser.parse_args()
+    folder = options.folder.resolve()
     if reason := why_not(newest_build()):
         print(f"SKIPPED partitions: {reason}")
         return 0
@@ -152,7 +154,7 @@ def main():
     isolation.enter()
     run = LitefsRun(argparse.Namespace(seed=0, keep=True, seconds=0, nodes=3), folder, SETTINGS)
     run.begin()
-    found = {name: scenario(run, name) for name in SCENARIOS}
+    found = {name: scenario(run, name) for name in options.scenarios}
     run.end()
     (folder / "partitions.json").write_text(json.dumps(found, indent=1))
     print(json.dumps(found, indent=1))

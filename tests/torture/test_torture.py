@@ -12,6 +12,7 @@ import pytest
 from harness import isolation, run
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import newest_build
+from harness.tiers import slow
 
 HERE = Path(__file__).parent
 # The longest that a round may take beyond its faults: setting up, healing, checking.
@@ -20,21 +21,19 @@ BEYOND = 240
 MEMBERS_AND_DISKS = "guest,demoted,removed,wiped,rot-while-stopped,rot-while-running,disk-full"
 
 
+@pytest.mark.parametrize("seconds", [8, slow(25)])
 @pytest.mark.parametrize(
-    ("seed", "nodes", "seconds", "which", "first", "least"),
-    [
-        (1, 3, 25, "--without", "cut-in-close,lease-ends", 5),
-        (1, 3, 25, "--faults", "machine-lost", 3),
-    ],
+    ("which", "first", "least"),
+    [("--without", "cut-in-close,lease-ends", 5), ("--faults", "machine-lost", 3)],
     ids=["processes-and-network", "members-and-disks"],
 )
-def test_the_promises_hold_under_a_nemesis(tmp_path, seed, nodes, seconds, which, first, least):
+def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, least):
     """no-lost-ack, one-history, invisible-until-committed, caught-up, bounded-answer, readers-go-on,
     converges, newest-wins, written-back, lock-protects: what the clients recorded is judged by the checker."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
     folder = tmp_path / "run"
-    arguments = ["--seed", seed, "--nodes", nodes, "--seconds", seconds, "--folder", folder]
+    arguments = ["--seed", 1, "--nodes", 3, "--seconds", seconds, "--folder", folder]
     arguments += [which, MEMBERS_AND_DISKS, "--first", first, "--faults-min", least]
     process = subprocess.Popen(
         [sys.executable, str(HERE / "run.py"), *map(str, arguments)],
@@ -67,11 +66,14 @@ def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
     assert done.returncode == 0, done.stderr + done.stdout
 
 
-def test_the_application_is_as_available_as_promised_under_half_faults():
+@pytest.mark.parametrize(
+    "faults",
+    [["lost client link", "stall of 3 s"], slow(["hung disk", "loss, third node 70 ms away"])],
+)
+def test_the_application_is_as_available_as_promised_under_half_faults(faults):
     """do-no-harm, route-around. The lease is longer than the default, because the machine is busy."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
-    faults = ["hung disk", "lost client link", "loss, third node 70 ms away", "stall of 3 s"]
     options = ["--lease", "6s", "--faults", *faults]
     done = run(sys.executable, HERE / "half_faults.py", *options, check=False, deadline=BEYOND)
-    assert done.stdout.endswith("4 passed, 0 failed, 0 skipped\n"), done.stderr + done.stdout
+    assert done.stdout.endswith("2 passed, 0 failed, 0 skipped\n"), done.stderr + done.stdout
