@@ -60,6 +60,12 @@ pub struct AppCounts {
     pub wipes: AtomicU64,
     /// Outages in which a node has committed alone.
     pub outages: AtomicU64,
+    /// Outages that began after the survivor had said that its partner can stop.
+    pub stops: AtomicU64,
+    pub snapshots: AtomicU64,
+    /// The calls of a clone that a node has taken.
+    pub clone_calls: AtomicU64,
+    pub halts: AtomicU64,
     pub cached_locks: AtomicU64,
     pub mode_changes: AtomicU64,
     pub exclusive_commits: AtomicU64,
@@ -86,6 +92,10 @@ pub static COUNTS: AppCounts = AppCounts {
     loans: AtomicU64::new(0),
     wipes: AtomicU64::new(0),
     outages: AtomicU64::new(0),
+    stops: AtomicU64::new(0),
+    snapshots: AtomicU64::new(0),
+    clone_calls: AtomicU64::new(0),
+    halts: AtomicU64::new(0),
     cached_locks: AtomicU64::new(0),
     mode_changes: AtomicU64::new(0),
     exclusive_commits: AtomicU64::new(0),
@@ -357,6 +367,7 @@ impl App {
     fn write(&self, connection: &Connection) -> Result<(), Failed> {
         let (node, name) = (self.node, &self.name);
         let id = number() * 1000 + node as u64;
+        let began = machine().now;
         // The outcome counts as unknown until COMMIT returns.
         self.sim.ledger.lock().unwrap().fate(name, id, Fate::Unknown);
         let rolls_back = chance().one_in(12);
@@ -379,7 +390,7 @@ impl App {
                 let mut ledger = self.sim.ledger.lock().unwrap();
                 ledger.fate(name, id, Fate::Acknowledged);
                 ledger.sees(name, node, rows);
-                ledger.made(node);
+                ledger.made(node, began);
                 Ok(())
             }
             Err(error) => {

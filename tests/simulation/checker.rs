@@ -10,6 +10,10 @@
 //! - A read index covers every entry that was applied before the read began (Rule 72).
 //! - A write lock is given to one node at a time (Rule 14).
 //! - Nothing of a transaction that was rolled back is ever seen.
+//! - A clone does not write (Rule 108).
+//!
+//! In a *window*, which the faults of machines open, the history may fork. From then on, the invariants that span two nodes or
+//! two lives of a node end. What remains is Rule 103: no two nodes go on serving that have applied different entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,6 +22,7 @@ use litefs_py_base::EntryId;
 use litefs_py_logic::cluster::{Command, Effect, Verdict};
 use tracing::info;
 
+use crate::net::CLONE;
 use crate::os::symbols::die;
 use crate::os::threads::{NODES, machine};
 
@@ -31,10 +36,12 @@ pub enum Fate {
     Absent,
 }
 
-#[derive(Default, Clone, Copy)]
+#[derive(Default, Clone)]
 struct Where {
     /// The last entry that the node has applied.
     applied: u64,
+    /// The id and the hash of each entry that it has applied, by index.
+    history: BTreeMap<u64, (EntryId, u64)>,
 }
 
 struct Entry {
@@ -76,6 +83,11 @@ pub struct Ledger {
     pub longest_gap: u64,
     /// When each node last acknowledged a transaction.
     pub last_made: BTreeMap<usize, u64>,
+    /// For each acknowledged transaction: when it began, and an index that covers it.
+    commit_times: Vec<(u64, u64)>,
+    is_in_window: bool,
+    pub windows: u64,
+    pub is_forked: bool,
 }
 
 pub fn hash_of(value: &impl Hash) -> u64 {
@@ -94,10 +106,62 @@ impl Ledger {
         die(&format!("seed {} at {at:.6} s: {promise}: {why}", self.seed), 1)
     }
 
+    /// Fails the run, unless the promise has ended with a fork.
+    fn broken_unless_forked(&self, promise: &str, why: &str) {
+        if !self.is_forked {
+            self.broken(promise, why);
+        }
+    }
+
+    /// From now on, the product does not promise one history.
+    pub fn open_window(&mut self, why: &str) {
+        info!("the history may fork: {why}");
+        self.windows += u64::from(!self.is_in_window);
+        self.is_in_window = true;
+    }
+
+    pub fn close_window(&mut self) {
+        info!("the history may not fork any more");
+        self.is_in_window = false;
+    }
+
+    /// Records a sign of a second history, which fails the run outside of a window.
+    pub fn forks(&mut self, promise: &str, why: &str) {
+        if self.is_in_window && !self.is_forked {
+            info!("the history has forked: {why}");
+            self.is_forked = true;
+        }
+        self.broken_unless_forked(promise, why);
+    }
+
+    /// The first index at which two nodes have applied different entries.
+    pub fn fork_between(&self, one: usize, other: usize) -> Option<u64> {
+        let theirs = &self.nodes[other].history;
+        let mut entries = self.nodes[one].history.iter();
+        let differs = entries.find(|(index, own)| theirs.get(index).is_some_and(|it| it != *own));
+        differs.map(|(index, _)| *index)
+    }
+
+    /// A machine gets a disk from an image. It may lead again in a term that only it has known.
+    pub fn replace_disk(&mut self, node: usize) {
+        self.nodes[node] = Where::default();
+        let term = self.entries.last_key_value().map_or(0, |(_, entry)| entry.id.term);
+        self.leaders.retain(|led, leader| *leader != node || *led <= term);
+    }
+
+    pub fn applied_index(&self, node: usize) -> u64 {
+        self.nodes[node].applied
+    }
+
+    /// An index that covers a transaction which began after this time.
+    pub fn first_commit_after(&self, time: u64) -> Option<u64> {
+        self.commit_times.iter().find(|(began, _)| *began > time).map(|(_, index)| *index)
+    }
+
     pub fn leads(&mut self, node: usize, term: u64) {
         let first = *self.leaders.entry(term).or_insert(node);
         if first != node {
-            self.broken("one-primary", &format!("n{first} and n{node} lead in term {term}"));
+            self.forks("one-primary", &format!("n{first} and n{node} lead in term {term}"));
         }
     }
 
@@ -105,15 +169,17 @@ impl Ledger {
         self.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    pub fn check_read_index(&self, node: usize, index: u64, applied_before: u64) {
+    pub fn check_read_index(&mut self, node: usize, index: u64, applied_before: u64) {
         if index < applied_before {
             let why = format!("n{node} reads at {index}, after entry {applied_before} was applied");
-            self.broken("Rule 72", &why);
+            self.forks("Rule 72", &why);
         }
     }
 
     pub fn begins(&mut self, node: usize, index: u64) {
-        self.nodes[node] = Where { applied: index };
+        self.nodes[node].applied = index;
+        // It applies again what it knows to be committed.
+        self.nodes[node].history.split_off(&(index + 1));
         // A node that restarts may be a little behind its earlier state.
         self.seen.retain(|(_, other), _| *other != node);
     }
@@ -150,7 +216,7 @@ impl Ledger {
         {
             let why =
                 format!("the lock of {name} is n{other}'s in term {term}, and given to n{node}");
-            self.broken("Rule 14: granted once", &why);
+            self.broken_unless_forked("Rule 14: granted once", &why);
         }
     }
 
@@ -181,11 +247,15 @@ impl Ledger {
         let bytes = postcard::to_allocvec(&command).unwrap_or_default();
         let hash = hash_of(&bytes) ^ hash_of(&format!("{effect:?}"));
         machine().note(hash ^ id.index);
+        self.nodes[node].history.insert(id.index, (id, hash));
+        if self.is_forked {
+            return;
+        }
         if let Some(known) = self.entries.get(&id.index) {
             if known.id != id || known.hash != hash {
                 let why =
                     format!("n{node} applied {id:?} where another node applied {:?}", known.id);
-                self.broken("one-history", &why);
+                self.forks("one-history", &why);
             }
             return;
         }
@@ -215,7 +285,7 @@ impl Ledger {
                 "{name} on n{node} has another checksum at {txid} of life {incarnation}: {checksum:x}, \
                  and {known:x?} is right"
             );
-            self.broken("one-history", &why);
+            self.broken_unless_forked("one-history", &why);
         }
     }
 
@@ -261,7 +331,7 @@ impl Ledger {
                 "{name} on n{node} shows {rows} rows, of {committed} transactions after {first}; it is \
                  at {applied}"
             );
-            self.broken("invisible-until-committed", &why);
+            self.broken_unless_forked("invisible-until-committed", &why);
         }
         let fates = self.fates.entry(name.to_owned()).or_default();
         let absent = list.iter().find(|id| fates.get(id).is_none_or(|f| *f == Fate::Absent));
@@ -276,7 +346,7 @@ impl Ledger {
             && *other != hash
         {
             let why = format!("{name}: {by} and {first} saw different lists of {rows}");
-            self.broken("one-history", &why);
+            return self.contradicts(&why);
         }
         read.insert(rows, (hash, by));
         self.sees(name, node, rows);
@@ -293,8 +363,17 @@ impl Ledger {
         self.broken("one-history", why)
     }
 
+    /// A program has seen something that contradicts what another one saw.
+    pub fn contradicts(&self, why: &str) {
+        self.broken_unless_forked("one-history", why);
+    }
+
     /// Records an acknowledged transaction, and measures the stall before it.
-    pub fn made(&mut self, node: usize) {
+    pub fn made(&mut self, node: usize, began: u64) {
+        if node == CLONE && !self.is_in_window {
+            self.broken("Rule 108", "a clone has acknowledged a transaction");
+        }
+        self.commit_times.push((began, self.nodes[node].applied));
         let now = machine().now;
         let before = self.last_made.values().max().copied().unwrap_or(now);
         self.longest_gap = self.longest_gap.max(now - before);
@@ -324,7 +403,7 @@ impl Ledger {
         for (id, fate) in &fates {
             match fate {
                 Fate::Acknowledged if !once.contains(id) => {
-                    self.broken("no-lost-ack", &format!("{name}: {id} is lost"));
+                    self.broken_unless_forked("no-lost-ack", &format!("{name}: {id} is lost"));
                 }
                 Fate::Absent if once.contains(id) => {
                     self.broken("invisible-until-committed", &format!("{name}: {id} is there"));
@@ -338,7 +417,7 @@ impl Ledger {
             let beginning = list.get(..rows as usize);
             if beginning.is_none_or(|beginning| hash_of(&beginning) != hash) {
                 let why = format!("{name}: {by} saw {rows} rows that are no beginning of the last");
-                self.broken("one-history", &why);
+                self.contradicts(&why);
             }
         }
     }

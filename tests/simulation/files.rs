@@ -113,7 +113,10 @@ fn round(sim: &Sim, files: &Files, node: usize) -> Result<()> {
 
     for listed in read_list(files)?.into_iter().rev().take(3) {
         if read(files, &listed.to_string())? != content(listed) {
-            sim.ledger.lock().unwrap().wrong(&format!("the file {listed} is not what was written"));
+            sim.ledger
+                .lock()
+                .unwrap()
+                .contradicts(&format!("the file {listed} is not what was written"));
         }
     }
     Ok(())
@@ -206,7 +209,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         block_on(files.sync(instance, UNSEEN))?;
         if value <= highest || !COUNTED_VALUES.lock().unwrap().insert(value) {
             let why = format!("lock-protects: the counter gave {value} again");
-            sim.ledger.lock().unwrap().wrong(&why);
+            sim.ledger.lock().unwrap().contradicts(&why);
         }
         COUNTED.fetch_max(value, Ordering::Relaxed);
         Ok(())
@@ -222,8 +225,9 @@ fn create(sim: &Sim, files: &Files, name: &str) -> Result<Entry> {
         Err(error @ FileError::Errno(libc::EEXIST)) => {
             files.entry_at(name.as_bytes())?.ok_or(error)
         }
-        Ok(_) if !CREATED.lock().unwrap().insert(name.to_owned()) => {
-            sim.ledger.lock().unwrap().wrong(&format!("{name} was created twice"))
+        Ok(entry) if !CREATED.lock().unwrap().insert(name.to_owned()) => {
+            sim.ledger.lock().unwrap().contradicts(&format!("{name} was created twice"));
+            Ok(entry)
         }
         made => made,
     }

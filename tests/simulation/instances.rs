@@ -24,7 +24,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::app::{self, COUNTS, add};
 use crate::kernel::Process;
-use crate::net::NetLinks;
+use crate::net::{CLONE, NetLinks};
 use crate::node::{Sim, Up};
 use crate::os::threads::{self, NODES};
 use crate::vfs;
@@ -52,7 +52,7 @@ pub async fn answer(raft: &RaftNode, request: &[u8]) -> Result<bytes::Bytes, Han
 
 /// Starts the program of a node. It ends with the node's daemon.
 pub fn begin(sim: &Arc<Sim>, up: &Up) {
-    if !sim.plan.has_application {
+    if !sim.plan.has_application || up.life.node == CLONE {
         return;
     }
     let (guard, node) = (Guard { sim: Arc::clone(sim), up: up.clone() }, up.life.node);

@@ -8,14 +8,11 @@
 //!                                                       in parts: what held is not run again
 //! ```
 //!
-//! The seeds from 1000000 on have two nodes and a witness.
-//!
-//! With `SIMULATION_WITHOUT=sync` syncs do nothing, and with `=cache` the kernel never invalidates a page. Some seeds
-//! have to fail then.
+//! docs/internals/testing.md has the kinds of seed, and the switches with which some seeds have to fail.
 //!
 //! Promises: no-lost-ack, one-history, invisible-until-committed, one-primary, caught-up,
-//! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 22 ([`checker`] says what
-//! is looked at; docs/internals/testing.md which broken builds it sees).
+//! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 22 and 103 to 110
+//! ([`checker`] says what is looked at).
 #![allow(clippy::unwrap_used, clippy::cast_precision_loss)]
 // The simulation replaces functions of the C library, whose numbers have C's types.
 #![allow(clippy::cast_sign_loss, clippy::cast_possible_wrap)]
@@ -48,6 +45,11 @@ pub fn say(line: &str) {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}");
+}
+
+/// Whether `SIMULATION_WITHOUT` takes this protection away, to show that the checks notice.
+pub fn is_without(protection: &str) -> bool {
+    std::env::var("SIMULATION_WITHOUT").is_ok_and(|value| value == protection)
 }
 
 fn main() {

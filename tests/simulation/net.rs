@@ -7,12 +7,13 @@
 //! A thread never touches another node's data, because a killed node may have held any lock. Messages go into the
 //! queue, and the thread of the *world* (the harness) delivers them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use litefs_py_base::NodeId;
 use litefs_py_mesh::Purpose;
 use litefs_py_raft::links::{LinkError, Links, Receiver, Sender, Stream};
 use tokio::sync::{mpsc, oneshot};
@@ -28,7 +29,17 @@ const KEEP_ALIVE_TIMEOUT: u64 = 15_000_000_000;
 /// How long the opening of a stream may take.
 const OPENS: Duration = Duration::from_millis(600);
 
-/// A node, and the number of its present start.
+/// The machine that runs a copy of a node. It calls others in that node's name, and nobody calls it.
+pub const CLONE: usize = 6;
+
+/// The place of the clone on the network.
+#[derive(Debug, Default)]
+pub struct Twin {
+    pub original: usize,
+    pub reached: BTreeSet<usize>,
+}
+
+/// A machine, and the number of its present start. The numbers rise over all machines, as the time in a boot number does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Life {
     pub node: usize,
@@ -109,6 +120,9 @@ pub struct Inner {
     numbers: u64,
     /// Indexed by sender, then by receiver.
     cuts: [[bool; NODES]; NODES],
+    /// Whether a node takes its connection to another one for alive.
+    pub connections: [[bool; NODES]; NODES],
+    pub twin: Twin,
     /// One message in this many is lost. 0 means none.
     pub loses: u64,
     pub doubles: u64,
@@ -154,7 +168,13 @@ impl Inner {
     }
 
     fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.cuts[from][to]
+        match (from, to) {
+            // Rule 108, as `is_clone` in src/mesh/shared.rs keeps it.
+            (CLONE, other) | (other, CLONE) => {
+                !self.twin.reached.contains(&other) || self.connections[other][self.twin.original]
+            }
+            _ => self.cuts[from][to],
+        }
     }
 }
 
@@ -177,6 +197,11 @@ impl Net {
         for Open { there, back, .. } in self.inner().streams.values_mut() {
             back.is_released |= (there.to.node, back.to.node) == (from, to) && back.held.is_some();
         }
+    }
+
+    /// The node in whose name a machine calls.
+    pub fn id_of(&self, node: usize) -> NodeId {
+        NodeId(if node == CLONE { self.inner().twin.original } else { node } as u64)
     }
 
     pub fn heal(&self) {
@@ -363,6 +388,28 @@ impl Links for NetLinks {
                 Err(_) => Err(LinkError::new("no answer in time")),
             }
         })
+    }
+
+    fn call_if_known(
+        &self,
+        to: u64,
+        method: u8,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
+        // Raft asks in this way for a sample of a follower's history.
+        if crate::is_without("samples") {
+            return Box::pin(async { Ok(None) });
+        }
+        Box::pin(async move { self.call(to, method, request, timeout).await.map(Some) })
+    }
+
+    fn reaches(&self, node: u64) -> bool {
+        let inner = self.net.inner();
+        match (self.me.node, node as usize) {
+            (CLONE, other) => !inner.is_cut(CLONE, other),
+            (me, other) => other >= NODES || inner.connections[me][other],
+        }
     }
 
     fn stream(&self, to: u64, purpose: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {

@@ -23,7 +23,7 @@ use litefs_py_node::wiring::{self, Wiring};
 use litefs_py_raft::links::{Links, Stream};
 use litefs_py_raft::{
     Applied, Compaction, IncomingDatabase, LogConfig, Member, Offered, Pages, RaftConfig,
-    RaftHandlers, RaftNode, Replica, SnapshotDatabase,
+    RaftError, RaftHandlers, RaftNode, Replica, SnapshotDatabase,
 };
 use litefs_py_store::StoreError;
 use tokio::runtime::{Builder, Handle};
@@ -37,11 +37,16 @@ use crate::os::threads;
 use crate::requests::Daemon;
 use crate::witness::SimWitness;
 
+/// The exit code of a node that has halted (Rule 103).
+pub const HALTED: i32 = 78;
+
 /// What all nodes of a run have in common.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub nodes: usize,
     pub has_witness: bool,
+    /// Machines are restored, cloned or left off.
+    pub has_machine_faults: bool,
     pub settings: Settings,
     pub compaction: Compaction,
     pub segment: u64,
@@ -156,7 +161,7 @@ impl SimGroup {
             loop {
                 let now = *leadership.borrow_and_update();
                 if now.me_leading {
-                    sim.ledger.lock().unwrap().leads(group.me.0 as usize, now.term);
+                    sim.ledger.lock().unwrap().leads(group.links.me.node, now.term);
                 }
                 group.leadership.send_replace(leadership_of(now));
                 if leadership.changed().await.is_err() {
@@ -312,6 +317,7 @@ impl Replica for Observed {
         state: &State,
         databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
     ) -> io::Result<()> {
+        add(&COUNTS.snapshots);
         self.sim.ledger.lock().unwrap().installs(self.me, state.applied().index);
         // A database in the snapshot may be ahead of the state, and has an index of its own.
         let mut databases = databases.inspect(|incoming| {
@@ -344,6 +350,9 @@ fn run(sim: &Arc<Sim>, life: Life) {
     match ended {
         // The thread never returns, so nothing of the node is dropped.
         Ok(()) => threads::exit(0),
+        Err(why) if matches!(why.downcast_ref(), Some(RaftError::Halted(_))) => {
+            threads::exit(HALTED)
+        }
         Err(why) => {
             crate::say(&format!("n{} ends: {why}", life.node));
             threads::exit(1)
@@ -353,7 +362,7 @@ fn run(sim: &Arc<Sim>, life: Life) {
 
 async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let plan = &sim.plan;
-    let me = NodeId(life.node as u64);
+    let me = sim.net.id_of(life.node);
     let folder = plan.base.join(format!("n{}", life.node));
     let has_inherited_mount = sim.kernels.lock().unwrap().contains_key(&life.node);
     let (store, recovered) =
@@ -411,6 +420,12 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     });
     let raft = RaftNode::start_with(config, links, replica, staged).await;
     let raft = Arc::new(raft?);
+    let mut halted = raft.halted();
+    tokio::spawn(async move {
+        if halted.wait_for(Option::is_some).await.is_ok() {
+            threads::exit(HALTED);
+        }
+    });
     group.follow(&raft, sim);
     let calls = Arc::new(Calls {
         raft: raft.handlers(),

@@ -21,7 +21,7 @@ pub fn print(
     let disk = &machine.disk.counts;
     let mut kinds = String::new();
     for (fault, count) in &faults.counts {
-        let _ = write!(kinds, "\"{fault:?}\":{count},");
+        let _ = write!(kinds, "\"{fault}\":{count},");
     }
     let more = [
         ("messages", net.messages),
@@ -50,6 +50,12 @@ pub fn print(
         ("loans", COUNTS.loans.load(Ordering::Relaxed)),
         ("wipes", COUNTS.wipes.load(Ordering::Relaxed)),
         ("outages", COUNTS.outages.load(Ordering::Relaxed)),
+        ("promised_stops", COUNTS.stops.load(Ordering::Relaxed)),
+        ("snapshots", COUNTS.snapshots.load(Ordering::Relaxed)),
+        ("clone_calls", COUNTS.clone_calls.load(Ordering::Relaxed)),
+        ("windows", ledger.windows),
+        ("forks", u64::from(ledger.is_forked)),
+        ("halts", COUNTS.halts.load(Ordering::Relaxed)),
         ("instances", COUNTS.instances.load(Ordering::Relaxed)),
         ("cached_locks", COUNTS.cached_locks.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),

@@ -1,4 +1,4 @@
-//! A node's side of the witness, in the seeds that have two nodes and a witness. The world keeps the record
+//! A node's side of the witness, in the seeds that have two nodes and a witness. The world runs the witness
 //! ([`crate::run`]).
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub struct SimWitness(pub Arc<NetLinks>);
 impl Witness for SimWitness {
     fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
         Box::pin(async move {
-            let request = serde_json::to_vec(&question.swap).unwrap().into();
+            let request = serde_json::to_vec(&question).unwrap().into();
             match self.0.call(ADDRESS as u64, 0, request, Duration::from_secs(1)).await {
                 Ok(answer) => Ok(serde_json::from_slice(&answer).unwrap()),
                 Err(error) => {

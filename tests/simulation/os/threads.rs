@@ -66,6 +66,8 @@ pub struct Machine {
     running: usize,
     sequence: u64,
     pub now: u64,
+    /// The time that has passed only on the wall clocks, in nanoseconds.
+    pub calendar: u64,
     pub chances: Chances,
     pub nodes: Vec<Node>,
     pub disk: Disk,
@@ -116,6 +118,7 @@ pub fn begin(seed: u64) {
         running: 0,
         sequence: 0,
         now: 0,
+        calendar: 0,
         chances: Chances::new(seed),
         nodes: vec![Node::default(); NODES],
         disk: Disk::default(),

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::DatabaseName;
 use litefs_py_commit::WriteCall;
 use litefs_py_raft::links::LinkError;
 use tracing::info;
 
 use super::{MILLI, Status, World};
+use crate::app::{COUNTS, add};
 use crate::grants::{self, Request};
-use crate::net::{Event, Life};
+use crate::net::{CLONE, Event, Life};
 use crate::os::threads::machine;
 use crate::witness;
 
@@ -24,6 +25,7 @@ impl World {
             {
                 self.ask_witness(from, request, call);
             }
+            Event::Request { from, .. } if from.node == CLONE && !self.is_alive(from) => {}
             Event::Request { to, .. } | Event::Open { to, .. } if self.is_paused(to) => {
                 net.at(later, event);
             }
@@ -47,6 +49,12 @@ impl World {
                     }
                     return;
                 };
+                let id = net.id_of(from.node);
+                if from.node == CLONE {
+                    add(&COUNTS.clone_calls);
+                    // Its requests end the locks of its original.
+                    self.sim.ledger.lock().unwrap().gives_up(CLONE);
+                }
                 let calls = Arc::clone(&up.calls);
                 let asked =
                     (method == WriteCall::NUMBER).then(|| grants::request(&request)).flatten();
@@ -65,7 +73,6 @@ impl World {
                 }
                 let sim = Arc::clone(&self.sim);
                 up.runtime.spawn(async move {
-                    let id = NodeId(from.node as u64);
                     let answer = calls.call(id, method, request).await;
                     if let (Some(Request::Lock { term, database, ticket }), Ok(answer)) =
                         (asked, &answer)
@@ -109,9 +116,8 @@ impl World {
                 };
                 let Some((other, opened)) = net.accepts(stream, up.life) else { return };
                 let calls = Arc::clone(&up.calls);
-                up.runtime.spawn(async move {
-                    calls.stream(NodeId(from.node as u64), purpose, other).await;
-                });
+                let id = net.id_of(from.node);
+                up.runtime.spawn(async move { calls.stream(id, purpose, other).await });
                 let _gone = opened.send(Ok(()));
             }
             Event::Frames { stream, there } => {
@@ -133,7 +139,7 @@ impl World {
         }
     }
 
-    fn is_alive(&self, life: Life) -> bool {
+    pub(super) fn is_alive(&self, life: Life) -> bool {
         self.lives[life.node] == life.life && self.status[life.node] == Status::Runs
     }
 

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use super::{LOOK, MILLI, SECOND, Status, World};
+use litefs_py_base::QuorumSet;
+
+use super::{LOOK, MILLI, SECOND, World};
 use crate::contents::{Contents, ReadError};
 use crate::os::symbols::die;
 use crate::os::threads::{self, machine};
@@ -23,6 +25,10 @@ enum NotConverged {
     NothingApplied(usize),
     #[error("the witness has no vote, or has lent it")]
     Witness,
+    #[error(
+        "Rule 103: n{one} and n{other} both serve, and have applied different entries at {index}"
+    )]
+    SilentFork { one: usize, other: usize, index: u64 },
     #[error("a reader hangs")]
     ReaderHangs,
     #[error("{name} on n{node}: {error}")]
@@ -81,15 +87,27 @@ impl World {
     /// Reads every database on every node.
     fn compare(&mut self) -> Result<BTreeMap<String, Vec<u64>>, NotConverged> {
         type Read = Result<Contents, ReadError>;
+        let nodes = self.remaining_nodes();
+        let is_forked = self.sim.ledger.lock().unwrap().is_forked;
+        // Only an operator can go on after so many nodes have halted.
+        if is_forked && nodes.len() < QuorumSet::size(self.sim.plan.nodes) {
+            return Ok(BTreeMap::new());
+        }
+        for (&one, &other) in nodes.iter().flat_map(|one| nodes.iter().map(move |it| (one, it))) {
+            if let Some(index) = self.sim.ledger.lock().unwrap().fork_between(one, other) {
+                return Err(NotConverged::SilentFork { one, other, index });
+            }
+        }
         if self.sim.plan.has_witness && !self.is_witness_settled() {
             return Err(NotConverged::Witness);
         }
         let mut lists = self.sim.work.databases.clone();
-        lists.push(files::LIST.to_owned());
+        // The blocks of files may have gone with the other history.
+        lists.extend((!is_forked).then(|| files::LIST.to_owned()));
         let others = comings::names(&self.sim);
         let results: Arc<Mutex<BTreeMap<(String, usize), Read>>> = Arc::default();
         let mut serving = Vec::new();
-        for node in self.nodes().filter(|node| self.status[*node] != Status::Damaged) {
+        for node in nodes {
             let up = self.up(node).ok_or(NotConverged::NotServing(node))?;
             if app::runs(node) || files::runs(node) || instances::runs(node) {
                 return Err(NotConverged::ApplicationWaits(node));

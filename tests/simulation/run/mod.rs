@@ -6,25 +6,28 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use litefs_py_base::NodeId;
-use litefs_py_witness::Record;
 use tracing::info;
 
-use crate::app;
+use self::witness_machine::{Stored, WitnessMachine};
+use crate::app::{self, COUNTS, add};
 use crate::checker::Ledger;
-use crate::faults::{Fault, Faults};
-use crate::net::{Event, Life, Net};
+use crate::faults::{Fault, Faults, MachineFault};
+use crate::net::{CLONE, Event, Life, Net};
 use crate::node::{self, Sim, Up};
 use crate::os::symbols::die;
-use crate::os::threads::{self, machine};
+use crate::os::threads::{self, NODES, machine};
 use crate::os::{Chance, disk};
-use crate::{log, vfs};
+use crate::{is_without, log, vfs};
 
+mod copies;
 mod delivery;
 mod ending;
 mod held_answers;
 mod outage;
 mod plan;
+mod stop_check;
 mod witness;
+mod witness_machine;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
@@ -40,6 +43,14 @@ const LOOK: u64 = 100 * MILLI;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Do {
     Fault,
+    MachineFault,
+    TakeImages,
+    /// Switches off the clone that has this life.
+    EndClone(u64),
+    Isolate(usize),
+    Switchover,
+    BreakWitnessDisk,
+    WitnessDiskWell,
     Look,
     Calm,
     Start(usize),
@@ -60,6 +71,8 @@ enum Status {
     Down,
     /// The node has lost data that its disk had reported as synced, and stays down.
     Damaged,
+    /// The node has another history than its leader, and stays down.
+    Halted,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +81,7 @@ enum Phase {
         faults_last: u64,
     },
     Faults,
+    StopCheck(stop_check::StopCheck),
     Outage(outage::Outage),
     LastWrites {
         since: u64,
@@ -91,8 +105,10 @@ struct World {
     joining: BTreeSet<usize>,
     /// Whether a node's disk had a fault since its start, so that its daemon may exit by itself.
     excused: Vec<bool>,
-    /// The witness's record.
-    record: Record,
+    witness: WitnessMachine,
+    /// When the last swap that the network holds will arrive.
+    last_late_swap: u64,
+    copies: copies::Copies,
     /// The nodes that may have the only copy of something: they have asked for a loan, or their partner was wiped.
     indispensable: BTreeSet<usize>,
     /// The last life of each node before its disk was wiped.
@@ -111,12 +127,8 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     }
     std::fs::create_dir_all(base.join("graves")).unwrap();
     machine().disk.follow(base);
-    // These switches break the machine on purpose, to show that the checks notice.
-    match std::env::var("SIMULATION_WITHOUT").as_deref() {
-        Ok("sync") => machine().disk.deaf = true,
-        Ok("cache") => crate::kernel::DEAF.store(true, Ordering::Relaxed),
-        _ => {}
-    }
+    machine().disk.deaf = is_without("sync");
+    crate::kernel::DEAF.store(is_without("cache"), Ordering::Relaxed);
     log::begin(verbose);
     info!("{plan:?}\n{work:?}");
     let net = Net::default();
@@ -132,19 +144,24 @@ pub fn run(seed: u64, base: &Path, verbose: bool) -> ! {
     });
     // A loan takes some seconds from its beginning to its end.
     let has_witness = sim.plan.has_witness;
-    let lasts = (if has_witness { 8 } else { 3 } + chance.below(7)) * SECOND;
+    let has_machine_faults = sim.plan.has_machine_faults;
+    let least = if has_witness { 8 } else { 3 } + if has_machine_faults { 2 } else { 0 };
+    let lasts = (least + chance.below(7)) * SECOND;
+    // During a loan, data has one copy. So it has after a node is restored.
+    let may_lie = !has_witness && !has_machine_faults;
     let mut world = World {
         seed,
-        status: vec![Status::Down; nodes + 1],
-        lives: vec![0; nodes + 1],
-        faults: Faults::new(&mut chance),
+        status: vec![Status::Down; NODES],
+        lives: vec![0; NODES],
+        faults: Faults::new(&mut chance, MachineFault::of_seed(seed, has_witness)),
         phase: Phase::WarmUp { faults_last: lasts },
         out_of_reach: BTreeMap::new(),
-        // During a loan, data has one copy.
-        liar: (chance.one_in(3) && !has_witness).then(|| 1 + chance.below(nodes as u64) as usize),
+        liar: (may_lie && chance.one_in(2)).then(|| 1 + chance.below(nodes as u64) as usize),
         joining: (1..=nodes).collect(),
-        excused: vec![false; nodes + 1],
-        record: Record::default(),
+        excused: vec![false; NODES],
+        witness: WitnessMachine::new(Stored::default()),
+        last_late_swap: 0,
+        copies: copies::Copies::default(),
         indispensable: BTreeSet::new(),
         wiped: BTreeMap::new(),
         ended: 0,
@@ -178,6 +195,12 @@ impl World {
         1..=self.sim.plan.nodes
     }
 
+    /// The nodes that are to come back after each fault.
+    fn remaining_nodes(&self) -> Vec<usize> {
+        let remains = |node: &usize| matches!(self.status[*node], Status::Runs | Status::Down);
+        self.nodes().filter(remains).collect()
+    }
+
     /// Returns the node if its threads can receive something now.
     fn up(&self, node: usize) -> Option<Up> {
         let it = &machine().nodes[node];
@@ -194,18 +217,20 @@ impl World {
     // ---- nodes --------------------------------------------------------------------------------
 
     fn start(&mut self, node: usize) {
-        let stays_away = matches!(self.phase, Phase::Outage(outage) if outage.lost == node);
+        let stays_away = matches!(self.phase, Phase::Outage(outage) if outage.lost == node)
+            || self.copies.absent == Some(node);
         if self.status[node] != Status::Down || stays_away {
             return;
         }
-        self.lives[node] += 1;
+        self.lives[node] = self.lives.iter().max().unwrap() + 1;
         self.status[node] = Status::Runs;
         let health = &machine().disk.health[node];
         self.excused[node] = health.full || health.fails;
         let life = Life { node, life: self.lives[node] };
         info!("n{node} starts, life {}", life.life);
         node::start(&self.sim, life);
-        for other in self.nodes() {
+        self.sim.net.inner().connections[node] = Default::default();
+        for other in self.nodes().filter(|_| node != CLONE) {
             self.out_of_reach.remove(&(other, node));
             self.after(30 * MILLI, Do::Join(other, node));
         }
@@ -235,6 +260,9 @@ impl World {
                 self.sim.ledger.lock().unwrap().damaged.insert(node);
             }
         } else {
+            if !self.sim.net.is_cut(node, crate::witness::ADDRESS) {
+                self.witness.hang_up(Life { node, life: self.lives[node] });
+            }
             for other in self.nodes().filter(|other| *other != node) {
                 self.after(MILLI, Do::Died(other, node));
             }
@@ -242,9 +270,16 @@ impl World {
     }
 
     fn see_who_ended(&mut self) {
-        for node in self.nodes() {
+        for node in self.nodes().chain([CLONE]) {
             let Some(code) = machine().nodes[node].ended else { continue };
             info!("n{node} ended by itself: {code}");
+            if code == node::HALTED {
+                add(&COUNTS.halts);
+                self.sim.ledger.lock().unwrap().forks("Rule 103", &format!("n{node} has halted"));
+                self.kill(node, true);
+                self.status[node] = Status::Halted;
+                continue;
+            }
             if code != 0 {
                 self.ended += 1;
                 if !self.excused[node] {
@@ -277,8 +312,25 @@ impl World {
                     self.after(pause, Do::Fault);
                 }
             }
+            Do::MachineFault => self.machine_fault(),
+            Do::TakeImages => self.take_images(),
+            Do::EndClone(life) if self.lives[CLONE] == life => self.kill(CLONE, true),
+            Do::Isolate(node) if self.phase == Phase::Faults => self.isolate(node),
+            Do::Switchover if self.phase == Phase::Faults => self.switch_over(self.victim()),
+            Do::BreakWitnessDisk => {
+                info!("the witness's disk fails");
+                self.witness.is_disk_broken = true;
+                let time = machine().chances.faults.between(500, 2_500) * MILLI;
+                self.after(time, Do::WitnessDiskWell);
+            }
+            // A stop that was promised has to work with the disk as it is.
+            Do::WitnessDiskWell if !matches!(self.phase, Phase::Outage(_)) => {
+                self.witness.is_disk_broken = false;
+            }
+            Do::EndClone(_) | Do::Isolate(_) | Do::Switchover | Do::WitnessDiskWell => {}
             Do::Look => {
                 self.look();
+                self.watch_restored();
                 self.after(LOOK, Do::Look);
                 self.advance_phase();
             }
@@ -300,7 +352,9 @@ impl World {
                 *health = disk::Health { lies: health.lies, ..disk::Health::default() };
             }
             Do::Join(a, b) => {
-                if let Some(up) = self.up(a).filter(|_| a != b && self.reaches(a, b)) {
+                let reaches = self.reaches(a, b);
+                self.sim.net.inner().connections[a][b] |= reaches;
+                if let Some(up) = self.up(a).filter(|_| a != b && reaches) {
                     let (raft, arbiter) = (Arc::clone(&up.raft), Arc::clone(&up.arbiter));
                     up.runtime.spawn(async move {
                         arbiter.node_returned(NodeId(b as u64));
@@ -313,6 +367,7 @@ impl World {
                     && !self.sim.net.is_cut(a, b)
                     && !self.sim.net.is_cut(b, a)
                 {
+                    self.sim.net.inner().connections[a][b] = false;
                     let (raft, arbiter) = (Arc::clone(&up.raft), Arc::clone(&up.arbiter));
                     up.runtime.spawn(async move {
                         arbiter.node_left(NodeId(b as u64));
@@ -329,10 +384,21 @@ impl World {
             Phase::WarmUp { faults_last } if now >= WARM_UP || self.is_ready() => {
                 self.phase = Phase::Faults;
                 self.after(faults_last, Do::Calm);
-                if self.seed % 10 < 2 { self.hold_answers() } else { self.after(0, Do::Fault) }
+                if self.seed % 10 < 2 {
+                    self.hold_answers();
+                } else if self.sim.plan.has_machine_faults {
+                    // The first fault of a machine often meets a sound cluster.
+                    self.after(machine().chances.faults.below(faults_last / 2), Do::Fault);
+                } else {
+                    self.after(0, Do::Fault);
+                }
+                if self.sim.plan.has_machine_faults {
+                    self.take_images();
+                }
             }
+            Phase::StopCheck(check) => self.watch_stop_check(check),
             Phase::Outage(outage) => self.watch_outage(outage),
-            Phase::LastWrites { since } if now >= since + LAST_WRITES || self.all_commit(since) => {
+            Phase::LastWrites { since } if self.are_last_writes_over(since) => {
                 info!("quiet");
                 self.phase = Phase::Quiet;
                 app::become_quiet();
@@ -343,17 +409,31 @@ impl World {
     }
 
     fn is_ready(&self) -> bool {
-        let ledger = self.sim.ledger.lock().unwrap();
-        ledger.acknowledged > 0
-            && ledger.first.len() == self.sim.work.databases.len()
-            && self.joining.is_empty()
+        self.is_founded()
+            && self.sim.ledger.lock().unwrap().acknowledged > 0
             && (!self.sim.plan.has_witness || self.is_witness_settled())
     }
 
-    /// Whether each node has acknowledged a transaction after this time.
-    fn all_commit(&self, since: u64) -> bool {
+    /// Whether all nodes vote, and all databases have their tables.
+    fn is_founded(&self) -> bool {
+        self.joining.is_empty()
+            && self.sim.ledger.lock().unwrap().first.len() == self.sim.work.databases.len()
+    }
+
+    /// A node that was restored, cloned or absent has to commit again, and so do the others.
+    fn are_last_writes_over(&self, since: u64) -> bool {
         let ledger = self.sim.ledger.lock().unwrap();
-        self.nodes().all(|node| ledger.last_made.get(&node).is_some_and(|at| *at > since))
+        let is_idle = |node: &usize| ledger.last_made.get(node).is_none_or(|at| *at <= since);
+        let Some(idle) = self.nodes().find(is_idle) else { return true };
+        let waited = machine().now - since;
+        if !self.sim.plan.has_machine_faults || self.status.contains(&Status::Halted) {
+            return waited >= LAST_WRITES;
+        }
+        if waited > ending::CONVERGES {
+            self.tell_positions();
+            die(&format!("seed {}: n{idle} commits nothing after the last fault", self.seed), 1);
+        }
+        false
     }
 
     fn reaches(&self, a: usize, b: usize) -> bool {
@@ -370,15 +450,18 @@ impl World {
         for a in self.nodes() {
             for b in self.nodes().filter(|b| *b != a) {
                 if self.reaches(a, b) {
+                    self.sim.net.inner().connections[a][b] = true;
                     if self.out_of_reach.remove(&(a, b)).is_some() {
                         self.after(MILLI, Do::Join(a, b));
                     }
                     continue;
                 }
                 let due = self.out_of_reach.entry((a, b)).or_insert(Some(now + SILENT));
-                if due.take_if(|due| now >= *due).is_some()
-                    && let Some(up) = self.up(a)
-                {
+                if due.take_if(|due| now >= *due).is_none() {
+                    continue;
+                }
+                self.sim.net.inner().connections[a][b] = false;
+                if let Some(up) = self.up(a) {
                     self.sim.ledger.lock().unwrap().gives_up(b);
                     let arbiter = Arc::clone(&up.arbiter);
                     up.runtime.spawn(async move { arbiter.node_lost(NodeId(b as u64)) });
@@ -403,25 +486,38 @@ impl World {
         }
     }
 
+    /// Half of the faults go to the leader.
+    fn victim(&self) -> usize {
+        let chance = &mut machine().chances.faults;
+        let leader = self.leader().filter(|_| chance.one_in(2));
+        leader.unwrap_or_else(|| 1 + chance.below(self.sim.plan.nodes as u64) as usize)
+    }
+
+    fn isolate(&self, node: usize) {
+        for other in self.nodes().filter(|other| *other != node) {
+            self.sim.net.cut(node, other, true);
+            self.sim.net.cut(other, node, true);
+        }
+    }
+
+    fn switch_over(&self, to: usize) {
+        if let Some(up) = self.leader().and_then(|leader| self.up(leader)) {
+            let raft = Arc::clone(&up.raft);
+            up.runtime.spawn(async move {
+                let _handed = raft.transfer_leadership(NodeId(to as u64)).await;
+            });
+        }
+    }
+
     fn fault(&mut self) {
+        let one = self.victim();
         let chance = &mut machine().chances.faults;
         let fault = self.faults.next(chance);
-        let nodes = self.sim.plan.nodes as u64;
-        let one = match self.leader() {
-            // Half of the faults go to the leader.
-            Some(leader) if chance.one_in(2) => leader,
-            _ => 1 + chance.below(nodes) as usize,
-        };
-        let other = 1 + chance.below(nodes) as usize;
+        let other = 1 + chance.below(self.sim.plan.nodes as u64) as usize;
         info!("{fault:?} n{one}");
         let net = self.sim.net.clone();
         match fault {
-            Fault::CutOff => {
-                for other in self.nodes().filter(|other| *other != one) {
-                    net.cut(one, other, true);
-                    net.cut(other, one, true);
-                }
-            }
+            Fault::CutOff => self.isolate(one),
             Fault::OneWay => net.cut(one, other, one != other),
             Fault::Heal => {
                 net.heal();
@@ -479,23 +575,21 @@ impl World {
                 let jump = chance.below(7_200 * SECOND) as i64 - 3_600 * SECOND as i64;
                 machine().nodes[one].wall = jump;
             }
-            Fault::Switchover => {
-                if let Some(up) = self.leader().and_then(|leader| self.up(leader)) {
-                    let raft = Arc::clone(&up.raft);
-                    up.runtime.spawn(async move {
-                        let _handed = raft.transfer_leadership(NodeId(other as u64)).await;
-                    });
-                }
-            }
+            Fault::Switchover => self.switch_over(other),
         }
     }
 
     /// Ends all faults.
     fn calm(&mut self) {
         self.phase = Phase::LastWrites { since: machine().now };
-        // An odd seed may have removed the witness.
-        if self.sim.plan.has_witness && self.seed.is_multiple_of(2) {
-            self.begin_outage();
+        self.copies.absent = None;
+        self.kill(CLONE, true);
+        if self.sim.plan.has_witness && self.sim.plan.has_machine_faults {
+            self.begin_stop_check();
+        } else if self.sim.plan.has_witness && self.seed.is_multiple_of(2) {
+            // The node dies at the moment of another fault, such as a switchover. An odd seed may have removed the witness.
+            self.fault();
+            self.begin_outage(1 + machine().chances.faults.below(2) as usize, false);
         }
         info!("calm");
         self.sim.net.heal();

@@ -14,20 +14,18 @@ use crate::os::threads::machine;
 pub struct Outage {
     pub lost: usize,
     deadline: u64,
+    /// The other node has said that this one can stop, so it has no reason to wait.
+    is_promised: bool,
     /// The number of acknowledged transactions when the other node began to work alone.
     acknowledged: Option<u64>,
 }
 
 impl World {
-    /// The node dies at the moment of another fault, such as a switchover.
-    pub(super) fn begin_outage(&mut self) {
-        self.fault();
-        let chance = &mut machine().chances.faults;
-        let (lost, power) = (1 + chance.below(2) as usize, chance.one_in(2));
+    pub(super) fn begin_outage(&mut self, lost: usize, is_promised: bool) {
         info!("n{lost} is lost until its partner has committed alone");
-        self.kill(lost, power);
-        self.phase =
-            Phase::Outage(Outage { lost, deadline: machine().now + CONVERGES, acknowledged: None });
+        self.kill(lost, machine().chances.faults.one_in(2));
+        let deadline = machine().now + CONVERGES;
+        self.phase = Phase::Outage(Outage { lost, deadline, is_promised, acknowledged: None });
     }
 
     /// Ends the outage when the other node has committed alone, or if it is right to wait for its partner.
@@ -38,7 +36,8 @@ impl World {
         if has_committed {
             add(&COUNTS.outages);
         }
-        if has_committed || self.needs_partner(survivor) {
+        if has_committed || (!outage.is_promised && self.needs_partner(survivor)) {
+            self.witness.is_disk_broken = false;
             self.phase = Phase::LastWrites { since: machine().now };
             return self.start(outage.lost);
         }
@@ -53,7 +52,7 @@ impl World {
     }
 
     fn needs_partner(&self, node: usize) -> bool {
-        let is_stale = self.record.holder.is_some_and(|holder| holder.0 != node as u64);
+        let is_stale = self.witness.record().holder.is_some_and(|holder| holder.0 != node as u64);
         // Only n1 creates the tables.
         let has_no_tables = node != 1 && self.sim.ledger.lock().unwrap().first.is_empty();
         is_stale

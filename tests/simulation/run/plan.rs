@@ -8,13 +8,16 @@ use litefs_py_raft::Compaction;
 
 use super::MILLI;
 use crate::app::Work;
+use crate::faults::MachineFault;
 use crate::habits::Habits;
 use crate::node::Plan;
 use crate::os::Chance;
 
 pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
-    let nodes = if chance.one_in(8) { 5 } else { 3 };
     let has_witness = seed >= crate::witness::FIRST_SEED;
+    let machine_faults = MachineFault::of_seed(seed, has_witness);
+    let has_machine_faults = !machine_faults.is_empty();
+    let nodes = if chance.one_in(if has_machine_faults { 5 } else { 8 }) { 5 } else { 3 };
     let rollback = chance.one_in(4);
     let settings = Settings {
         turn_to_wal: !rollback,
@@ -24,10 +27,13 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         ..Settings::default()
     };
     let after = *chance.pick(&[16 << 10, 64 << 10, 1 << 20]).unwrap();
+    // The log has to be purged during an absence.
+    let after = if machine_faults == [MachineFault::Absence] { 16 << 10 } else { after };
     let compaction = Compaction { after, keep: after / 4, most: after * 4 };
     let plan = Plan {
         nodes: if has_witness { 2 } else { nodes },
         has_witness,
+        has_machine_faults,
         settings,
         compaction,
         segment: *chance.pick(&[32 << 10, 128 << 10]).unwrap(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use litefs_py_logic::cluster::Change;
-use litefs_py_witness::{Answer, Record};
+use litefs_py_witness::Question;
 use tracing::info;
 
 use super::{Do, MILLI, Phase, Status, World};
@@ -22,29 +22,30 @@ impl World {
         if net.is_cut(from.node, ADDRESS) || is_wiped {
             return;
         }
-        let swap: Option<Record> = serde_json::from_slice(&request).unwrap();
-        self.indispensable
-            .extend(swap.as_ref().and_then(|next| next.holder).map(|id| id.0 as usize));
+        let question: Question = serde_json::from_slice(&request).unwrap();
+        let borrower = question.swap.as_ref().and_then(|next| next.holder);
+        self.indispensable.extend(borrower.map(|id| id.0 as usize));
         let chance = &mut machine().chances.faults;
         let has_faults = self.phase == Phase::Faults;
-        if swap.is_some() && has_faults && chance.one_in(6) {
+        if question.swap.is_some() && has_faults && chance.one_in(6) {
             let late = machine().now + chance.between(500, 5_000) * MILLI;
+            self.last_late_swap = self.last_late_swap.max(late);
             return net.at(late, Event::Request { from, to: ADDRESS, method: 0, request, call });
         }
-        let before = self.record.holder;
-        let is_swapped = swap.is_some_and(|next| self.record.swap(next));
-        let answer = Answer {
-            record: self.record.clone(),
-            is_swapped,
-            unix_ms: 0,
-            fault: None,
-            recognition: None,
-        };
+        let before = self.witness.record().holder;
+        let last = question.caller.as_ref().and_then(|caller| caller.last);
+        let answer = self.witness.answer(from, question);
         net.answers(ADDRESS, from, call, Ok(serde_json::to_vec(&answer).unwrap().into()));
-        if is_swapped {
-            info!("n{} has swapped: {:?}", from.node, self.record);
+        if answer.is_swapped {
+            info!("n{} has swapped: {:?}", from.node, answer.record);
         }
-        match (before, self.record.holder) {
+        if answer.is_swapped && borrower.is_some() && self.is_alive(from) {
+            let restored_log = last.filter(|_| self.copies.restored.contains_key(&from.node));
+            if let Some(why) = self.witness.excuse(from, restored_log) {
+                self.sim.ledger.lock().unwrap().open_window(why);
+            }
+        }
+        match (before, answer.record.holder) {
             (None, Some(_)) => add(&COUNTS.loans),
             // The partner has to go on with what it has at the moment of the return.
             (Some(holder), None) if has_faults && chance.one_in(2) => self.lose(holder.0 as usize),
@@ -53,7 +54,7 @@ impl World {
     }
 
     /// The node is away for long enough that its partner works alone.
-    fn lose(&mut self, node: usize) {
+    pub(super) fn lose(&mut self, node: usize) {
         if self.status[node] == Status::Runs {
             info!("n{node} is lost for a while");
             self.kill(node, true);
@@ -91,6 +92,11 @@ impl World {
             1 => net.cut(ADDRESS, node, true),
             2 | 3 => self.lose(node),
             // Without the witness, a node with an empty disk would leave no quorum. So a seed has only one of these faults.
+            8 if self.sim.plan.has_machine_faults => self.after(0, Do::BreakWitnessDisk),
+            4 | 9 if self.sim.plan.has_machine_faults => {
+                info!("the witness restarts");
+                self.witness.restart(self.witness.disk.clone());
+            }
             4 | 8 | 9 if self.seed.is_multiple_of(2) => self.wipe(),
             4 => {
                 if let Some(up) = self.leader().and_then(|leader| self.up(leader)) {
@@ -111,7 +117,7 @@ impl World {
 
     /// Whether the witness votes, and nobody holds its vote.
     pub(super) fn is_witness_settled(&self) -> bool {
-        self.record.holder.is_none() && self.nodes().all(|node| self.counts_witness(node))
+        self.witness.record().holder.is_none() && self.nodes().all(|node| self.counts_witness(node))
     }
 
     /// Whether the node runs, and has the witness's present vote among its voters.
@@ -120,7 +126,7 @@ impl World {
             let membership = up.raft.membership().borrow().clone();
             !membership.joint
                 && membership.witness.is_some()
-                && membership.witness == self.record.voter
+                && membership.witness == self.witness.record().voter
         })
     }
 }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use super::symbols::raw;
 use super::threads::{self, NODES, machine};
 
+mod images;
 mod power;
 
 enum Change {

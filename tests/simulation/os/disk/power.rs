@@ -17,7 +17,7 @@ impl Disk {
         self.quiet = true;
         // By number, to find them by name.
         let mut paths = BTreeMap::new();
-        find(&self.base.join(format!("n{node}")), &mut paths);
+        find(&self.folder_of(node), &mut paths);
         // Of the removed files, only those can come back whose removal is not durable.
         for name in self.names.iter().filter(|name| name.node == node) {
             if let What::Unlink { saved, .. } | What::Rename { saved: Some(saved), .. } = &name.what
@@ -70,17 +70,6 @@ impl Disk {
             }
         }
         self.quiet = false;
-    }
-
-    /// Gives a node that is down an empty disk.
-    pub fn wipe(&mut self, node: usize) {
-        self.files.retain(|_, file| file.node != node);
-        self.names.retain(|name| name.node != node);
-        let (folder, grave) = (self.base.join(format!("n{node}")), self.grave());
-        self.quietly(|| {
-            std::fs::rename(&folder, grave).unwrap();
-            super::format(&folder);
-        });
     }
 }
 

@@ -208,7 +208,7 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) 
             let now = match clock {
                 libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
                     let off = machine.nodes[threads::node()].wall;
-                    (threads::WALL + machine.now).saturating_add_signed(off)
+                    (threads::WALL + machine.calendar + machine.now).saturating_add_signed(off)
                 }
                 _ => threads::BOOTED + machine.now,
             };
