@@ -37,6 +37,7 @@ OTHERS = {
     "docs/applications/fastapi.md",
     "docs/applications/sqlalchemy.md",
     "docs/install/nixos.md",
+    "docs/install/nixos-images.md",
     "docs/applications/every-machine.md",
 }
 BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page)]
