@@ -13,8 +13,8 @@ import pytest
 from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, SqlError, Writer, taken_down, wait_for
 from harness.exit_codes import CONFIG, IO, SOFTWARE
 from harness.machine import leader_of
-from harness.tiers import slow
 from harness.small_disk import SmallDisk
+from harness.tiers import slow
 
 # The errors that an application may get on the node whose disk is full.
 TOLD = ("FULL", "IOERR", "BUSY", "CANTOPEN", "disk", "full", "locked", "unable to open")
