@@ -178,7 +178,7 @@ mod tests {
             [&METHODS[..], &Membership::METHODS, &[WriteCall::NUMBER, <LitefsCall>::NUMBER]]
                 .concat();
         all.sort_unstable();
-        assert_eq!(all, (64..=75).chain(80..=93).collect::<Vec<u8>>());
+        assert_eq!(all, (64..=76).chain(80..=93).collect::<Vec<u8>>());
     }
 
     #[test]
