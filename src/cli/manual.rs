@@ -31,8 +31,13 @@ pub fn completions(args: &CompletionsArgs, mut program: Command) -> Result<(), F
 
 /// Writes a page for the program and one for each of its commands: litefs-py.1, litefs-py-status.1, …
 pub fn pages(args: &ManArgs, program: Command) -> Result<(), Failure> {
-    // The seed's units refer to this page.
-    let program = program.mut_subcommand("apply-seed", |command| command.hide(false));
+    // The help leaves out the commands that only units and packages run, but those refer to their pages.
+    let show = |command: Command| command.hide(false);
+    let program = program
+        .mut_subcommand("apply-seed", show)
+        .mut_subcommand("cleanup", show)
+        .mut_subcommand("man", show)
+        .mut_subcommand("app", |app| app.mut_subcommand("serve", show));
     write_pages(&args.folder, program).map_err(|error| {
         Failure::new(Exit::Io, format!("cannot write {}: {error}", args.folder.display()))
     })

@@ -133,9 +133,8 @@ impl RaftNode {
         staged: Arc<dyn StagedFiles>,
     ) -> Result<RaftNode, RaftError> {
         let halt = Halt::open(&config.folder)?;
-        let log_folder = config.folder.join("log");
         let folder = |source| RaftError::Folder { path: config.folder.clone(), source };
-        let disk = Folder::new(&log_folder).map_err(folder)?;
+        let disk = Folder::new(&config.folder.join("log")).map_err(folder)?;
         Inbox::clean(&config.folder, SystemTime::now()).map_err(folder)?;
         let (file, content) = StateFile::open(&config.folder)?;
         let empty = content.is_none() && disk.list().map_err(folder)?.is_empty();
@@ -149,12 +148,8 @@ impl RaftNode {
             Some((meta, state)) => Now::read(&meta, state)?,
             None => Now::default(),
         };
-        let log = Log::open(
-            Arc::new(disk),
-            config.log,
-            Arc::clone(&staged),
-            Arc::clone(&config.on_fatal),
-        )?;
+        let fatal = || Arc::clone(&config.on_fatal);
+        let log = Log::open(Arc::new(disk), config.log, Arc::clone(&staged), fatal())?;
         align_log(&log, &now)?;
         let pins = Arc::new(Pins::default());
         begin_replay(&replica, &now).await?;
@@ -195,7 +190,7 @@ impl RaftNode {
                 bootstrap: config.bootstrap,
                 applied: machine.applied(),
             };
-            tasks.push(joiner.start(Arc::clone(&config.on_fatal)));
+            tasks.push(joiner.start(fatal()));
         } else if let Some(members) = config.bootstrap {
             bootstrap(&raft, members).await?;
         }
@@ -210,10 +205,9 @@ impl RaftNode {
             purge_goal: Mutex::default(),
         });
         let stopping = Arc::new(AtomicBool::new(false));
-        let (stops, fatal) = (Arc::clone(&stopping), Arc::clone(&config.on_fatal));
-        tasks.push(tokio::spawn(metrics::watch_end(raft.clone(), stops, fatal)));
-        let (stops, fatal) = (Arc::clone(&stopping), Arc::clone(&config.on_fatal));
-        let compact = compact_by_size(Arc::clone(&compactor), stops, fatal);
+        let stops = || Arc::clone(&stopping);
+        tasks.push(tokio::spawn(metrics::watch_end(raft.clone(), stops(), fatal())));
+        let compact = compact_by_size(Arc::clone(&compactor), stops(), fatal());
         tasks.push(tokio::spawn(panics::watch_task(compact)));
         let (leadership, membership, watchers) = metrics::start(&raft, machine.applied());
         tasks.extend(watchers);
@@ -656,7 +650,7 @@ fn stopped(error: impl ToString) -> RaftError {
 fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
     Network {
         links: Arc::clone(&services.staged.links),
-        spare_streams: Arc::clone(&services.elections.spare_streams),
+        elections: Arc::clone(&services.elections),
         log: services.log.clone(),
         history: Arc::clone(&services.history),
         joining: Arc::clone(&services.joining),

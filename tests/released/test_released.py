@@ -13,8 +13,15 @@ from harness import PROGRAM
 
 RELEASES = sorted(path.name for path in RELEASED.iterdir())
 
-# Differences that break no program. test_without_mount_files_a_cluster_keeps_its_mode in tests/cluster checks both reasons.
+# Differences that break no program.
 HARMLESS = (
+    # These were always refused, and still are with the same message. Only the help no longer lists them.
+    *(
+        f"litefs-py app {command} {flag}: is gone"
+        for command in ("add", "update")
+        for flag in ("--app-version", "--data-at")
+    ),
+    # test_without_mount_files_a_cluster_keeps_its_mode in tests/cluster checks the next two.
     # A cluster that exists keeps its mode, and only a new one gets files.
     "mount.files: default was false, is null",
     # The answer shares its schema with the file, but a node always answers with the mode that it has.

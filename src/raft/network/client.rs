@@ -27,18 +27,19 @@ use super::convert::rpc_error;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
 use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
+use crate::group::elections::Elections;
 use crate::group::joining::Joining;
 use crate::history::History;
 use crate::links::{LinkError, Links, Stream};
 use crate::log::Log;
 use crate::snapshot::data::SnapshotData;
 use crate::snapshot::send::send_snapshot;
-use crate::spare_streams::SpareStreams;
 use crate::state::pins::Pins;
 use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
-    WireAppend, WireTransfer, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
+    WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
+    WireVoteResponse,
 };
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
@@ -61,7 +62,7 @@ static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {
     pub links: Arc<dyn Links>,
-    pub spare_streams: Arc<SpareStreams>,
+    pub elections: Arc<Elections>,
     pub log: Log,
     pub history: Arc<History>,
     pub joining: Arc<Joining>,
@@ -83,7 +84,7 @@ pub struct Client {
     to: u64,
     usage: Use,
     links: Arc<dyn Links>,
-    spare_streams: Arc<SpareStreams>,
+    elections: Arc<Elections>,
     log: Log,
     history: Arc<History>,
     joining: Arc<Joining>,
@@ -103,7 +104,7 @@ impl Network {
             to,
             usage,
             links: Arc::clone(&self.links),
-            spare_streams: Arc::clone(&self.spare_streams),
+            elections: Arc::clone(&self.elections),
             pacer: Arc::clone(&self.pacer),
             pins: Arc::clone(&self.pins),
             transfers: Arc::clone(&self.transfers),
@@ -155,6 +156,9 @@ impl RaftNetworkV2<Types> for Client {
         let heartbeat = WireAppend::of(&request);
         let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
         let answer = AppendCall::call(&*self.links, NodeId(self.to), &heartbeat, timeout).await;
+        if let Ok(WireAppended::HigherVote(theirs)) = answer {
+            self.elections.note_refusal(heartbeat.vote, theirs);
+        }
         let result = answer.and_then(|answer| answer.result(request.prev_log_id, last));
         result.map_err(|error| rpc_error(&error))
     }
@@ -176,12 +180,12 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = self.proxy.clone() {
             return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
         }
-        let Self { to, spare_streams, log, history, pacer, stream, shortcut, .. } = self;
+        let Self { to, elections, log, history, pacer, stream, shortcut, .. } = self;
         if stream.is_none() {
             *shortcut = Shortcut::for_log(log);
         }
         Box::pin(append_sender::session(
-            spare_streams,
+            &elections.spare_streams,
             history,
             pacer,
             *to,

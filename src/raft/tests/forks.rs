@@ -1,4 +1,4 @@
-//! Full nodes of which some are restored from older copies (Rules 103 to 106).
+//! Full nodes of which some are restored from older copies (Rules 103 to 106, and 120).
 //!
 //! No timer starts an election here, so each test decides who leads in which term.
 
@@ -422,4 +422,28 @@ async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
     group.elect(1).await;
     group.commit(1, 1).await;
     assert_eq!(group.net.calls.lock().unwrap().get(&(3, VoteCall::NUMBER)), None);
+}
+
+#[tokio::test]
+async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_next_one() {
+    let mut group = Group::new(3).await;
+    group.stop_all().await;
+    let images = group.images([1, 2]);
+    group.faults.lock().starved = Some(3);
+    group.start(1..=3).await;
+    group.elect(1).await;
+    let term = group.node(1).status().term;
+    let heard =
+        || group.node(3).leader_committed().is_some() && group.node(3).status().term == term;
+    until("a heartbeat", heard).await;
+    group.restore(images).await;
+    group.elect(2).await;
+    assert_eq!(group.node(2).status().term, term);
+
+    group.faults.lock().starved = None;
+    group.start([3]).await;
+    until("the next term", || group.node(2).status().term > term).await;
+    group.until_it_leads(2).await;
+    group.commit(2, 1).await;
+    assert_eq!(group.marks(3), group.marks(2));
 }
