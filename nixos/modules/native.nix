@@ -18,7 +18,7 @@ in
       default = [ ];
       example = [ "myapp" ];
       description = ''
-        Services that get the native library by `LD_PRELOAD` (docs/reference/performance.md), without `.service`.
+        Services that get the native library by `LD_PRELOAD` (docs/applications/every-machine.md), without `.service`.
       '';
     };
 

@@ -367,8 +367,8 @@ fn next_boot(path: &Path) -> io::Result<Boot> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => return Err(error),
     };
-    // Rule 5: node, boot and sequence identify a transaction. A node that has lost its directory must not use an old
-    // boot number again, so the first one in a directory is the time in seconds.
+    // Rule 5: node, boot and sequence identify a transaction. The time keeps a node that has lost its directory from using
+    // an old boot number again, unless its clock is behind (src/commit/consensus/transaction_ids.rs).
     let now = unix_seconds();
     let boot = (last + 1).max(now);
     durable::write(&file, format!("{boot}\n").as_bytes())?;

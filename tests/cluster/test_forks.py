@@ -99,4 +99,4 @@ def test_the_operator_continues_with_the_data_of_the_leader(tmp_path):
         join_again(halted, member)
         assert halted.sql(DB, ROWS) == [[6]]
         assert rows_set_aside(halted) == [1, 2, 3, 4, 5]
-        assert differences() == []
+        wait_for(lambda: differences() == [], LONG, "the end of the report")

@@ -110,7 +110,8 @@ def test_nodes_with_different_data_are_failing(tmp_path):
         shutil.rmtree(n3.data)
         n3.start()
         wait_until_it_may_stop(n1, n2)
-        n2.ask_cli("check")
+        # n2 learns from n1's next report that the difference is gone.
+        wait_for(lambda: n2.ask_cli("check", check=False).returncode == 0, LONG, "a clean check")
         assert n3.sql("app.db", "SELECT x, count(*) FROM t GROUP BY x") == [["n2", 100]]
 
 

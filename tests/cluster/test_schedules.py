@@ -168,14 +168,21 @@ def test_a_node_that_was_down_for_long_gets_a_snapshot(cluster, db):
     cluster.same(db)
 
 
-def test_a_follower_that_starts_from_an_old_copy_catches_up(cluster, db, tmp_path):
-    """converges: the leader sends entries again that the follower has acknowledged before."""
+@pytest.mark.parametrize(
+    ("restarts", "ticks"), [(0, 1), (5, 1100)], ids=["same boot", "lower boot"]
+)
+def test_a_follower_that_starts_from_an_old_copy_catches_up(cluster, db, tmp_path, restarts, ticks):
+    """converges: the leader sends entries again that the follower has acknowledged before. Rule 5: its clock is behind
+    its boot number, so it repeats one. The log keeps 1024 verdicts, and refuses lower ids."""
     cluster.create(db, *COUNT)
     leader, follower = cluster.leader(), cluster.followers()[0]
     cluster.kill(follower, signal.SIGTERM)
+    boot = int((follower.data / "boot").read_text()) + 100_000
+    (follower.data / "boot").write_text(f"{boot}\n")
     run("cp", "-a", follower.data, tmp_path / "copy")
+    (follower.data / "boot").write_text(f"{boot + restarts}\n")
     cluster.restart(follower)
-    follower.sql(db, TICK)
+    follower.sql(db, *[TICK] * ticks)
     cluster.kill(follower, signal.SIGTERM)
     shutil.rmtree(follower.data)
     run("cp", "-a", tmp_path / "copy", follower.data)
@@ -183,7 +190,7 @@ def test_a_follower_that_starts_from_an_old_copy_catches_up(cluster, db, tmp_pat
     cluster.restart(follower)
     follower.sql(db, TICK)
     cluster.same(db)
-    assert leader.sql(db, "SELECT n FROM c") == [[3]]
+    assert leader.sql(db, "SELECT n FROM c") == [[ticks + 2]]
 
 
 def test_nodes_restart_after_a_purge_and_a_deletion(cluster, db):
@@ -305,7 +312,7 @@ def test_an_idle_holder_does_not_stop_its_node(cluster, db):
                         "INSERT INTO t SELECT randomblob(9000) FROM pragma_function_list LIMIT 90",
                         timeout=25 * TIMEOUT_FACTOR,
                     )
-            return "trying again to purge the log" in frozen.log()
+            return "the log cannot be purged yet" in frozen.log()
 
         wait_for(has_to_wait, 60, "a purge that has to wait")
         assert frozen.sql(db, "SELECT n FROM c") == [[0]]

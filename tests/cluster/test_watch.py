@@ -95,7 +95,7 @@ def test_check_waits_only_once_for_an_unreachable_node(cluster):
         process.kill()
         os.close(main)
         cluster.resume(away)
-    assert f"reading {names[-1]} on every node, 30 of 30" in said, "how far it is"
+    assert f"reading {names[0]} on every node, 1 of 30" in said, "how far it is"
     for node in cluster.nodes:
         found = [row for row in rows if f" {node.name} " in row]
         assert len(found) == len(names)

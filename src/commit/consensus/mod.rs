@@ -9,3 +9,4 @@ pub mod group;
 pub mod propose;
 pub mod rpc;
 pub mod stage;
+mod transaction_ids;

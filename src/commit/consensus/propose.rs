@@ -20,11 +20,12 @@ use super::arbiter::Arbiter;
 use super::group::{GroupError, Leadership, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
 use super::stage::{STAGING_TIMEOUT, StagedPayload};
+use super::transaction_ids::TransactionIds;
 use crate::settings::CALL_TIMEOUT;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{Indeterminate, Outcome};
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
-use litefs_py_logic::cluster::{Command, KEPT_VERDICTS, Verdict};
+use litefs_py_logic::cluster::{Command, KEPT_VERDICTS, State, Verdict};
 
 /// The delay before a retry, when the leader did not accept a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -71,7 +72,7 @@ pub struct Proposer {
     group: SharedGroup,
     runtime: Handle,
     boot: Boot,
-    sequence: AtomicU64,
+    ids: TransactionIds,
     waiting: Mutex<HashMap<TransactionId, Waiting>>,
     indeterminate: AtomicU64,
     /// The most recent indeterminate transactions.
@@ -84,10 +85,10 @@ pub struct Proposer {
 impl Proposer {
     pub fn new(group: SharedGroup, runtime: Handle, boot: Boot) -> Self {
         Self {
+            ids: TransactionIds::new(group.me(), boot),
             group,
             runtime,
             boot,
-            sequence: AtomicU64::new(1),
             waiting: Mutex::default(),
             indeterminate: AtomicU64::new(0),
             open_outcomes: Mutex::default(),
@@ -107,10 +108,13 @@ impl Proposer {
 
     /// An id that was never used.
     pub(crate) fn next_id(&self) -> TransactionId {
-        TransactionId {
-            node: self.group.me(),
-            boot: self.boot,
-            sequence: self.sequence.fetch_add(1, Ordering::SeqCst),
+        self.ids.take()
+    }
+
+    /// This node takes this state in place of the entries before it, which may have used ids of this node.
+    pub(crate) fn note_state(&self, state: &State) {
+        if let Some(id) = state.last_transaction_of(self.group.me()) {
+            self.ids.note_used(id);
         }
     }
 
@@ -215,6 +219,7 @@ impl Proposer {
         if id.node != self.group.me() {
             return false;
         }
+        self.ids.note_used(id);
         let Some(waiting) = self.waiting.lock().remove(&id) else { return false };
         waiting.decided.notify_one();
         let late = waiting.timed_out;
@@ -288,7 +293,7 @@ impl Proposer {
     async fn turn(&self, id: TransactionId, deadline: Instant) -> bool {
         loop {
             let settled = self.settled.notified();
-            let of_now = |id: &&TransactionId| id.boot == self.boot;
+            let of_now = |other: &&TransactionId| other.boot == id.boot;
             let oldest = self.waiting.lock().keys().filter(of_now).map(|id| id.sequence).min();
             if oldest.is_none_or(|oldest| id.sequence - oldest.min(id.sequence) < SEQUENCE_WINDOW) {
                 return true;

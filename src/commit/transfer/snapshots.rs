@@ -31,6 +31,7 @@ const THREADS_MAX: usize = 15;
 
 impl Replica for AllDatabases {
     fn begins(&self, state: &State) -> io::Result<()> {
+        self.shared().proposer.note_state(state);
         self.shared().set_applications(state.applications());
         self.set_learners(&state.registry().learners());
         self.replay_begins(state).map_err(io::Error::other)
@@ -154,6 +155,7 @@ impl AllDatabases {
     /// Takes the verdicts on this node's open proposals from a snapshot (Rule 5), because the log will not deliver them
     /// any more. That must happen before waiting for the databases, which those transactions keep locked.
     fn decide_by(&self, state: &State) {
+        self.shared().proposer.note_state(state);
         for (id, name) in self.shared().proposer.open() {
             let judged = state.verdict(id);
             // Any other transaction may still be accepted after the snapshot (Rule 102).
