@@ -316,7 +316,7 @@ trying_missing() {
     local pair
     for pair in systemd-nspawn:systemd-container mmdebstrap:mmdebstrap crun:crun \
         nix-instantiate:nix-bin dpkg-deb:dpkg dpkg-source:dpkg-dev tclsh:tcl readelf:binutils qemu-aarch64-static:qemu-user-static \
-        skopeo:skopeo sfdisk:fdisk mkfs.vfat:dosfstools mkfs.ext4:e2fsprogs; do
+        skopeo:skopeo sfdisk:fdisk mkfs.vfat:dosfstools mkfs.ext4:e2fsprogs musl-gcc:musl-tools; do
         PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
     done
     [[ -e /usr/share/ca-certificates/mozilla ]] || echo ca-certificates

@@ -66,6 +66,8 @@ ABOUT_US = re.compile(r"litefs|view_cluster|^[-+] (DATABASES|INSTALLED_APPS|MIDD
 def survey(folder, settings):
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), *sys.path[1:]])}
     environment.pop("DJANGO_SETTINGS_MODULE", None)
+    # `sqlflush` lists the tables in the order of a set.
+    environment["PYTHONHASHSEED"] = "0"
 
     def run(*command):
         done = subprocess.run(

@@ -209,7 +209,7 @@ def test_installation_waits_for_the_apt_lock(tmp_path):
     for name, script in STUBS.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)
-    for name in ("bash", "dirname", "uname", "wc", "chmod", "sh"):
+    for name in ("bash", "dirname", "uname", "wc", "chmod", "sh", "mkdir", "ln"):
         (tmp_path / name).symlink_to(shutil.which(name))
     command = [tmp_path / "bash", PACKAGE.parents[1] / "tests/scripts/setup.sh", "static"]
     environment = {"PATH": str(tmp_path), "STUBS": str(tmp_path)}
