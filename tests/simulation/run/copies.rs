@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use litefs_py_base::QuorumSet;
+use litefs_py_raft::Compaction;
 use tracing::info;
 
 use super::witness_machine::Stored;
@@ -165,6 +167,18 @@ impl World {
         machine().calendar += chance().between(30, 400) * DAY;
         for _ in 0..3 {
             self.after(chance().between(200, 3_000) * MILLI, Do::Switchover);
+        }
+    }
+
+    /// After the faults, each node has to catch up while the others write. The tiny logs of a seed would be purged during
+    /// each slow snapshot, so they now keep as much as a real node's.
+    pub(super) fn keep_logs(&self) {
+        let is_calm = !matches!(self.phase, Phase::WarmUp { .. } | Phase::Faults);
+        let nodes = self.nodes().filter(|_| is_calm && self.sim.plan.has_machine_faults);
+        let bounds = Compaction { most: 64 << 20, ..self.sim.plan.compaction };
+        for up in nodes.filter_map(|node| self.up(node)) {
+            let raft = Arc::clone(&up.raft);
+            up.runtime.spawn(async move { raft.set_compaction(bounds) });
         }
     }
 

@@ -282,9 +282,10 @@ impl World {
             }
             if code != 0 {
                 self.ended += 1;
+                // A snapshot that broke off may have left a database of the other history, which the next start sets aside.
                 if !self.excused[node] {
-                    let why = format!("seed {}: n{node} ended by itself: {code}", self.seed);
-                    die(&why, 1);
+                    let why = format!("n{node} ended by itself: {code}");
+                    self.sim.ledger.lock().unwrap().forks("converges", &why);
                 }
             }
             self.kill(node, false);
@@ -331,6 +332,7 @@ impl World {
             Do::Look => {
                 self.look();
                 self.watch_restored();
+                self.keep_logs();
                 self.after(LOOK, Do::Look);
                 self.advance_phase();
             }
