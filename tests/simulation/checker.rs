@@ -292,7 +292,7 @@ impl Ledger {
     pub fn damaged(&mut self, node: usize, why: &str) {
         self.aside += 1;
         if !self.damaged.contains(&node) {
-            self.broken("nothing-discarded", why);
+            self.forks("nothing-discarded", why);
         }
     }
 

@@ -80,9 +80,19 @@ impl Services {
     ) -> Result<(), LinkError> {
         check_sender(from, vote)?;
         self.joining.may_append(vote.term)?;
+        if self.rival_of(vote).is_some() {
+            return Err(LinkError::new("this node knows another leader of that term"));
+        }
         let Some(fork) = self.log.find_fork(vote.term, entries) else { return Ok(()) };
         self.halt(self.raft()?, from, fork.index);
         Err(halted())
+    }
+
+    /// Rule 120: the stored vote, if it is for another leader of the same term. openraft refuses such a leader too, but not if
+    /// the other one was this node before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
+    fn rival_of(&self, vote: WireVote) -> Option<WireVote> {
+        let own = self.log.vote()?;
+        (own.committed && own.term == vote.term && own.node != vote.node).then_some(own)
     }
 
     pub(super) fn note_committed(&self, committed: Option<EntryId>) {
@@ -160,6 +170,9 @@ impl Services {
         match method {
             AppendCall::NUMBER => {
                 let append = AppendCall::read_request(request)?;
+                if let Some(rival) = self.rival_of(append.vote) {
+                    return AppendCall::write_answer(&WireAppended::HigherVote(rival));
+                }
                 self.check_append(from, append.vote, None).map_err(HandlerError::failed)?;
                 self.note_committed(append.commit);
                 if !append.entries.is_empty() {

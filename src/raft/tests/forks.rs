@@ -447,3 +447,22 @@ async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_ne
     group.commit(2, 1).await;
     assert_eq!(group.marks(3), group.marks(2));
 }
+
+#[tokio::test]
+async fn rule_120_the_first_leader_of_the_term_follows_only_in_the_next_one() {
+    let mut group = Group::new(3).await;
+    group.stop_all().await;
+    let images = group.images([2, 3]);
+    group.start(1..=3).await;
+    group.elect(1).await;
+    let term = group.node(1).status().term;
+    group.restore(images).await;
+    group.elect(2).await;
+    assert_eq!(group.node(2).status().term, term);
+
+    group.start([1]).await;
+    until("the next term", || group.node(2).status().term > term).await;
+    group.until_it_leads(2).await;
+    group.commit(2, 1).await;
+    assert_eq!(group.marks(1), group.marks(2));
+}

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use litefs_py_base::QuorumSet;
+use litefs_py_blocks::BlockError;
+use litefs_py_files::FileError;
 
 use super::{LOOK, MILLI, SECOND, World};
 use crate::contents::{Contents, ReadError};
@@ -150,6 +152,7 @@ impl World {
             }
         }
         let results = std::mem::take(&mut *results.lock().unwrap());
+        let has_restored = self.sim.ledger.lock().unwrap().windows > 0;
         let mut lists: BTreeMap<String, (Vec<u64>, u64, usize)> = BTreeMap::new();
         for ((name, node), read) in results {
             // Only n1 creates the tables, and it may be down for almost the whole run. `end` still finds a lost row.
@@ -158,6 +161,10 @@ impl World {
             let (list, hash) = match read {
                 Err(error) if has_no_schema && error.to_string().contains("no such table") => {
                     (Vec::new(), 0)
+                }
+                // The restored disks may have had the only copies of a block.
+                Err(ReadError::File(FileError::Block(BlockError::Lost(_)))) if has_restored => {
+                    continue;
                 }
                 read => read.map_err(|error| NotConverged::Unreadable {
                     name: name.clone(),

@@ -428,7 +428,7 @@ impl World {
         let is_idle = |node: &usize| ledger.last_made.get(node).is_none_or(|at| *at <= since);
         let Some(idle) = self.nodes().find(is_idle) else { return true };
         let waited = machine().now - since;
-        if !self.sim.plan.has_machine_faults || self.status.contains(&Status::Halted) {
+        if !self.sim.plan.has_machine_faults || !self.must_catch_up_in_time() {
             return waited >= LAST_WRITES;
         }
         if waited > ending::CONVERGES {
@@ -436,6 +436,12 @@ impl World {
             die(&format!("seed {}: n{idle} commits nothing after the last fault", self.seed), 1);
         }
         false
+    }
+
+    /// A program that keeps a database to itself, or reads one with a rollback journal, can delay a node for as long as it runs.
+    fn must_catch_up_in_time(&self) -> bool {
+        let work = &self.sim.work;
+        !work.habits.has_any() && work.journal == "wal" && !self.status.contains(&Status::Halted)
     }
 
     fn reaches(&self, a: usize, b: usize) -> bool {

@@ -37,11 +37,12 @@ impl World {
 
     pub(super) fn watch_stop_check(&mut self, StopCheck { survivor, due }: StopCheck) {
         let now = machine().now;
-        if self.status.contains(&Status::Halted) {
+        let is_late = now > due + CONVERGES;
+        if self.status.contains(&Status::Halted) || (is_late && !self.must_catch_up_in_time()) {
             self.phase = Phase::LastWrites { since: now };
             return;
         }
-        if now > due + CONVERGES {
+        if is_late {
             self.tell_positions();
             let report = self.up(survivor).and_then(|up| up.raft.witness());
             let why = format!("the partner of n{survivor} may never stop: {report:?}");
