@@ -650,7 +650,7 @@ fn stopped(error: impl ToString) -> RaftError {
 fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
     Network {
         links: Arc::clone(&services.staged.links),
-        elections: Arc::clone(&services.elections),
+        spare_streams: Arc::clone(&services.elections.spare_streams),
         log: services.log.clone(),
         history: Arc::clone(&services.history),
         joining: Arc::clone(&services.joining),

@@ -204,6 +204,11 @@ impl WireMembership {
 }
 
 impl WireVote {
+    /// Whether this vote has made another node the leader of the same term. Only a restored disk can cause that.
+    pub fn is_rival_of(self, other: Self) -> bool {
+        self.committed && self.term == other.term && self.node != other.node
+    }
+
     pub fn of(vote: &Vote) -> Self {
         Self {
             term: vote.leader_id.term,

@@ -70,8 +70,6 @@ pub struct Elections {
     candidacy: RwLock<()>,
     /// The last leader whose process died, and when this node learned of that.
     dead_leader: watch::Sender<Option<(NodeId, Instant)>>,
-    /// The last term that this node has led while a follower knew another leader of it.
-    disputed_term: watch::Sender<Option<u64>>,
 }
 
 impl Elections {
@@ -96,7 +94,6 @@ impl Elections {
             concessions: AtomicU64::new(0),
             candidacy: RwLock::default(),
             dead_leader: watch::Sender::default(),
-            disputed_term: watch::Sender::default(),
         })
     }
 
@@ -113,27 +110,6 @@ impl Elections {
         self.dead_leader.send_replace(Some((leader, Instant::now())));
     }
 
-    /// A follower has refused this leader's heartbeat. Rule 120: if it knows another leader of the same term, it will never
-    /// follow this one, and openraft does nothing about votes that it cannot order (`update_vote` in
-    /// `engine/handler/vote_handler/mod.rs`, 0.10.2).
-    pub fn note_refusal(&self, own: WireVote, theirs: WireVote) {
-        if theirs.term == own.term && theirs.node != own.node {
-            self.disputed_term.send_if_modified(|term| term.replace(own.term) != Some(own.term));
-        }
-    }
-
-    async fn leave_disputed_term(&self, raft: &Raft) -> Result<(), RaftError> {
-        let view = View::of(raft).await?;
-        if !view.is_leader || Some(view.vote.term) != *self.disputed_term.borrow() {
-            return Ok(());
-        }
-        tracing::warn!(
-            term = view.vote.term,
-            "a node knows another leader of this term, so this leader begins the next one; was a machine restored?"
-        );
-        self.start_election(raft, view.vote).await
-    }
-
     /// How long this node has known that its leader is dead. A leader that is restarted can go on in the same term, so a
     /// message that comes more than a lease after the news ends it.
     fn since_leader_died(&self, view: &View) -> Option<Duration> {
@@ -144,14 +120,12 @@ impl Elections {
 
     async fn watch_leader(self: Arc<Self>, raft: Raft) {
         let mut dead_leader = self.dead_leader.subscribe();
-        let mut disputed_term = self.disputed_term.subscribe();
         loop {
             tokio::select! {
                 biased;
                 // An attempt that waits for a dead partner can succeed now.
                 () = self.proxy.next_start() => {}
                 _ = dead_leader.changed() => {}
-                _ = disputed_term.changed() => if self.leave_disputed_term(&raft).await.is_err() { return },
                 attempt = self.campaign_when_due(&raft) => if attempt.is_err() { return },
             }
         }

@@ -27,13 +27,13 @@ use super::convert::rpc_error;
 use super::pacer::Pacer;
 use super::shortcut::Shortcut;
 use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
-use crate::group::elections::Elections;
 use crate::group::joining::Joining;
 use crate::history::History;
 use crate::links::{LinkError, Links, Stream};
 use crate::log::Log;
 use crate::snapshot::data::SnapshotData;
 use crate::snapshot::send::send_snapshot;
+use crate::spare_streams::SpareStreams;
 use crate::state::pins::Pins;
 use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
@@ -62,7 +62,7 @@ static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {
     pub links: Arc<dyn Links>,
-    pub elections: Arc<Elections>,
+    pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
     pub history: Arc<History>,
     pub joining: Arc<Joining>,
@@ -84,7 +84,7 @@ pub struct Client {
     to: u64,
     usage: Use,
     links: Arc<dyn Links>,
-    elections: Arc<Elections>,
+    spare_streams: Arc<SpareStreams>,
     log: Log,
     history: Arc<History>,
     joining: Arc<Joining>,
@@ -104,7 +104,7 @@ impl Network {
             to,
             usage,
             links: Arc::clone(&self.links),
-            elections: Arc::clone(&self.elections),
+            spare_streams: Arc::clone(&self.spare_streams),
             pacer: Arc::clone(&self.pacer),
             pins: Arc::clone(&self.pins),
             transfers: Arc::clone(&self.transfers),
@@ -119,6 +119,20 @@ impl Network {
 }
 
 impl Client {
+    /// Rule 120: the follower knows another leader of this term, so it will never follow. openraft ignores a vote that it cannot
+    /// order (`update_vote` in `engine/handler/vote_handler/mod.rs`, 0.10.2). This answer makes it step down.
+    async fn end_disputed_term(&self, own: WireVote) -> Result<WireAppended, LinkError> {
+        // A follower with another history has to halt first, or else it could win the next election.
+        self.history.compare(NodeId(self.to), own).await?;
+        tracing::warn!(
+            node = self.to,
+            term = own.term,
+            "a node knows another leader of this term, so this leader steps down; was a machine restored?"
+        );
+        let next = WireVote { term: own.term + 1, node: self.to, committed: false };
+        Ok(WireAppended::HigherVote(next))
+    }
+
     fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
         let last = request.last_log_id.as_ref().map(entry_id);
         self.joining.may_elect(last).map_err(|error| rpc_error(&error))
@@ -156,9 +170,12 @@ impl RaftNetworkV2<Types> for Client {
         let heartbeat = WireAppend::of(&request);
         let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
         let answer = AppendCall::call(&*self.links, NodeId(self.to), &heartbeat, timeout).await;
-        if let Ok(WireAppended::HigherVote(theirs)) = answer {
-            self.elections.note_refusal(heartbeat.vote, theirs);
-        }
+        let answer = match answer {
+            Ok(WireAppended::HigherVote(rival)) if rival.is_rival_of(heartbeat.vote) => {
+                self.end_disputed_term(heartbeat.vote).await
+            }
+            answer => answer,
+        };
         let result = answer.and_then(|answer| answer.result(request.prev_log_id, last));
         result.map_err(|error| rpc_error(&error))
     }
@@ -180,12 +197,12 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = self.proxy.clone() {
             return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
         }
-        let Self { to, elections, log, history, pacer, stream, shortcut, .. } = self;
+        let Self { to, spare_streams, log, history, pacer, stream, shortcut, .. } = self;
         if stream.is_none() {
             *shortcut = Shortcut::for_log(log);
         }
         Box::pin(append_sender::session(
-            &elections.spare_streams,
+            spare_streams,
             history,
             pacer,
             *to,

@@ -91,8 +91,7 @@ impl Services {
     /// Rule 120: the stored vote, if it is for another leader of the same term. openraft refuses such a leader too, but not if
     /// the other one was this node before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
     fn rival_of(&self, vote: WireVote) -> Option<WireVote> {
-        let own = self.log.vote()?;
-        (own.committed && own.term == vote.term && own.node != vote.node).then_some(own)
+        self.log.vote().filter(|own| own.is_rival_of(vote))
     }
 
     pub(super) fn note_committed(&self, committed: Option<EntryId>) {

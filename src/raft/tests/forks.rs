@@ -164,6 +164,15 @@ impl Group {
         until("the election", || self.node(id).leadership().borrow().first_entry_applied).await;
     }
 
+    /// The restart ends the leases, which would last for half an hour here.
+    async fn elect_after_stepping_down(&mut self, id: u64, term: u64) {
+        until("the next term", || self.node(id).status().term > term).await;
+        self.stop_all().await;
+        self.start(self.folders.keys().copied().collect::<Vec<_>>()).await;
+        self.elect(id).await;
+        self.commit(id, 1).await;
+    }
+
     fn next_command(&mut self) -> Command {
         self.sequence += 1;
         let id = TransactionId { node: NodeId(1), boot: Boot(1), sequence: self.sequence };
@@ -442,9 +451,7 @@ async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_ne
 
     group.faults.lock().starved = None;
     group.start([3]).await;
-    until("the next term", || group.node(2).status().term > term).await;
-    group.until_it_leads(2).await;
-    group.commit(2, 1).await;
+    group.elect_after_stepping_down(2, term).await;
     assert_eq!(group.marks(3), group.marks(2));
 }
 
@@ -461,8 +468,6 @@ async fn rule_120_the_first_leader_of_the_term_follows_only_in_the_next_one() {
     assert_eq!(group.node(2).status().term, term);
 
     group.start([1]).await;
-    until("the next term", || group.node(2).status().term > term).await;
-    group.until_it_leads(2).await;
-    group.commit(2, 1).await;
+    group.elect_after_stepping_down(2, term).await;
     assert_eq!(group.marks(1), group.marks(2));
 }
