@@ -14,7 +14,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
     ("Other commands", &["run", "native", "openapi", "completions"]),
 ];
 
-/// By command. tests/cluster/test_command_line.py runs them. A line has at most 78 characters, so that a terminal breaks none.
+/// By command. `tests/cluster/test_command_line.py` runs them. A line has at most 78 characters, so that a terminal breaks none.
 pub const EXAMPLES: [(&str, &str); 23] = [
     (
         "status",

@@ -42,6 +42,7 @@ pub const HALTED: i32 = 78;
 
 /// What all nodes of a run have in common.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "a seed combines them freely")]
 pub struct Plan {
     pub nodes: usize,
     pub has_witness: bool,

@@ -30,6 +30,7 @@ pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     waited.await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "each is a fault of its own")]
 pub struct FakeWitness {
     lender: Lender,
     started: Instant,

@@ -57,7 +57,7 @@ LITEFS = {!r}
 """
 # What differs between any two runs: times, and random tokens, keys and salts.
 VARYING = re.compile(
-    r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?|\d\d:\d\d:\d\d|in [\d.]+s|\b[A-Za-z0-9]{64}\b|md5\$[^\"]+|\w{6}\*{6,}"
+    r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?|\d\d:\d\d:\d\d|in [\d.]+s|\b[A-Za-z0-9]{64}\b|md5\$[^\"]+|\w+\*{6,}"
 )
 # The rows of our content type and permission, and the settings that we add to.
 ABOUT_US = re.compile(r"litefs|view_cluster|^[-+] (DATABASES|INSTALLED_APPS|MIDDLEWARE)", re.I)
