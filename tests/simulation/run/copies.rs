@@ -59,7 +59,13 @@ impl World {
     }
 
     pub(super) fn machine_fault(&mut self) {
-        if self.phase != Phase::Faults || self.sim.ledger.lock().unwrap().is_forked {
+        let is_restored_alone = self.sim.plan.has_witness
+            && self
+                .copies
+                .absent
+                .is_some_and(|node| self.copies.restored.contains_key(&(3 - node)));
+        let is_forked = self.sim.ledger.lock().unwrap().is_forked;
+        if self.phase != Phase::Faults || is_forked || is_restored_alone {
             return;
         }
         self.after(chance().between(2_000, 6_000) * MILLI, Do::MachineFault);
@@ -128,6 +134,10 @@ impl World {
                 chance().between(head_start_ms / 2, head_start_ms)
             };
             self.after(pause_ms * MILLI, Do::Start(node));
+        }
+        // The witness lends nothing for some seconds after the last process. Other faults would start the partner before that.
+        if self.sim.plan.has_witness && count == 1 && chance().one_in(2) {
+            self.copies.absent.get_or_insert(3 - first);
         }
     }
 
