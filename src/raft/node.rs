@@ -170,7 +170,7 @@ impl RaftNode {
             proxy,
             witness: WitnessLink::new(&config, &machine),
         });
-        let network = network_of(&services, &pins);
+        let network = network_of(config.id, &services, &pins);
         let raft =
             Raft::new(config.id.0, settings, network, log.clone(), Machine(Arc::clone(&machine)))
                 .await
@@ -647,8 +647,9 @@ fn stopped(error: impl ToString) -> RaftError {
     RaftError::Stopped(error.to_string())
 }
 
-fn network_of(services: &Services, pins: &Arc<Pins>) -> Network {
+fn network_of(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
     Network {
+        id,
         links: Arc::clone(&services.staged.links),
         spare_streams: Arc::clone(&services.elections.spare_streams),
         log: services.log.clone(),

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
@@ -25,6 +26,7 @@ use openraft::type_config::alias::SnapshotOf;
 use super::append_sender;
 use super::convert::rpc_error;
 use super::pacer::Pacer;
+use super::peer_votes::PeerVotes;
 use super::shortcut::Shortcut;
 use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
 use crate::group::joining::Joining;
@@ -39,7 +41,6 @@ use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
-    WireVoteResponse,
 };
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
@@ -61,6 +62,7 @@ const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 pub struct Network {
+    pub id: NodeId,
     pub links: Arc<dyn Links>,
     pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
@@ -83,6 +85,7 @@ enum Use {
 pub struct Client {
     to: u64,
     usage: Use,
+    votes: PeerVotes,
     links: Arc<dyn Links>,
     spare_streams: Arc<SpareStreams>,
     log: Log,
@@ -103,6 +106,7 @@ impl Network {
         Client {
             to,
             usage,
+            votes: PeerVotes { me: self.id.0, peer: to, log: self.log.clone() },
             links: Arc::clone(&self.links),
             spare_streams: Arc::clone(&self.spare_streams),
             pacer: Arc::clone(&self.pacer),
@@ -129,8 +133,7 @@ impl Client {
             term = own.term,
             "a node knows another leader of this term, so this leader steps down; was a machine restored?"
         );
-        let next = WireVote { term: own.term + 1, node: self.to, committed: false };
-        Ok(WireAppended::HigherVote(next))
+        Ok(WireAppended::HigherVote(self.votes.after(own.term)))
     }
 
     fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
@@ -177,7 +180,7 @@ impl RaftNetworkV2<Types> for Client {
             answer => answer,
         };
         let result = answer.and_then(|answer| answer.result(request.prev_log_id, last));
-        result.map_err(|error| rpc_error(&error))
+        result.map(|result| self.votes.correct_append(result)).map_err(|error| rpc_error(&error))
     }
 
     fn stream_append<S>(
@@ -197,19 +200,15 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = self.proxy.clone() {
             return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
         }
-        let Self { to, spare_streams, log, history, pacer, stream, shortcut, .. } = self;
+        let Self { to, votes, spare_streams, log, history, pacer, stream, shortcut, .. } = self;
         if stream.is_none() {
             *shortcut = Shortcut::for_log(log);
         }
-        Box::pin(append_sender::session(
-            spare_streams,
-            history,
-            pacer,
-            *to,
-            stream,
-            shortcut,
-            input,
-        ))
+        let session =
+            append_sender::session(spare_streams, history, pacer, *to, stream, shortcut, input);
+        Box::pin(
+            async move { Ok(session.await?.map_ok(|result| votes.correct_append(result)).boxed()) },
+        )
     }
 
     async fn vote(
@@ -223,7 +222,10 @@ impl RaftNetworkV2<Types> for Client {
         }
         let request = WireVoteRequest::of(&request);
         let answer = VoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
-        answer.await.map(WireVoteResponse::response).map_err(|error| rpc_error(&error))
+        answer
+            .await
+            .map(|answer| self.votes.correct_response(answer))
+            .map_err(|error| rpc_error(&error))
     }
 
     async fn pre_vote(
@@ -237,7 +239,10 @@ impl RaftNetworkV2<Types> for Client {
         }
         let request = WireVoteRequest::of(&request);
         let answer = PreVoteCall::call(&*self.links, NodeId(self.to), &request, option.hard_ttl());
-        answer.await.map(WireVoteResponse::response).map_err(|error| rpc_error(&error))
+        answer
+            .await
+            .map(|answer| self.votes.correct_response(answer))
+            .map_err(|error| rpc_error(&error))
     }
 
     async fn full_snapshot(
@@ -271,7 +276,7 @@ impl RaftNetworkV2<Types> for Client {
         match outcome {
             Ok(vote) => {
                 self.transfers.note_success(Some(self.to));
-                Ok(SnapshotResponse::new(vote))
+                Ok(SnapshotResponse::new(self.votes.correct(WireVote::of(&vote)).vote()))
             }
             Err(error) => {
                 if error.unreachable {

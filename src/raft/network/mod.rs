@@ -11,6 +11,7 @@ pub mod client;
 mod convert;
 mod pace;
 pub mod pacer;
+mod peer_votes;
 pub mod replication_health;
 pub mod server;
 mod shortcut;

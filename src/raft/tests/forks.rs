@@ -471,3 +471,26 @@ async fn rule_120_the_first_leader_of_the_term_follows_only_in_the_next_one() {
     group.elect_after_stepping_down(2, term).await;
     assert_eq!(group.marks(1), group.marks(2));
 }
+
+#[tokio::test]
+async fn rule_120_a_restored_leader_skips_the_term_that_it_has_forgotten() {
+    let mut group = Group::new(3).await;
+    group.stop_all().await;
+    let images = group.images([1, 2]);
+    group.faults.lock().starved = Some(3);
+    for _ in 0..2 {
+        group.stop_all().await;
+        group.start(1..=3).await;
+        group.elect(1).await;
+    }
+    let forgotten = group.node(1).status().term;
+    until("its vote", || group.node(3).status().term == forgotten).await;
+    group.restore(images).await;
+    group.elect(1).await;
+    assert!(group.node(1).status().term < forgotten);
+
+    group.faults.lock().starved = None;
+    group.start([3]).await;
+    group.elect_after_stepping_down(1, forgotten).await;
+    assert_eq!(group.marks(3), group.marks(1));
+}

@@ -180,6 +180,13 @@ impl World {
         }
     }
 
+    /// Rule 106: a process that has heard of a commit which no disk has any more elects nobody, until an operator restarts it.
+    pub(super) fn restart_if_leaderless(&mut self) {
+        if self.sim.ledger.lock().unwrap().windows > 0 && self.leader().is_none() {
+            self.nodes().for_each(|node| self.kill(node, false));
+        }
+    }
+
     /// After the faults, each node has to catch up while the others write. The tiny logs of a seed would be purged during
     /// each slow snapshot, so they now keep as much as a real node's.
     pub(super) fn keep_logs(&self) {

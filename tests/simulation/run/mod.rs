@@ -592,6 +592,7 @@ impl World {
         self.phase = Phase::LastWrites { since: machine().now };
         self.copies.absent = None;
         self.kill(CLONE, true);
+        self.restart_if_leaderless();
         if self.sim.plan.has_witness && self.sim.plan.has_machine_faults {
             self.begin_stop_check();
         } else if self.sim.plan.has_witness && self.seed.is_multiple_of(2) {
