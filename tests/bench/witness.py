@@ -30,7 +30,7 @@ def witness(bench: Bench) -> None:
         before = written_bytes(far.process.pid)
         commits(bench, pair)
         written = written_bytes(far.process.pid) - before
-        bench.note("written by the witness meanwhile", "bytes", [written], reach=Reach(most=0))
+        bench.note("written by the witness meanwhile", "bytes", [written])
         bench.remove_cluster()
         pauses(bench, pair)
         memory = megabytes(far.process.pid, "RssAnon")

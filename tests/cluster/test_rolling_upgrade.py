@@ -136,6 +136,8 @@ def test_both_versions_share_their_health_and_the_settings(nodes, tmp_path):
     start_all(nodes, EARLIER)
     reports = not run(EARLIER, "member", "can-stop", "--help", check=False).returncode
     new, old, _ = nodes
+    # An empty backup is not known to work.
+    old.sql("app.db", "CREATE TABLE t(x)")
     new.end()
     new.run(PROGRAM)
     for setter, other in ((new, old), (old, new)):
