@@ -137,8 +137,13 @@ impl Links for NetLinks {
                         std::future::pending::<()>().await;
                     }
                 }
+                // A call never reaches a later process of the node than the one to which it was sent.
+                let called = self.net.node(to).as_ref().map(Arc::downgrade);
                 sleep(self.net.delay()).await;
-                let services = self.net.node(to).ok_or_else(gone)?;
+                let is_called = |now: &Arc<Services>| {
+                    called.as_ref().is_some_and(|called| called.as_ptr() == Arc::as_ptr(now))
+                };
+                let services = self.net.node(to).filter(is_called).ok_or_else(gone)?;
                 if self.net.is_rival(self.id, method, &request) {
                     return Err(gone());
                 }
