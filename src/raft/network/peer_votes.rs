@@ -27,9 +27,11 @@ impl PeerVotes {
         if is_forgotten { self.after(theirs.term) } else { theirs }
     }
 
-    pub fn correct_response(&self, response: WireVoteResponse) -> VoteResponse<Types> {
-        let vote = if response.granted { response.vote } else { self.correct(response.vote) };
-        WireVoteResponse { vote, ..response }.response()
+    pub fn correct_response(&self, mut response: WireVoteResponse) -> VoteResponse<Types> {
+        if !response.granted {
+            response.vote = self.correct(response.vote);
+        }
+        response.response()
     }
 
     pub fn correct_append(&self, result: AppendResult<Types>) -> AppendResult<Types> {
