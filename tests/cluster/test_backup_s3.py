@@ -346,7 +346,6 @@ def test_an_interrupted_restore_resumes(node, db, s3, relay, tmp_path, is_encryp
     assert rows(file) == 41 and list(tmp_path.glob("restored*")) == [file]
 
 
-@pytest.mark.slow
 def test_a_large_database_is_sent_and_copied_in_parts(node, db, s3, relay, tmp_path):
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE)

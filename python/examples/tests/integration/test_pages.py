@@ -262,7 +262,6 @@ def test_pip_finds_the_wheels_for_each_system(checkout, tmp_path, system, has_pr
     assert (tmp_path / "bin/litefs-py").exists() == has_program
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", ["./python/{}", "git+$REPOSITORY#subdirectory=python/{}"])
 def test_pip_builds_the_packages_from_their_sources(source, checkout, tmp_path):
     packages = " ".join(source.format(module.replace("_", "-")) for module in MODULES)

@@ -7,7 +7,6 @@ import sqlite3
 import subprocess
 from contextlib import closing
 
-import pytest
 from litefs_py import find_program
 
 from harness.processes import TIMEOUT_FACTOR, wait_for
@@ -143,7 +142,6 @@ def set_targets(cluster, targets):
         subprocess.run(command, check=True, capture_output=True)
 
 
-@pytest.mark.slow
 def test_backup_and_restore(migrated, tmp_path):
     node = migrated.cluster.followers()[0]
     code, said = migrated.manage(node, "litefs_backup", check=False)

@@ -32,7 +32,7 @@ def served(site, *command):
 
 @pytest.mark.parametrize(
     ("command", "prefix"),
-    [((), ""), pytest.param(ASGI, "/async", marks=pytest.mark.slow)],
+    [((), ""), (ASGI, "/async")],
     ids=["wsgi", "asgi"],
 )
 def test_a_browser_on_a_replica_reads_its_forwarded_writes(one_writer, command, prefix):

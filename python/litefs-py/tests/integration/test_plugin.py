@@ -3,7 +3,6 @@
 import subprocess
 import sys
 
-import pytest
 from litefs_py import find_program
 
 from harness.processes import TIMEOUT_FACTOR
@@ -29,7 +28,6 @@ def test_healed(litefs_cluster):
 """
 
 
-@pytest.mark.slow
 def test_fixtures(tmp_path, litefs_node):
     (tmp_path / "test_it.py").write_text(TEST)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
