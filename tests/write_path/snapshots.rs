@@ -274,7 +274,7 @@ fn queued_entries_do_not_bring_back_a_database_that_a_snapshot_lacks() {
         let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
         assert!(hold(LockKind::Exclusive));
         assert_eq!(sqlite(&theirs, "create table old(a)"), Ok(String::new()));
-        assert_eq!(begun.behind(), 1);
+        eventually("the entry is queued", || begun.behind() == 1);
         cluster.cut(2);
         std::fs::remove_file(&theirs).unwrap();
         let installs = Installation::begin(cluster, &cluster.state(1)).run();
