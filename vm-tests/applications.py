@@ -95,6 +95,12 @@ def until_running(node, name, standbys, timeout=120):
     return next(machine for machine in machines if machine.name == seen["node"])
 
 
+def is_covered(node, path):
+    """A backup of a usual path fails on a machine that does not run the application, and so does a write."""
+    t.assertIn("does-not-run-the-application", node.fail(f"tar -c {path} 2>&1 >/dev/null"))
+    node.fail(f"touch {path}/new 2>&1")
+
+
 def until_listed(node, text, timeout=60):
     node.wait_until_succeeds(f"litefs-py app list | grep -F {shlex.quote(text)}", timeout=timeout)
 

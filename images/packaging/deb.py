@@ -37,6 +37,7 @@ SCRIPTS = ["postinst", "prerm", "postrm"]
 UNITS = [
     "litefs-py.service",
     "litefs-py-apps.service",
+    "litefs-py-covers.service",
     "litefs-py-seed.path",
     "litefs-py-seed.service",
     "litefs-py-stop.service",

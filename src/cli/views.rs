@@ -166,20 +166,36 @@ pub fn applications(status: &Status) -> String {
             or_dash(Some(one.standbys.join(",")).filter(|names| !names.is_empty())),
             one.options.directory.clone(),
             or_dash(one.options.address.as_ref()),
+            or_dash(Some(one.proven_on.join(",")).filter(|names| !names.is_empty())),
         ]
     };
     let rows: Vec<_> = status.applications.iter().map(row).collect();
     let mut text = String::new();
     if !rows.is_empty() {
-        text = table(["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS"], &rows);
+        text = table(
+            ["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS", "HAS RUN ON"],
+            &rows,
+        );
     }
     for one in &status.applications {
         text.extend(trouble(one).map(|why| format!("{}: {why}\n", one.name)));
+        let ties: Vec<_> = one.ties().into_iter().map(String::as_str).collect();
+        if !ties.is_empty() {
+            let _ = writeln!(text, "{} moves together with {}", one.name, ties.join(", "));
+        }
+        text.extend(notes(one).map(|note| note + "\n"));
     }
     for node in &status.drained {
         let _ = writeln!(text, "{node} is drained; litefs-py app undrain {node} ends that");
     }
     text
+}
+
+/// What its guards want the user to know.
+pub fn notes(application: &ApplicationStatus) -> impl Iterator<Item = String> {
+    application.machines.iter().flat_map(move |(node, findings)| {
+        findings.notes.iter().map(move |note| format!("{}: on {node}, {note}", application.name))
+    })
 }
 
 /// What is wrong with an application, and what to do about it.

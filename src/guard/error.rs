@@ -30,12 +30,17 @@ pub enum GuardError {
     Unit { unit: String, why: String },
     #[error("--compose, --unit and --replicate need root")]
     NotRoot,
+    /// The options are wrong, whatever the machine.
+    #[error("{0}")]
+    Usage(String),
     /// The user has to change the command line or the application's files.
     #[error("{0}")]
     Input(String),
     /// The application cannot start on this machine now, but that may change.
     #[error("{0}")]
     Obstacle(String),
+    #[error("it lacks the image {0}; pull or build it")]
+    MissingImage(String),
     /// The node or the leader refuses this guard.
     #[error("{0}")]
     Refused(String),

@@ -1,12 +1,11 @@
 //! Finds the gaps in an application's protection: data that a failover would leave behind. All calls block.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
+use super::observation::{FileId, written_files};
 
 /// The first bytes of each database (<https://www.sqlite.org/fileformat.html>, 1.3).
 const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -18,27 +17,14 @@ pub fn is_database(path: &Path) -> bool {
         && head == *SQLITE_MAGIC
 }
 
-/// The files that a process has open for writing, each as its link in `/proc` and as the path that the process sees.
-pub fn written_files(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    links.filter_map(|link| {
-        let path = fs::read_link(link.path()).ok().filter(|path| path.is_absolute())?;
-        // The mode of the link tells how the file was opened (`proc_pid_fd(5)`).
-        let is_written = link.metadata().ok()?.permissions().mode() & 0o200 != 0;
-        is_written.then(|| (link.path(), path))
-    })
-}
-
 /// The databases that these processes have open for writing outside the mount, except those below `accepted`. It asks
 /// the mount nothing, because that may be stuck.
 pub fn databases_outside(pids: &[u32], mount: &Path, accepted: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let cached = |path: &Path| statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::NLINK).ok();
-    let device = |file: &Statx| (file.stx_dev_major, file.stx_dev_minor);
-    let Some(mount) = cached(mount) else { return BTreeSet::new() };
+    let Some(mount) = FileId::at(mount) else { return BTreeSet::new() };
     let is_outside = |(link, path): &(PathBuf, PathBuf)| {
         !accepted.iter().any(|directory| path.starts_with(directory))
             // SQLite removes a temporary database as soon as it has opened it.
-            && cached(link).is_some_and(|file| device(&file) != device(&mount) && file.stx_nlink > 0)
+            && FileId::at(link).is_some_and(|file| !file.is_on_device_of(mount))
             && is_database(link)
     };
     let written = pids.iter().flat_map(|pid| written_files(*pid));
@@ -47,6 +33,7 @@ pub fn databases_outside(pids: &[u32], mount: &Path, accepted: &[PathBuf]) -> BT
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::Write;
 
     use super::*;

@@ -1,5 +1,6 @@
 //! Checks whether the instance is ready for clients.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -19,6 +20,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
+use super::observation::{Port, list};
 use litefs_py_mesh::relay::Stream;
 use litefs_py_mesh::{http, unverified_tls};
 
@@ -33,15 +35,64 @@ pub struct Health {
     pub failures_max: u32,
 }
 
-/// What systemd or Docker says about an instance. Each text says why it is not up.
-#[derive(Debug, Clone)]
+/// An instance is steady when it has been fully working for this long without an interruption.
+pub const STEADY_TIME: Duration = Duration::from_secs(5);
+
+/// What systemd, Docker and the kernel say about an instance, from the best to the worst. Each text says why it is not up.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     Up,
+    /// They do not tell, but the instance may well be working.
+    Unknown(String),
+    /// It serves clients, but not all of it works as it was observed to.
+    Degraded(String),
     /// Somebody is restarting it, so it gets the time of a start.
     Restarting(String),
     Down(String),
-    /// They do not answer, but the instance may well be running.
-    Unknown(String),
+    /// Somebody has stopped it or a part of it, as a backup does. Other parts may fail because of that.
+    Stopped(String),
+}
+
+/// Why the condition of an instance is asked for.
+#[derive(Debug, Clone, Copy)]
+pub struct Inquiry {
+    pub stage: Stage,
+    /// The user's own check decides whether it is down.
+    pub is_probed: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    Starting,
+    /// It is ready, but not steady yet.
+    Proving,
+    Running,
+}
+
+impl Condition {
+    #[must_use]
+    pub fn or_worse(self, other: Self) -> Self {
+        self.max(other)
+    }
+
+    /// A server that lacks only some of its ports may have been given other settings on purpose.
+    pub fn of_ports(
+        name: &str,
+        expected: &BTreeSet<Port>,
+        listening: &BTreeSet<Port>,
+        inquiry: Inquiry,
+    ) -> Self {
+        let missing: Vec<_> =
+            expected.iter().filter(|port| !listening.iter().any(|it| it.replaces(port))).collect();
+        let why = format!("{name} does not listen on {}", list(&missing));
+        if missing.is_empty() {
+            Self::Up
+        } else if listening.is_empty() && !inquiry.is_probed {
+            Self::Down(why)
+        } else {
+            Self::Degraded(why)
+        }
+    }
 }
 
 /// A URL or a command may hold a secret anywhere, so no message shows any part of them.

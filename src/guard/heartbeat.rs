@@ -11,8 +11,10 @@ use super::clock::since_boot;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::node::Node;
+use super::settings::Settings;
 use litefs_py_base::applications::{
-    ApplicationError, ApplicationState, GuardAnswer, GuardReport, InstanceReport, TEXT_BYTES_MAX,
+    ApplicationError, ApplicationState, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
+    TEXT_BYTES_MAX,
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,13 +31,17 @@ pub struct Renewal {
 }
 
 pub struct Heartbeat {
-    node: Arc<dyn Node>,
+    pub node: Arc<dyn Node>,
     lease: Duration,
+    /// Somebody else fetches the images that this machine lacks.
+    fetches_images: bool,
     /// Each change is sent at once.
     pub report: watch::Sender<GuardReport>,
     pub renewal: watch::Sender<Option<Renewal>>,
     /// A port of the application that still answered after its instance was killed.
     pub survivor: watch::Sender<Option<SocketAddr>>,
+    /// What somebody has done to the instance, and what the guard has undone.
+    pub refusal: watch::Sender<Option<String>>,
     /// The application has changed in the log.
     changed: Notify,
 }
@@ -48,14 +54,16 @@ pub fn one_line(text: &str) -> String {
 }
 
 impl Heartbeat {
-    pub fn new(node: Arc<dyn Node>, lease: Duration, first: GuardReport) -> Self {
+    pub fn new(node: Arc<dyn Node>, settings: &Settings, first: GuardReport) -> Self {
         let (report, renewal) = (watch::Sender::new(first), watch::Sender::new(None));
         Self {
             node,
-            lease,
+            lease: settings.lease(),
+            fetches_images: settings.is_defined,
             report,
             renewal,
             survivor: watch::Sender::new(None),
+            refusal: watch::Sender::new(None),
             changed: Notify::new(),
         }
     }
@@ -65,19 +73,34 @@ impl Heartbeat {
     }
 
     /// While there is an obstacle, the guard stays out of the application's list of guards.
-    pub fn set_obstacle(&self, obstacle: Option<String>) {
-        let obstacle = obstacle.map(|why| one_line(&why));
+    pub fn set_obstacle(&self, error: Option<&GuardError>) {
+        let obstacle = error.map(|why| one_line(&why.to_string()));
+        self.note(|findings| {
+            findings.is_fetching =
+                self.fetches_images && matches!(error, Some(GuardError::MissingImage(_)));
+        });
         self.report.send_if_modified(|report| {
+            let was_leaving = std::mem::replace(&mut report.is_leaving, obstacle.is_some());
             if report.obstacle == obstacle {
-                return false;
+                return was_leaving != report.is_leaving;
             }
             if let Some(why) = &obstacle {
                 tracing::warn!("this machine is no standby: {why}");
             } else {
                 tracing::info!("this machine can run the application");
             }
-            (report.is_leaving, report.obstacle) = (obstacle.is_some(), obstacle);
+            report.obstacle = obstacle;
             true
+        });
+    }
+
+    /// Changes what the guard reports as its findings.
+    pub fn note(&self, change: impl FnOnce(&mut GuardFindings)) {
+        self.report.send_if_modified(|report| {
+            let findings = report.findings.get_or_insert_default();
+            let before = findings.clone();
+            change(findings);
+            *findings != before
         });
     }
 

@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::compose::RECORD_FILE;
+use super::compose::images;
+use super::definition::editable;
 use super::error::GuardError;
 use super::gaps::databases_outside;
 use super::health::first_in_use;
@@ -18,9 +20,20 @@ use super::heartbeat::{Heartbeat, one_line};
 use super::payload::Payload;
 use super::places::has_files;
 use super::settings::Settings;
+use super::systemd::software;
+use super::{needs, owners};
 use litefs_py_base::applications::{GAPS_MAX, InstanceReport};
 
 const INTERVAL: Duration = Duration::from_secs(10);
+
+/// A machine that is no standby looks again this soon.
+const INTERVAL_WITH_OBSTACLE: Duration = Duration::from_secs(3);
+
+/// A check that takes longer may be waiting for a share that is gone.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Docker's proxy keeps the ports of a container for some time after its end.
+const PORT_LINGER_TIME: Duration = Duration::from_secs(10);
 
 /// After a change of the instance, the next inspection comes this soon.
 const DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
@@ -28,8 +41,44 @@ const DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// An application may take this long to write its first file.
 const EMPTY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// A container that had to be stopped is reported for this long, so that an alert fires.
-const UNGUARDED_REPORT_TIME: Duration = Duration::from_mins(20);
+/// What the guard had to undo is reported for this long, so that an alert fires.
+const REFUSAL_REPORT_TIME: Duration = Duration::from_mins(20);
+
+fn all_needs(settings: &Settings, payload: &Payload) -> Vec<needs::Need> {
+    let mut all = payload.needs_of_files(settings);
+    needs::merge(&mut all, payload.observed.as_ref().map_or(&[], |observed| &observed.needs));
+    all
+}
+
+/// Fails if the application could not start here now, and repairs what it can. Returns the images of a project.
+pub async fn check_start(
+    settings: &Settings,
+    payload: &Payload,
+) -> Result<images::Images, GuardError> {
+    let found = match payload.project() {
+        Some(project) => project.images().await?,
+        None => images::Images::new(),
+    };
+    let mut all = all_needs(settings, payload);
+    all.retain(|need| !need.is_used_by_instance());
+    needs::check(all, payload.docker()).await?;
+    let Some(data) = settings.data_with_images().filter(|_| !found.is_empty()) else {
+        return Ok(found);
+    };
+    let checked = spawn_blocking(move || images::check_age(&found, &data).map(|()| found)).await;
+    checked.map_err(|error| GuardError::system("check the images")(error.into()))?
+}
+
+/// Describes a file of the user's project that has changed since the containers got their copy of it. Blocks.
+fn changed_copy(payload: &Payload) -> Option<String> {
+    let directories: Vec<_> = payload.project()?.directories().collect();
+    let [copy, own] = directories[..] else { return None };
+    let changed = editable::first_changed(&payload.observed.as_ref()?.frozen, own, copy)?;
+    Some(format!(
+        "{} has changed, but the containers read a copy; run litefs-py app update there, or replicate it",
+        own.join(changed).display()
+    ))
+}
 
 pub struct Inspector<'a> {
     settings: &'a Arc<Settings>,
@@ -40,8 +89,12 @@ pub struct Inspector<'a> {
     /// They stay until the instance ends, because many programs open their database only for a request.
     databases: BTreeSet<PathBuf>,
     has_seen_files: bool,
-    /// The services of the last unguarded containers, and when they were stopped.
-    unguarded: Option<(String, Instant)>,
+    /// What the guard has last had to undo, and when.
+    refusal: Option<(String, Instant)>,
+    /// When this machine last had an instance.
+    last_instance: Option<Instant>,
+    /// It has set its own files aside, and has made a container of each image.
+    is_prepared: bool,
 }
 
 impl<'a> Inspector<'a> {
@@ -50,40 +103,112 @@ impl<'a> Inspector<'a> {
         payload: &'a Arc<Payload>,
         heartbeat: &'a Heartbeat,
     ) -> Self {
-        let (ready, databases, unguarded) = Default::default();
-        Self { settings, payload, heartbeat, ready, databases, has_seen_files: false, unguarded }
+        Self {
+            settings,
+            payload,
+            heartbeat,
+            ready: None,
+            databases: BTreeSet::new(),
+            has_seen_files: false,
+            refusal: None,
+            last_instance: None,
+            is_prepared: false,
+        }
     }
 
     pub async fn run(mut self) -> Infallible {
         let mut reports = self.heartbeat.report.subscribe();
         loop {
             let instance = reports.borrow().instance.clone();
-            let obstacle = self.inspect_project().await.err();
-            self.heartbeat.set_obstacle(obstacle.map(|why| why.to_string()));
+            let obstacle = self.find_obstacle(&instance).await;
+            self.heartbeat.set_obstacle(obstacle.as_ref());
             let gaps = self.find_gaps(&instance).await;
             self.report(gaps);
             let changed = async { reports.wait_for(|now| now.instance != instance).await.is_ok() };
-            if timeout(INTERVAL, changed).await.is_ok() {
+            let interval = if obstacle.is_some() { INTERVAL_WITH_OBSTACLE } else { INTERVAL };
+            if timeout(interval, changed).await.is_ok() {
                 sleep(DELAY_AFTER_CHANGE).await;
             }
         }
     }
 
-    async fn inspect_project(&mut self) -> Result<(), GuardError> {
-        let Some(project) = self.payload.project() else { return Ok(()) };
-        let stopped = project.retire_unguarded(false).await?;
-        if !stopped.is_empty() {
-            self.unguarded = Some((stopped.join(", "), Instant::now()));
+    async fn find_obstacle(&mut self, instance: &InstanceReport) -> Option<GuardError> {
+        let heartbeat = self.heartbeat;
+        let mut inspection = pin!(self.inspect(instance));
+        if let Ok(outcome) = timeout(CHECK_TIMEOUT, &mut inspection).await {
+            return outcome.err();
         }
-        project.check(self.settings.data_of_own_images()).await.map(drop)
+        heartbeat.set_obstacle(Some(&GuardError::Obstacle(
+            "a disk or a share that it needs does not answer".into(),
+        )));
+        inspection.await.err()
+    }
+
+    /// Rule 124.
+    async fn inspect(&mut self, instance: &InstanceReport) -> Result<(), GuardError> {
+        let payload = self.payload;
+        let is_active = matches!(instance, InstanceReport::Running { .. });
+        if let Some(project) = payload.project() {
+            let stopped = project.retire_unguarded(false, payload.installation.is_some()).await?;
+            if !stopped.is_empty() {
+                let text = format!(
+                    "Compose has started {} without the guard, which has stopped that",
+                    stopped.join(", ")
+                );
+                let advice = if payload.installation.is_some() {
+                    ""
+                } else {
+                    "; see what it wrote to the local disk"
+                };
+                self.refusal = Some((text + advice, Instant::now()));
+            }
+        }
+        if !self.is_prepared {
+            payload.take_usual_paths().await?;
+            if let Some(project) = payload.project().filter(|_| payload.observed.is_some()) {
+                project.check_usable().await?;
+            }
+            self.is_prepared = true;
+        }
+        check_start(self.settings, payload).await?;
+        let (data, payload) = (self.settings.data(), Arc::clone(payload));
+        let compare = move || {
+            let (Some((own, last)), Some(observed)) = (payload.software(), &payload.observed)
+            else {
+                return Ok(None);
+            };
+            if is_active {
+                return payload.record_software().map(|()| None);
+            }
+            own.check_versions(&last, &data)?;
+            own.check_settings(&last, observed)
+        };
+        let note = spawn_blocking(compare)
+            .await
+            .map_err(|error| GuardError::system("compare the settings")(error.into()))??;
+        self.heartbeat
+            .note(|findings| findings.notes = note.iter().map(|it| one_line(it)).collect());
+        let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
+        let mut ports = all_needs(self.settings, self.payload);
+        ports.retain(|need| need.is_used_by_instance() && is_unused && !is_active);
+        let checked = needs::check(ports, None).await;
+        // An instance may have begun or ended meanwhile.
+        if is_active || self.heartbeat.report.borrow().instance != *instance {
+            self.last_instance = Some(Instant::now());
+            return Ok(());
+        }
+        checked
     }
 
     async fn find_gaps(&mut self, instance: &InstanceReport) -> Vec<String> {
         let mut gaps = Vec::new();
-        self.unguarded.take_if(|(_, stopped)| stopped.elapsed() > UNGUARDED_REPORT_TIME);
-        gaps.extend(self.unguarded.iter().map(|(services, _)| {
-            format!("Compose has started {services} without the guard, which has stopped that; see what it wrote to the local disk")
-        }));
+        if let Some(why) = self.heartbeat.refusal.send_replace(None) {
+            self.refusal = Some((format!("{why}, which the guard has undone"), Instant::now()));
+        }
+        self.refusal.take_if(|(_, at)| at.elapsed() > REFUSAL_REPORT_TIME);
+        gaps.extend(self.refusal.iter().map(|(why, _)| why.clone()));
+        let payload = Arc::clone(self.payload);
+        gaps.extend(spawn_blocking(move || changed_copy(&payload)).await.unwrap_or_default());
         let survivor = *self.heartbeat.survivor.borrow();
         if let Some(port) = first_in_use(survivor.as_slice()).await {
             gaps.push(format!(
@@ -104,8 +229,12 @@ impl<'a> Inspector<'a> {
         let (settings, payload) = (Arc::clone(self.settings), Arc::clone(self.payload));
         let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
         let look = move || {
-            let is_empty =
-                is_due && !has_files(&settings.data(), &[settings.data().join(RECORD_FILE)]);
+            let records = [images::RECORD_FILE, owners::RECORD_FILE, software::RECORD_FILE]
+                .map(|it| settings.data().join(it));
+            // The plan has said so if an observed application has nothing to replicate.
+            let has_no_data =
+                payload.observed.is_some() && payload.places.is_empty() && !payload.is_plain();
+            let is_empty = is_due && !has_no_data && !has_files(&settings.data(), &records);
             (databases_outside(&payload.processes(), &settings.mount, &payload.accepted), is_empty)
         };
         let (databases, is_empty) = spawn_blocking(look).await.unwrap_or_default();

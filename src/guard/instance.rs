@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
-use super::definition::Adoption;
+use super::definition::transfer;
 use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_descendants, kill_marked};
 use super::settings::Settings;
@@ -79,7 +79,7 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
         return Err(io::Error::other("the node's mount is gone"));
     }
     if settings.is_defined {
-        Adoption::finish(&settings.data())?;
+        transfer::finish(&settings.data())?;
     }
     payload.prepare(&settings.data())
 }

@@ -1,12 +1,14 @@
 //! The guard, `litefs-py run`: it runs an application on this machine for as long as the cluster grants that.
 //!
 //! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
-//! checks its [`health`] and holds the floating [`address`]. The instance runs below a [`watchdog`], a second process
-//! that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever the
-//! instance runs.
+//! and holds the floating [`address`], while a [`monitor`] checks its [`health`]. The instance runs below a [`watchdog`], a
+//! second process that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever
+//! the instance runs.
 //!
 //! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
-//! data. The [`inspector`] reports what a failover would lose. A [`definition`] describes an application for all machines.
+//! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. The [`inspector`] reports
+//! which [`needs`] the machine does not meet, and what a failover would lose. A [`definition`] describes an application for
+//! all machines, with its [`options`] and an [`observation`] of how it ran.
 //!
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
 //! the guard does (one-instance).
@@ -14,10 +16,9 @@
 //! It reaches its node through the trait [`Node`], which `cli` implements.
 
 mod address;
-mod binds;
 mod cgroup;
 mod clock;
-mod compose;
+pub mod compose;
 pub mod definition;
 mod error;
 mod forwarder;
@@ -26,10 +27,16 @@ mod health;
 mod heartbeat;
 mod inspector;
 mod instance;
+mod monitor;
+mod needs;
 mod node;
+mod observation;
+mod options;
+mod owners;
 mod payload;
 mod places;
 mod processes;
+mod proof;
 mod restarts;
 mod run;
 mod settings;
@@ -37,17 +44,22 @@ mod signals;
 mod supervisor;
 mod systemd;
 pub mod tool;
+mod tree;
+mod usual_paths;
 mod watchdog;
 
-pub use address::AddressSpec;
-pub use compose::Model;
 pub use error::GuardError;
-pub use health::{Health, HealthUrl, Probe};
+pub use health::STEADY_TIME;
 pub use instance::{clean_up, is_mounted};
+pub use needs::Need;
 pub use node::Node;
+pub use observation::{Observed, list};
+pub use options::{Arity, OptionTexts, Options};
 pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};
 pub use run::{check_address, run};
-pub use settings::{Settings, Workload};
+pub use settings::{Installed, Settings, Workload};
 pub use systemd::{Unit, Units, is_permitted, systemctl};
+pub use tree::{Extent, remove_all};
+pub use usual_paths::ASIDE_SUFFIX;
 pub use watchdog::run as run_watchdog;

@@ -14,6 +14,12 @@ pub trait Node: Send + Sync {
     /// The status, as soon as its index is above `after`, or after some seconds without a change.
     fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>>;
 
+    /// The present status of another application. Returns `None` if there is none of this name.
+    fn other<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>>;
+
     /// Connects to the instance of this epoch, on another machine. `port` is a position among its ports.
     fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>>;
 }

@@ -11,14 +11,19 @@ use rustix::fs::{Access, access};
 use rustix::process::{geteuid, getppid};
 use serde::{Deserialize, Serialize};
 
-use super::binds;
-use super::compose::{Layout, Model, Project};
+use super::compose::habits::update_unit;
+use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::error::GuardError;
-use super::health::Condition;
+use super::health::{Condition, Inquiry};
+use super::needs::Need;
+use super::observation::Observed;
+use super::owners;
 use super::places::{Place, outermost};
 use super::processes::descendants;
 use super::settings::{Settings, Workload};
+use super::systemd::software::Software;
 use super::systemd::{Units, create_tmpfiles, derive_places};
+use super::usual_paths::{self, UsualPaths};
 use litefs_py_base::applications::{GUARDS_DIRECTORY, LOG_UNITS_FILE};
 use litefs_py_base::durable;
 
@@ -38,6 +43,14 @@ pub struct Payload {
     pub places: Vec<Place>,
     /// The paths, as the application sees them, that the user has left on each machine.
     pub accepted: Vec<PathBuf>,
+    #[serde(default)]
+    pub observed: Option<Observed>,
+    /// The installation that has the usual paths of an observed application.
+    #[serde(default)]
+    pub installation: Option<PathBuf>,
+    /// The application's directory.
+    #[serde(default)]
+    data: PathBuf,
     /// How a Compose project was read.
     #[serde(skip)]
     pub plan: Option<Box<(Model, Layout)>>,
@@ -48,7 +61,7 @@ pub fn guard_directory(application: &str) -> PathBuf {
 }
 
 /// Looks for a program as `execvp(3)` does.
-fn is_installed(program: &OsStr) -> bool {
+pub fn is_installed(program: &OsStr) -> bool {
     let is_executable = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
     if program.as_encoded_bytes().contains(&b'/') {
         return is_executable(program.as_ref());
@@ -78,18 +91,42 @@ fn own_service() -> Option<String> {
 
 impl Payload {
     pub fn of_command(command: Vec<OsString>) -> Self {
-        Self { kind: Kind::Command(command), places: Vec::new(), accepted: Vec::new(), plan: None }
+        Self {
+            kind: Kind::Command(command),
+            places: Vec::new(),
+            accepted: Vec::new(),
+            observed: None,
+            installation: None,
+            data: PathBuf::new(),
+            plan: None,
+        }
+    }
+
+    fn new(kind: Kind, places: Vec<Place>, settings: &Settings) -> Self {
+        let installed = settings
+            .installation
+            .as_ref()
+            .filter(|_| settings.observed.is_some() && !settings.shares_machine);
+        Self {
+            kind,
+            places,
+            accepted: settings.choices.local.clone(),
+            observed: settings.observed.clone(),
+            installation: installed.map(|it| it.directory.clone()),
+            data: settings.data(),
+            plan: None,
+        }
     }
 
     /// Fails if the instance could not start on this machine. It changes nothing.
     pub async fn resolve(settings: &Settings) -> Result<Self, GuardError> {
-        let (choices, mut accepted) = (&settings.choices, settings.choices.local.clone());
+        let choices = &settings.choices;
         let has_binds = !choices.replicate.is_empty() || choices.whole.is_some();
         let is_plain = matches!(settings.workload, Workload::Command(_)) && !has_binds;
         if !is_plain && !geteuid().is_root() {
             return Err(GuardError::NotRoot);
         }
-        let mut places: Vec<_> = choices.replicate.iter().map(|it| Place::of_host(it)).collect();
+        let mut places: Vec<_> = choices.replicate.iter().map(|it| choices.place_of(it)).collect();
         let kind = match &settings.workload {
             Workload::Command(command) => {
                 check_command(command).map(|()| Kind::Command(command.clone()))?
@@ -98,15 +135,21 @@ impl Payload {
                 units.all().try_for_each(|unit| unit.check(settings.is_defined))?;
                 if *is_derived {
                     places.extend(derive_places(units, choices, &settings.mount)?);
+                    if places.is_empty() && settings.observed.is_none() {
+                        let why = "it does not say where it keeps its data; name that directory with --replicate";
+                        return Err(units.main.failure(why.to_owned()));
+                    }
                 }
                 Kind::Units(units.clone())
             }
-            Workload::Compose { files, original_file } => {
+            Workload::Compose { invocation, original_file } => {
                 let (project, model, layout) =
-                    Project::resolve(settings, files, original_file.as_deref()).await?;
-                accepted.extend(layout.local_targets.iter().cloned());
-                let (kind, places) = (Kind::Compose(Box::new(project)), layout.places());
-                return Ok(Self { kind, places, accepted, plan: Some(Box::new((model, layout))) });
+                    Project::resolve(settings, invocation, original_file.as_deref()).await?;
+                let mut payload =
+                    Self::new(Kind::Compose(Box::new(project)), layout.places(), settings);
+                payload.accepted.extend(layout.local_targets.iter().cloned());
+                payload.plan = Some(Box::new((model, layout)));
+                return Ok(payload);
             }
         };
         let mut places = outermost(places);
@@ -116,7 +159,7 @@ impl Payload {
         }
         let originals: Vec<_> = places.iter().filter_map(|one| one.original.as_deref()).collect();
         choices.check(&originals, &settings.mount)?;
-        Ok(Self { kind, places, accepted, plan: None })
+        Ok(Self::new(kind, places, settings))
     }
 
     /// Whether it is only processes below the guard, so that there is nothing to install or to clean up.
@@ -132,6 +175,44 @@ impl Payload {
         if let Kind::Units(units) = &self.kind { Some(units) } else { None }
     }
 
+    pub fn docker(&self) -> Option<&Docker> {
+        self.project().map(|project| &project.docker)
+    }
+
+    /// What a project's own files need of each machine.
+    pub fn needs_of_files(&self, settings: &Settings) -> Vec<Need> {
+        let Some((project, (model, layout))) = self.project().zip(self.plan.as_deref()) else {
+            return Vec::new();
+        };
+        needs_of(
+            model,
+            layout,
+            &project.directories().collect::<Vec<_>>(),
+            settings.address.map(|it| it.ip),
+        )
+    }
+
+    /// The observation, if the owners of the application's files follow their names.
+    pub fn with_owners(&self) -> Option<&Observed> {
+        self.observed.as_ref().filter(|it| !it.users.is_empty() && !self.places.is_empty())
+    }
+
+    /// The packages and the settings of a service on this machine, and those that ran last. Blocks.
+    pub fn software(&self) -> Option<(Software, Software)> {
+        let observed =
+            self.observed.as_ref().filter(|_| self.units().is_some() && !self.places.is_empty())?;
+        let replicated = self.places.iter().filter_map(|place| place.original.clone());
+        let ignored: Vec<_> = replicated.chain(self.accepted.iter().cloned()).collect();
+        Some((Software::of_machine(observed, &ignored), Software::recorded(&self.data)))
+    }
+
+    /// Rule 125: call this before each start of a service. It fails if its package is too old for the data. Blocks.
+    pub fn record_software(&self) -> Result<(), GuardError> {
+        let Some((own, last)) = self.software() else { return Ok(()) };
+        own.check_versions(&last, &self.data)?;
+        own.record(&self.data).map_err(GuardError::system("record the versions of the packages"))
+    }
+
     /// The payload that a guard has installed on this machine since the last boot. Blocks.
     pub fn installed(application: &str) -> io::Result<Option<Self>> {
         match fs::read(guard_directory(application).join(PAYLOAD_FILE)) {
@@ -144,7 +225,9 @@ impl Payload {
     /// Keeps the application from starting without the grant, and tells the node where its log is. Blocks.
     pub fn install(&self, settings: &Settings) -> io::Result<()> {
         let units = self.units().into_iter().flat_map(Units::all).map(|unit| unit.0.clone());
-        let log_units: Vec<_> = own_service().into_iter().chain(units).collect();
+        let updates =
+            self.project().and(self.installation.as_ref()).map(|_| update_unit(&settings.name));
+        let log_units: Vec<_> = own_service().into_iter().chain(units).chain(updates).collect();
         if !geteuid().is_root() || (self.is_plain() && log_units.is_empty()) {
             return Ok(());
         }
@@ -157,6 +240,28 @@ impl Payload {
             Kind::Units(units) => units.install(&settings.name, settings.is_defined),
             Kind::Compose(project) => project.install(),
         }
+    }
+
+    /// Rule 123: sets this machine's own files aside. Nothing may be running on them.
+    pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
+        let Some(installation) = self.installation.clone() else { return Ok(()) };
+        let mut places: Vec<_> =
+            self.places.iter().filter(|place| place.has_usual_path()).cloned().collect();
+        if let Some(project) = self.project() {
+            for place in &mut places {
+                project.create_volume(place).await?;
+            }
+        }
+        let has_packages = self.units().is_some();
+        let take = move || {
+            if has_packages {
+                Units::install_dpkg_hook()?;
+            }
+            UsualPaths::of(&installation)?.take(&places)
+        };
+        let taken =
+            tokio::task::spawn_blocking(take).await.unwrap_or_else(|error| Err(error.into()));
+        taken.map_err(GuardError::system("set this machine's own files aside"))
     }
 
     /// Creates the application's directory if it is missing. Blocks.
@@ -172,19 +277,34 @@ impl Payload {
         self.create_directory(data)?;
         let inner = self.plan.iter().flat_map(|plan| &plan.1.moved).map(|one| &one.place);
         self.places.iter().chain(inner).try_for_each(|place| place.create(data))?;
-        for place in self.bound() {
-            let guarded = self.units().zip(place.original.as_deref());
-            let directory = data.join(&place.directory);
-            guarded.iter().try_for_each(|(units, path)| units.give(&directory, path))?;
-            binds::bind(place, data)?;
-            if let Some((_, path)) = guarded {
-                create_tmpfiles(path);
+        // The files of a definition of version 0.3 have no record, even at its first start after an update.
+        let has_record = self.with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
+        if let Some(units) = self.units().filter(|_| !has_record) {
+            for (place, path) in
+                self.places.iter().filter_map(|place| Some((place, place.original.as_ref()?)))
+            {
+                units.give(&data.join(&place.directory), path)?;
             }
+        }
+        self.with_owners().iter().try_for_each(|observed| owners::adopt(data, observed, &[]))?;
+        match &self.installation {
+            Some(installation) => UsualPaths::of(installation)?.bind(data)?,
+            None => self.bound().iter().try_for_each(|place| usual_paths::bind(place, data))?,
+        }
+        match &self.kind {
+            Kind::Command(_) => {}
+            Kind::Units(_) => self
+                .places
+                .iter()
+                .filter_map(|place| place.original.as_deref())
+                .for_each(create_tmpfiles),
+            // The project's whole directory may be among the places.
+            Kind::Compose(project) => project.link_override(),
         }
         Ok(())
     }
 
-    /// Docker mounts the places of a project itself.
+    /// The places that are bound for an application that was not observed. Docker mounts those of a project itself.
     fn bound(&self) -> &[Place] {
         if self.project().is_some() { &[] } else { &self.places }
     }
@@ -198,9 +318,16 @@ impl Payload {
         }
     }
 
-    /// Shows the machine's own directories again. No process of the instance may be left. Blocks.
+    /// Takes the data away from the usual paths. No process of the instance may be left. Blocks.
     pub fn unbind(&self) {
-        self.bound().iter().for_each(binds::unbind);
+        match &self.installation {
+            Some(installation) => {
+                if let Err(error) = UsualPaths::of(installation).and_then(|paths| paths.unbind()) {
+                    tracing::warn!("{error}");
+                }
+            }
+            None => self.bound().iter().for_each(usual_paths::unbind),
+        }
     }
 
     /// Blocks.
@@ -224,16 +351,19 @@ impl Payload {
         settings.stop_timeout.max(self.project().map_or(Duration::ZERO, |it| it.stop_timeout))
     }
 
-    /// What systemd or Docker says about the instance.
-    pub async fn condition(&self, is_starting: bool, is_probed: bool) -> Condition {
+    /// What systemd, Docker and the kernel say about the instance.
+    pub async fn condition(&self, inquiry: Inquiry) -> Condition {
         match &self.kind {
             Kind::Command(_) => Condition::Up,
-            Kind::Compose(project) => project.condition(is_starting, is_probed).await,
+            Kind::Compose(project) => project.condition(self.observed.as_ref(), inquiry).await,
             Kind::Units(units) => {
-                let units = units.clone();
-                let state = tokio::task::spawn_blocking(move || units.main_state()).await;
-                let state = state.unwrap_or_else(|error| Err(error.into()));
-                state.map_or_else(|error| Condition::Unknown(error.to_string()), |it| it.condition)
+                let (units, observed) = (units.clone(), self.observed.clone());
+                let asked = tokio::task::spawn_blocking(move || {
+                    units.condition(observed.as_ref(), inquiry)
+                })
+                .await;
+                let condition = asked.unwrap_or_else(|error| Err(error.into()));
+                condition.unwrap_or_else(|error| Condition::Unknown(error.to_string()))
             }
         }
     }

@@ -1,5 +1,6 @@
 //! The directories of an application that move to the mount, and the user's choices about them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -8,6 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::error::GuardError;
+use super::gaps::is_database;
 
 /// The places of the machine's own paths are below this directory.
 pub const HOST_DIRECTORY: &str = "host";
@@ -40,13 +42,28 @@ pub struct Place {
     pub directory: PathBuf,
     /// Where this machine has it without litefs-py, if anywhere.
     pub original: Option<PathBuf>,
+    /// It is a single file instead.
+    #[serde(default)]
+    pub is_file: bool,
+    /// The name of the Docker volume whose own directory `original` is.
+    #[serde(default)]
+    pub volume: Option<String>,
 }
 
 impl Place {
+    pub fn new(label: String, directory: PathBuf) -> Self {
+        Self { label, directory, original: None, is_file: false, volume: None }
+    }
+
+    /// Whether users know where it is. Nobody knows that of an anonymous volume.
+    pub fn has_usual_path(&self) -> bool {
+        !self.directory.starts_with("anonymous")
+    }
+
     /// The place of an absolute path of the machine.
     pub fn of_host(path: &Path) -> Self {
         let directory = Path::new(HOST_DIRECTORY).join(path.strip_prefix("/").unwrap_or(path));
-        Self { label: path.display().to_string(), directory, original: Some(path.to_owned()) }
+        Self { original: Some(path.to_owned()), ..Self::new(path.display().to_string(), directory) }
     }
 
     /// Fails if the application would start without the files that it has on this machine.
@@ -69,7 +86,12 @@ impl Place {
     pub fn create(&self, data: &Path) -> io::Result<()> {
         let path = data.join(&self.directory);
         if !path.exists() {
-            fs::create_dir_all(&path)?;
+            if self.is_file {
+                path.parent().iter().try_for_each(fs::create_dir_all)?;
+                fs::write(&path, "")?;
+            } else {
+                fs::create_dir_all(&path)?;
+            }
             if let Some(original) = self.original.as_ref().and_then(|path| path.metadata().ok()) {
                 chown(&path, Some(original.uid()), Some(original.gid()))?;
                 fs::set_permissions(&path, original.permissions())?;
@@ -103,6 +125,11 @@ pub fn has_files(directory: &Path, ignored: &[PathBuf]) -> bool {
     }
 }
 
+/// Whether it is a directory of the system, or above one.
+pub fn is_of_the_system(path: &Path) -> bool {
+    OF_THE_SYSTEM.iter().any(|system| Path::new(system).starts_with(path))
+}
+
 pub fn belongs_to_the_machine(path: &Path) -> bool {
     OF_THE_MACHINE.iter().any(|directory| path.starts_with(directory))
 }
@@ -127,9 +154,16 @@ pub struct Choices {
     pub local: Vec<PathBuf>,
     /// The value of `--data-at`.
     pub whole: Option<PathBuf>,
+    /// The paths that are known to be single files, even on a machine that lacks them.
+    pub files: BTreeSet<PathBuf>,
 }
 
 impl Choices {
+    /// The place of an absolute path of the machine.
+    pub fn place_of(&self, path: &Path) -> Place {
+        Place { is_file: self.files.contains(path) || path.is_file(), ..Place::of_host(path) }
+    }
+
     pub fn is_local(&self, path: &Path) -> bool {
         self.local.iter().any(|local| path.starts_with(local))
     }
@@ -141,15 +175,17 @@ impl Choices {
     /// Fails if these directories of the machine cannot be replicated.
     pub fn check(&self, replicated: &[&Path], mount: &Path) -> Result<(), GuardError> {
         for path in replicated {
-            let is_system = OF_THE_SYSTEM.iter().any(|system| Path::new(system).starts_with(path));
+            let is_system_file = path.is_file() && path.parent() == Some(Path::new("/etc"));
             let why = if let Some(local) = self.local.iter().find(|one| one.starts_with(path)) {
                 format!("it contains {}, which is --local; move that elsewhere", local.display())
             } else if path.starts_with(mount) || mount.starts_with(path) {
                 format!("it overlaps with the mount, {}", mount.display())
-            } else if is_system {
+            } else if is_of_the_system(path) || is_system_file {
                 "it belongs to the system; name the application's own directory".to_owned()
-            } else if path.metadata().is_ok_and(|found| !found.is_dir()) {
-                "it is not a directory; put the file into one".to_owned()
+            } else if path.metadata().is_ok_and(|found| !found.is_dir() && !found.is_file()) {
+                "it is neither a directory nor a file".to_owned()
+            } else if is_database(path) {
+                "it is a database, whose WAL would stay behind; name its directory".to_owned()
             } else {
                 continue;
             };

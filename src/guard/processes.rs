@@ -63,6 +63,18 @@ pub fn descendants() -> Vec<u32> {
     with_descendants(&parents(), vec![me]).into_iter().skip(1).map(i32::cast_unsigned).collect()
 }
 
+/// Each of these processes with its descendants.
+pub fn families(ancestors: &[u32]) -> Vec<Vec<u32>> {
+    let parents = parents();
+    let family = |pid: &u32| {
+        with_descendants(&parents, vec![pid.cast_signed()])
+            .into_iter()
+            .map(i32::cast_unsigned)
+            .collect()
+    };
+    ancestors.iter().map(family).collect()
+}
+
 /// Sends SIGTERM to all processes of the instance, as systemd does by default (`systemd.kill(5)`).
 pub fn terminate_descendants() {
     for pid in descendants().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {

@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::address::FloatingAddress;
-use super::definition::Adoption;
+use super::definition::check_complete;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
 use super::health::first_in_use;
@@ -23,10 +23,11 @@ use super::inspector::Inspector;
 use super::instance;
 use super::node::Node;
 use super::payload::Payload;
+use super::proof;
 use super::settings::Settings;
 use super::signals::{Meaning, Signals};
 use super::supervisor::Supervisor;
-use litefs_py_base::applications::{GuardReport, InstanceReport};
+use litefs_py_base::applications::{GuardFindings, GuardReport, InstanceReport};
 
 /// How long a guard that exits waits for the leader to hear of it. Otherwise its grant expires.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,7 +57,10 @@ pub async fn run(
     on_start: impl FnOnce(),
 ) -> Result<(), GuardError> {
     let resolved = match resolve(&settings, &*node).await {
-        Err(error) if !settings.is_defined && !matches!(error, GuardError::Obstacle(_)) => {
+        Err(error)
+            if !settings.is_defined
+                && !matches!(error, GuardError::Obstacle(_) | GuardError::MissingImage(_)) =>
+        {
             return Err(error);
         }
         resolved => resolved,
@@ -89,9 +93,14 @@ pub async fn run(
         is_cut_off: false,
         obstacle: None,
         gaps: Vec::new(),
+        findings: Some(GuardFindings {
+            is_proven: proof::exists(&settings),
+            with: settings.ties(),
+            ..GuardFindings::default()
+        }),
     };
     let guard = Guard {
-        heartbeat: Heartbeat::new(Arc::clone(&node), settings.lease(), first),
+        heartbeat: Heartbeat::new(Arc::clone(&node), &settings, first),
         forwarder: Forwarder::new(
             Arc::clone(&node),
             settings.to.clone(),
@@ -103,7 +112,9 @@ pub async fn run(
         open_files,
         settings: Arc::new(settings),
     };
-    guard.heartbeat.set_obstacle(resolved.as_ref().err().map(ToString::to_string));
+    if let Err(error) = &resolved {
+        guard.heartbeat.set_obstacle(Some(error));
+    }
     for (port, listener) in listeners.into_iter().enumerate() {
         tokio::spawn(Arc::clone(&guard.forwarder).serve(listener, port));
     }
@@ -137,7 +148,7 @@ async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardE
         return Err(GuardError::Input(why.to_owned()));
     }
     if !payload.places.is_empty() {
-        Adoption::check_complete(&settings.data())?;
+        check_complete(&settings.data())?;
     }
     payload.places.iter().try_for_each(|place| place.check_copied(&settings.data()))?;
     Ok(payload)
@@ -251,7 +262,7 @@ impl Guard {
             timeout(RESOLVE_RETRY_DELAY, stopped).await.err()?;
             match resolve(&self.settings, node).await {
                 Ok(payload) => return Some(payload),
-                Err(error) => self.heartbeat.set_obstacle(Some(error.to_string())),
+                Err(error) => self.heartbeat.set_obstacle(Some(&error)),
             }
         }
     }
@@ -275,10 +286,8 @@ impl Guard {
         }
         let Some(payload) = payload.map(Arc::new) else { return Ok(()) };
         self.install(&payload).await?;
-        self.heartbeat.report.send_modify(|report| {
-            report.port = payload.port(&self.settings);
-            report.is_leaving = report.obstacle.is_some();
-        });
+        // It becomes a standby when the inspector has found no obstacle.
+        self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
         on_start();
         let last_epoch = tokio::select! {
             last_epoch = self.serve_grants(&payload, registered.answer.index) => last_epoch,
@@ -310,7 +319,7 @@ impl Guard {
             }
         }
         if let Some(project) = payload.project()
-            && let Err(error) = project.retire_unguarded(true).await
+            && let Err(error) = project.retire_unguarded(true, payload.installation.is_some()).await
         {
             tracing::warn!("cannot stop the project's earlier containers: {error}");
         }

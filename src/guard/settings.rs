@@ -1,14 +1,19 @@
 //! What a guard is told to run, and how.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::address::AddressSpec;
+use super::compose::{Invocation, images};
+use super::error::GuardError;
 use super::health::Health;
+use super::observation::Observed;
 use super::places::Choices;
 use super::systemd::Units;
+use super::tree::remove_all;
 use litefs_py_base::applications::ApplicationOptions;
 
 #[derive(Debug, Clone)]
@@ -21,10 +26,18 @@ pub enum Workload {
         is_derived: bool,
     },
     Compose {
-        files: Vec<PathBuf>,
-        /// The user's own file, if `files` are a copy of the project.
+        invocation: Invocation,
+        /// The user's own file, if the files of `invocation` are a copy of the project.
         original_file: Option<PathBuf>,
     },
+}
+
+/// Where the machine has a definition.
+#[derive(Debug, Clone)]
+pub struct Installed {
+    pub directory: PathBuf,
+    /// The node's configuration file.
+    pub config: PathBuf,
 }
 
 #[derive(Debug, Clone)]
@@ -40,6 +53,12 @@ pub struct Settings {
     pub choices: Choices,
     /// The application has a definition, so nobody starts this guard by hand and reads its errors.
     pub is_defined: bool,
+    /// What `app add` has seen of it. A definition of version 0.3 has nothing.
+    pub observed: Option<Observed>,
+    /// It is set for the guard of a definition.
+    pub installation: Option<Installed>,
+    /// The applications after which it starts, on the same machine.
+    pub with: Vec<String>,
     /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.
     pub shares_machine: bool,
     /// Each of these leads to the address at the same position of `to`.
@@ -57,9 +76,23 @@ impl Settings {
         self.mount.join(&self.options.directory)
     }
 
-    /// The application's directory, if each machine chooses its own images. A definition pins them.
-    pub(super) fn data_of_own_images(&self) -> Option<PathBuf> {
-        (!self.is_defined).then(|| self.data())
+    /// The application's directory, if the images that have run are recorded there. Version 0.3 did not do that for a
+    /// definition, so those of such a definition may be older than the record.
+    pub(super) fn data_with_images(&self) -> Option<PathBuf> {
+        (!self.is_defined || self.observed.is_some()).then(|| self.data())
+    }
+
+    /// Lets older images than the last ones run. The application has to be stopped.
+    pub fn forget_images(&self) -> Result<(), GuardError> {
+        let path = self.data().join(images::RECORD_FILE);
+        let is_project = matches!(self.workload, Workload::Compose { .. });
+        let removed = if is_project { remove_all(&path) } else { Ok(()) };
+        removed.map_err(|source| GuardError::File { what: "remove", path, source })
+    }
+
+    /// The applications that have to run on the same machine.
+    pub fn ties(&self) -> BTreeSet<String> {
+        self.with.iter().chain(self.observed.iter().flat_map(|it| &it.ties)).cloned().collect()
     }
 
     pub fn lease(&self) -> Duration {

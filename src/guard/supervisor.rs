@@ -11,23 +11,23 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
-use super::compose::Project;
+use super::compose::{habits, images};
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::health::{Check, Condition, Probe, first_in_use};
+use super::health::first_in_use;
 use super::heartbeat::{Heartbeat, Renewal};
+use super::inspector::check_start;
 use super::instance::{self, Instance};
+use super::monitor::Monitor;
 use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
-use litefs_py_base::applications::InstanceReport;
+use litefs_py_base::applications::{ApplicationState, GuardReport, InstanceReport};
 
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// During the start, the health is checked at an interval that grows between these two.
-const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const PARTNER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Before a planned stop, requests that are under way get this long to finish.
 const DRAIN_TIME: Duration = Duration::from_millis(100);
@@ -42,6 +42,14 @@ enum End {
     /// The grant is gone, or may be, so the instance is killed.
     Lost,
     Failed(String),
+}
+
+/// What has become of an instance while its grant lasted.
+enum Outcome {
+    Exited,
+    Unhealthy(String),
+    /// Somebody has replaced its containers, so it is started again.
+    Replaced(String),
 }
 
 pub struct Supervisor<'a> {
@@ -118,6 +126,7 @@ impl Supervisor<'_> {
             return Err(End::Failed(obstacle.unwrap_or_default()));
         }
         self.set_ready(false);
+        self.while_granted(None, self.until_partners_run()).await?;
         // Otherwise the clients would be sent to whatever listens there.
         let in_use = first_in_use(&self.settings.to).await;
         in_use.map_or(Ok(()), |to| Err(End::Failed(GuardError::TargetInUse(to).to_string())))
@@ -125,16 +134,13 @@ impl Supervisor<'_> {
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready.
     async fn run_instance(&self) -> Result<(String, Option<Duration>), End> {
+        let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
+        let images = checked.map_err(|error| End::Failed(error.to_string()))?;
         let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));
-        let mut images = None;
-        if let Some(project) = self.payload.project() {
-            let checked = self.while_granted(None, project.check(settings.data_of_own_images()));
-            images = Some(checked.await?.map_err(|error| End::Failed(error.to_string()))?);
-        }
         let making = spawn_blocking(move || {
             instance::make_directory(&settings, &payload)?;
-            let record = images.zip(settings.data_of_own_images());
-            record.iter().try_for_each(|(images, data)| Project::record(images, data))
+            let data = settings.data_with_images().filter(|_| !images.is_empty());
+            data.iter().try_for_each(|data| images::record(&images, data))
         });
         let made = self.while_granted(None, making).await?;
         let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
@@ -152,20 +158,37 @@ impl Supervisor<'_> {
         let mut ready_since = None;
         let watched = async {
             let mut signals = self.signals.subscribe();
-            let mut unhealthy = pin!(self.watch_health(&mut ready_since));
+            let monitor = Monitor {
+                settings: &self.settings,
+                payload: &self.payload,
+                heartbeat: self.heartbeat,
+                epoch: self.epoch,
+            };
+            let mut unhealthy = pin!(monitor.run(|is_ready| {
+                self.set_ready(is_ready);
+                ready_since = ready_since.or(is_ready.then(Instant::now));
+            }));
+            let mut replaced = pin!(self.watch_project());
             loop {
                 tokio::select! {
-                    () = instance.exited() => return None,
-                    why = &mut unhealthy => return Some(why),
+                    () = instance.exited() => return Outcome::Exited,
+                    why = &mut unhealthy => return Outcome::Unhealthy(why),
+                    why = &mut replaced => return Outcome::Replaced(why),
                     signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
                 }
             }
         };
-        let end = match self.while_granted(Some(&instance), watched).await {
-            Ok(None) => {
-                return Ok((instance.outcome().await, ready_since.map(|at: Instant| at.elapsed())));
+        let outcome = self.while_granted(Some(&instance), Box::pin(watched)).await;
+        self.heartbeat.note(|findings| (findings.steady_epoch, findings.trouble) = (None, None));
+        let ready_for = ready_since.map(|at: Instant| at.elapsed());
+        let end = match outcome {
+            Ok(Outcome::Exited) => return Ok((instance.outcome().await, ready_for)),
+            Ok(Outcome::Replaced(why)) => {
+                self.heartbeat.refusal.send_replace(Some(why.clone()));
+                self.stop(&instance).await;
+                return Ok((why, ready_for));
             }
-            Ok(Some(why)) => End::Failed(why),
+            Ok(Outcome::Unhealthy(why)) => End::Failed(why),
             Err(end) => end,
         };
         if !matches!(end, End::Lost) {
@@ -174,68 +197,48 @@ impl Supervisor<'_> {
         Err(end)
     }
 
-    /// Asks systemd or Docker about the instance, and then runs the health check.
-    async fn check_health(&self, is_starting: bool) -> Condition {
-        let Settings { health, to, options, .. } = &*self.settings;
-        let is_probed = !matches!(health.probe, Probe::Port);
-        match self.payload.condition(is_starting, is_probed).await {
-            Condition::Up => {}
-            Condition::Unknown(_) if !is_starting => {}
-            other => return other,
-        }
-        let environment = &instance::environment(&self.settings, self.epoch);
-        let check = Check { health, to, proxy_protocol: options.proxy_protocol, environment };
-        check
-            .run()
-            .await
-            .map_or_else(|error| Condition::Down(error.to_string()), |()| Condition::Up)
+    /// Returns only if somebody has replaced the containers by ones that must not stay, with the reason.
+    async fn watch_project(&self) -> String {
+        let Some(project) = self.payload.project().filter(|_| self.payload.installation.is_some())
+        else {
+            return std::future::pending().await;
+        };
+        let restart_readers = async {
+            if let Err(error) = project.restart_readers(&self.payload.places).await {
+                tracing::warn!("{error}");
+            }
+        };
+        let watch = async {
+            // Until then, the containers of an earlier instance may be left.
+            let is_ready = |report: &GuardReport| {
+                report.instance == InstanceReport::Running { epoch: self.epoch, is_ready: true }
+            };
+            let _ = self.heartbeat.report.subscribe().wait_for(is_ready).await;
+            habits::watch(project, &self.settings).await
+        };
+        tokio::join!(restart_readers, watch).1
     }
 
-    /// Returns why the instance is unhealthy.
-    async fn watch_health(&self, ready_since: &mut Option<Instant>) -> String {
-        loop {
-            if let Err(why) = self.until_ready().await {
-                return why;
-            }
-            ready_since.get_or_insert_with(Instant::now);
-            self.set_ready(true);
-            tracing::info!(epoch = self.epoch, "the application is ready");
-            if let Err(why) = self.until_restart().await {
-                return why;
-            }
-            self.set_ready(false);
-        }
-    }
-
-    async fn until_ready(&self) -> Result<(), String> {
-        let (started, start_timeout) = (Instant::now(), self.settings.start_timeout);
-        while let Condition::Restarting(why) | Condition::Down(why) | Condition::Unknown(why) =
-            self.check_health(true).await
-        {
-            if started.elapsed() > start_timeout {
-                return Err(format!("it was not ready within {start_timeout:?} ({why})"));
-            }
-            sleep((started.elapsed() / 20).clamp(START_CHECK_INTERVAL, START_CHECK_INTERVAL_MAX))
-                .await;
-        }
-        Ok(())
-    }
-
-    /// Returns when somebody restarts the instance, and fails when it is unhealthy.
-    async fn until_restart(&self) -> Result<(), String> {
-        let (health, mut failures) = (&self.settings.health, 0);
-        loop {
-            sleep(health.interval).await;
-            match self.check_health(false).await {
-                Condition::Up | Condition::Unknown(_) => failures = 0,
-                Condition::Restarting(_) => return Ok(()),
-                Condition::Down(error) if failures + 1 >= health.failures_max => {
-                    return Err(format!("its health check fails ({error})"));
+    /// Rule 121: waits until the applications of `--with` run on this machine, unless they are not going to.
+    async fn until_partners_run(&self) {
+        for name in &self.settings.with {
+            let began = Instant::now();
+            while began.elapsed() < self.settings.start_timeout {
+                let is_awaited = match self.heartbeat.node.other(name).await {
+                    Ok(Some(partner)) => match partner.state {
+                        ApplicationState::Running => {
+                            partner.node.as_ref() != Some(&self.settings.node)
+                        }
+                        ApplicationState::Stopped | ApplicationState::Failed => false,
+                        _ => true,
+                    },
+                    Ok(None) => false,
+                    Err(_) => true,
+                };
+                if !is_awaited {
+                    break;
                 }
-                Condition::Down(error) => {
-                    failures += 1;
-                    tracing::warn!(%error, failures, "a health check has failed");
-                }
+                sleep(PARTNER_POLL_INTERVAL).await;
             }
         }
     }

@@ -9,13 +9,14 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use super::THREADS;
 use super::contents::{Contents, Item, JOURNALS, SQLITE_MAGIC, is_sqlite_file, journal_suffix};
 use super::error::{Damage, Result, cannot};
-use super::parallel::in_parallel;
 use super::progress::Progress;
 use super::source::{Source, unless_damaged};
 use super::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::{Plan, check_room, read_block};
+use litefs_py_base::parallel::in_parallel;
 use litefs_py_blocks::{Block, BlockId};
 use litefs_py_files::{Entry, Extent};
 use litefs_py_store::{beside, read_or_zeros};
@@ -204,7 +205,8 @@ impl<'a> Downloads<'a> {
     fn run(&mut self, jobs: &[Job<'_>]) -> Result<()> {
         let (source, mut damaged) = (self.source, BTreeMap::new());
         let progress = source.progress("downloading", jobs.iter().map(Job::bytes).sum());
-        for (job, outcome) in jobs.iter().zip(in_parallel(jobs, |job| job.run(source, &progress))?)
+        for (job, outcome) in
+            jobs.iter().zip(in_parallel(THREADS, jobs, |job| job.run(source, &progress))?)
         {
             match outcome {
                 Ok(bytes) => self.resumed_bytes += bytes,
@@ -229,7 +231,7 @@ impl<'a> Downloads<'a> {
     pub fn sync(&self) -> Result<()> {
         let sound = self.copies.iter().filter(|(path, _)| !self.damage.contains_key(**path));
         let copies: Vec<_> = sound.map(|(_, copy)| copy).collect();
-        in_parallel(&copies, |copy| sync(copy)).map(drop)
+        in_parallel(THREADS, &copies, |copy| sync(copy)).map(drop)
     }
 
     pub fn is_sqlite_file(&self, path: &Path, entry: &Entry) -> Result<bool> {

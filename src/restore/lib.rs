@@ -13,7 +13,6 @@ mod error;
 mod find;
 mod in_place;
 mod new_cluster;
-mod parallel;
 mod progress;
 mod source;
 mod workspace;
@@ -28,3 +27,6 @@ pub use new_cluster::NewCluster;
 pub use progress::Observer;
 pub use source::{Source, block_from};
 pub use workspace::{Workspace, name_for, private_folder};
+
+/// How many files are restored at a time. Each thread holds a block of up to 4 MiB in memory, and a copy of it.
+const THREADS: usize = 8;

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use super::THREADS;
 use super::contents::warn_of_time;
 use super::error::{Damage, Result, cannot};
-use super::parallel::in_parallel;
 use super::source::{Source, unless_damaged};
 use super::workspace::name_for;
 use litefs_py_backup::{Claims, JointPlan, check_room, read_block};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
+use litefs_py_base::parallel::in_parallel;
 use litefs_py_blocks::{BlockError, BlockStore};
 use litefs_py_files::TreeCopy;
 
@@ -62,7 +63,7 @@ impl NewCluster {
         let plans = Vec::from_iter(self.joint.plans.clone());
         let progress = source
             .progress("downloading databases", plans.iter().map(|(_, plan)| plan.bytes()).sum());
-        let outcomes = in_parallel(&plans, |(name, plan)| {
+        let outcomes = in_parallel(THREADS, &plans, |(name, plan)| {
             let done = source.download(plan, &self.file(name), &progress);
             // Without the tree, nobody could say which files are lost.
             if name.is_tree() { Ok(Ok(done?)) } else { unless_damaged(done) }
@@ -83,7 +84,7 @@ impl NewCluster {
         let missing = blocks.iter().filter(|(_, block)| !store.has(block));
         check_room(&tree, missing.map(|(_, block)| block.bytes).sum())?;
         let progress = source.progress("downloading large files", self.block_bytes);
-        let damaged = in_parallel(&blocks, |(_, block)| -> Result<_> {
+        let damaged = in_parallel(THREADS, &blocks, |(_, block)| -> Result<_> {
             if store.confirm(block).is_err() {
                 match unless_damaged(read_block(&source.target, block))? {
                     Ok(content) => {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::{fmt, fs};
 
 use serde::de::{self, MapAccess, SeqAccess, Visitor};
@@ -13,42 +14,29 @@ use crate::error::{SeedError, failed};
 use crate::project::Project;
 use crate::seed::Seed;
 use litefs_py_base::durable;
-use litefs_py_guard::Model;
+use litefs_py_guard::compose::Model;
+use litefs_py_guard::definition::Claims;
+use litefs_py_guard::{Arity, OptionTexts, Options};
 
 /// `command`, and the options of `litefs-py app add`.
-pub const APPLICATION_KEYS: &[&str] = &[
-    "command",
-    "compose",
-    "unit",
-    "replicate",
-    "local",
-    "listen",
-    "to",
-    "keep_running",
-    "proxy_protocol",
-    "data",
-    "address",
-    "interface",
-    "health",
-    "health_command",
-    "health_interval",
-    "health_timeout",
-    "health_failures",
-    "prefer",
-    "lease",
-    "start_timeout",
-    "stop_timeout",
-];
-
-type Options = BTreeMap<String, Vec<String>>;
+static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
+    let names =
+        Options::arities().into_keys().filter(|name| !Options::OF_RUN.contains(&name.as_str()));
+    names.map(|name| &*name.replace('-', "_").leak()).chain(["command"]).collect()
+});
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Application {
-    /// The options of `litefs-py app add` by their long names. A switch has no values. The Compose files are relative
-    /// to the project.
+    /// The paths of a project are relative to its directory.
     pub options: Options,
     pub command: Vec<String>,
     project: Project,
+    /// What it takes on each machine. This and the next are known only while a description is read.
+    #[serde(skip)]
+    pub(crate) claims: Claims,
+    /// What a blank machine does not provide.
+    #[serde(skip)]
+    pub(crate) lacking: Vec<String>,
 }
 
 impl Application {
@@ -57,26 +45,30 @@ impl Application {
         &mut self,
         locate: impl Fn(&Path) -> PathBuf,
         excluded: &[PathBuf],
+        mount: &Path,
         room_bytes: &mut u64,
     ) -> Result<(), SeedError> {
-        let Some(given) = self.options.get("compose") else { return Ok(()) };
-        let given = given.iter().map(|one| find_compose_file(&locate(Path::new(one))));
+        self.claims = Claims::of_options(&self.options);
+        self.lacking =
+            self.options.unit.iter().map(|unit| format!("the unit {}", unit.0)).collect();
+        self.lacking.extend(self.command.first().map(|program| format!("the program {program}")));
+        let given = self.options.compose.iter().map(|one| find_compose_file(&locate(one)));
         let given = given.collect::<Result<Vec<_>, _>>()?;
         let Some(root) = given.first().and_then(|first| first.parent()) else { return Ok(()) };
-        let choices =
-            ["replicate", "local"].iter().filter_map(|key| self.options.get(*key)).flatten();
-        // Compose also reads an override file.
-        let files = Model::files(&given).map_err(|error| SeedError::Input(error.to_string()))?;
-        compose::check(&files, root, &choices.collect::<Vec<_>>())?;
+        let checked = compose::check(
+            &Options { compose: given.clone(), ..self.options.clone() }.within(root),
+            mount,
+        )?;
+        self.claims.add_project(&checked.config);
+        self.lacking.extend(checked.lacking);
         self.project = Project::read(root, excluded, room_bytes)?;
         let within = |file: &PathBuf| match file.strip_prefix(root) {
-            Ok(within) if self.project.contains(within) => Ok(format!("./{}", within.display())),
+            Ok(within) if self.project.contains(within) => Ok(Path::new(".").join(within)),
             _ => {
                 Err(SeedError::Input(format!("{} has to be in {}", file.display(), root.display())))
             }
         };
-        let given = given.iter().map(within).collect::<Result<_, _>>()?;
-        self.options.insert("compose".to_owned(), given);
+        self.options.compose = given.iter().map(within).collect::<Result<_, _>>()?;
         Ok(())
     }
 
@@ -91,19 +83,11 @@ impl Application {
         let (stamp, version) =
             (root.with_added_extension("seed-expiry"), seed.expires_seconds.to_string());
         let is_there = root.exists() && fs::read_to_string(&stamp).is_ok_and(|it| it == version);
-        if self.options.contains_key("compose") && !is_there {
+        if !self.options.compose.is_empty() && !is_there {
             self.project.write(root)?;
             durable::write(&stamp, version.as_bytes()).map_err(failed("write", &stamp))?;
         }
-        let mut options = self.options.clone();
-        let paths = options
-            .iter_mut()
-            .filter(|(name, _)| ["compose", "replicate", "local"].contains(&name.as_str()));
-        // A word without a slash is the name of a volume.
-        for value in paths.flat_map(|(_, values)| values).filter(|value| value.contains('/')) {
-            *value = root.join(&value).display().to_string();
-        }
-        Ok(options)
+        Ok(self.options.within(root))
     }
 }
 
@@ -120,6 +104,8 @@ fn find_compose_file(given: &Path) -> Result<PathBuf, SeedError> {
 pub struct Described {
     pub application: Application,
     pub places: BTreeMap<String, (u64, u64)>,
+    /// The values that are wrong by themselves, with their places.
+    pub mistakes: Vec<((u64, u64), String)>,
 }
 
 pub fn place_of<T>(value: &Spanned<T>) -> (u64, u64) {
@@ -140,32 +126,42 @@ impl<'de> Visitor<'de> for Described {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        let arities = Options::arities();
+        let mut texts = OptionTexts::new();
         while let Some(key) = map.next_key::<String>()? {
-            // Each key asks for its type, so that a text such as 1.10 stays as it was typed.
-            let (place, values) = match key.replace('-', "_").as_str() {
-                "command" => {
-                    let words: Spanned<Vec<String>> = map.next_value()?;
-                    self.application.command.clone_from(&words.value);
-                    (place_of(&words), None)
-                }
-                "compose" | "unit" | "replicate" | "local" | "listen" | "to" => {
-                    let list: Spanned<OneOrMany> = map.next_value()?;
-                    (place_of(&list), Some(list.value.0).filter(|values| !values.is_empty()))
-                }
-                "keep_running" | "proxy_protocol" => {
-                    let switch: Spanned<bool> = map.next_value()?;
-                    (place_of(&switch), switch.value.then(Vec::new))
-                }
-                known if APPLICATION_KEYS.contains(&known) => {
-                    let text: Spanned<String> = map.next_value()?;
-                    (place_of(&text), Some(vec![text.value]))
-                }
-                _ => return Err(de::Error::unknown_field(&key, APPLICATION_KEYS)),
-            };
             let name = key.replace('_', "-");
+            // Each key asks for its type, so that a text such as 1.10 stays as it was typed.
+            let (place, values) =
+                match arities.get(&name).filter(|_| !Options::OF_RUN.contains(&name.as_str())) {
+                    None if name == "command" => {
+                        let words: Spanned<Vec<String>> = map.next_value()?;
+                        self.application.command.clone_from(&words.value);
+                        (place_of(&words), None)
+                    }
+                    Some(Arity::Many) => {
+                        let list: Spanned<OneOrMany> = map.next_value()?;
+                        (place_of(&list), Some(list.value.0))
+                    }
+                    Some(Arity::Switch) => {
+                        let switch: Spanned<bool> = map.next_value()?;
+                        (place_of(&switch), switch.value.then(Vec::new))
+                    }
+                    Some(Arity::One) => {
+                        let text: Spanned<String> = map.next_value()?;
+                        (place_of(&text), Some(vec![text.value]))
+                    }
+                    None => return Err(de::Error::unknown_field(&key, KEYS.as_slice())),
+                };
             self.places.insert(name.clone(), place);
-            self.application.options.extend(values.map(|values| (name, values)));
+            let Some(values) = values else { continue };
+            match Options::of_texts(&[(name.clone(), values.clone())].into()) {
+                Ok(_) => _ = texts.insert(name, values),
+                Err(error) => {
+                    self.mistakes.push((place, format!("{key}: {}: {error}", values.join(", "))));
+                }
+            }
         }
+        self.application.options = Options::of_texts(&texts).map_err(de::Error::custom)?;
         Ok(self)
     }
 }

@@ -23,7 +23,7 @@ mod seed;
 mod tests;
 mod warnings;
 
-pub use application::{APPLICATION_KEYS, Application};
+pub use application::Application;
 pub use error::SeedError;
 pub use seed::{Machine, Seed};
 pub use warnings::warnings;

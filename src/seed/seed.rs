@@ -67,6 +67,21 @@ pub struct Machine {
     pub(crate) mac: Option<String>,
 }
 
+pub(crate) fn in_order_of_starting(
+    all: &BTreeMap<String, Application>,
+) -> Vec<(&String, &Application)> {
+    let mut ordered: Vec<(&String, &Application)> = Vec::new();
+    loop {
+        let is_placed = |name: &String| ordered.iter().any(|(placed, _)| *placed == name);
+        let is_next = |(name, one): &(&String, &Application)| {
+            !is_placed(name)
+                && one.options.with.iter().all(|other| is_placed(other) || !all.contains_key(other))
+        };
+        let Some(next) = all.iter().find(is_next) else { return ordered };
+        ordered.push(next);
+    }
+}
+
 /// The address as a number, and its width.
 pub(crate) fn address_bits(ip: IpAddr) -> (u128, u8) {
     match ip {
@@ -105,6 +120,11 @@ impl Machine {
 }
 
 impl Seed {
+    /// Each application comes after those of its `with`. Those that wait for each other in a circle are left out.
+    pub fn in_order_of_starting(&self) -> Vec<(&String, &Application)> {
+        in_order_of_starting(&self.applications)
+    }
+
     pub fn encode(&self) -> Result<String, SeedError> {
         let text = serde_json::to_string_pretty(self).map_err(damaged)? + "\n";
         if text.len() as u64 > SEED_BYTES_MAX { Err(SeedError::TooLarge) } else { Ok(text) }

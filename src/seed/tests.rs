@@ -24,11 +24,10 @@ machines:
 fn read_in(directory: &Path, text: &str) -> Result<Seed, String> {
     let path = directory.join("cluster.yml");
     fs::write(&path, text).unwrap();
-    let check =
-        |_: &str, application: &crate::Application, _: &_| match application.options.get("lease") {
-            Some(_) => Err("--lease is wrong".to_owned()),
-            None => Ok(()),
-        };
+    let check = |_: &str, application: &crate::Application, _: &_| match application.options.lease {
+        Some(_) => Err("--lease is wrong".to_owned()),
+        None => Ok(()),
+    };
     description::read(text, &path, &check).map_err(|error| error.to_string())
 }
 
@@ -91,6 +90,17 @@ fn each_mistake_has_its_line_and_its_cause() {
         ),
         ("applications:\n  a:\n    prefer: n1\n    compose: lost", 9, "no Compose file"),
         ("applications:\n  a: {compose: cluster.yml}", 7, "has no services"),
+        ("applications:\n  a:\n    command: [x]\n    with: b", 9, "no application \"b\""),
+        (
+            "applications:\n  a: {command: [x], with: b}\n  b: {command: [x], with: a}",
+            7,
+            "name each other",
+        ),
+        (
+            "applications:\n  a: {command: [x], to: 80}\n  b: {command: [x], to: 80}",
+            8,
+            "a has the port 80",
+        ),
         ("applications: {a: {command: [x]}}\nsettings: {engine: litefs}", 6, "the embedded engine"),
     ] {
         let Err(why) = with(more) else { panic!("accepted: {more}") };
@@ -112,7 +122,10 @@ fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
         fs::create_dir(path(directory)).unwrap();
     }
     for (name, content) in [
-        ("compose.yaml", "services: {a: {image: a, ports: !reset []}}\n---\nvolumes: {cache: }"),
+        (
+            "compose.yaml",
+            "services: {a: {image: a, volumes: [cache:/c], ports: !reset []}}\n---\nvolumes: {cache: }",
+        ),
         (".env", "A=1"),
         ("bin/run", "#!/bin/sh"),
         ("seed/litefs-py.seed", ""),
@@ -141,12 +154,12 @@ fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
     fs::write(root.join(".env"), "corrected").unwrap();
     seed.applications["a"].unpack(&root, &seed).unwrap();
     assert_eq!(fs::read(root.join(".env")).unwrap(), b"corrected");
-    assert_eq!(options.keys().collect::<Vec<_>>(), ["compose", "keep-running", "listen", "local"]);
-    assert_eq!(Path::new(&options["compose"][0]), root.join("compose.yaml"));
     assert_eq!(
-        (Path::new(&options["local"][0]), &*options["local"][1]),
-        (&*root.join("empty"), "cache")
+        options.texts().unwrap().keys().collect::<Vec<_>>(),
+        ["compose", "keep-running", "listen", "local"]
     );
+    assert_eq!(options.compose, [root.join("compose.yaml")]);
+    assert_eq!(options.local, [root.join("empty"), "cache".into()]);
     let mut names: Vec<_> =
         fs::read_dir(&root).unwrap().map(|it| it.unwrap().file_name()).collect();
     names.sort();
@@ -178,12 +191,18 @@ fn a_project_that_no_machine_could_add_is_refused() {
         ("image: a", "replicate: nosuch", "no volume nosuch"),
         ("image: a, volumes: ['/srv/a/b:/data', 'far:/far']", "replicate: /srv/a, local: far", ""),
         (
-            "build: ., volumes: ['/srv:/a:z,ro', '/var/run/d.sock:/s', '${D:-/d}:/d', './new:/n', /anonymous]",
+            "build: ., volumes: ['/srv:/a:z,ro', '/var/run/d.sock:/s', './new:/n', /anonymous]",
             "",
             "",
         ),
         ("image: a, env_file: [{path: lost.env, required: false}]", "", ""),
         (&aliases, "", ""),
+        ("image: a, volumes: ['${D:-/srv/d}:/d', 'far:/far']", "", "can write to /srv/d, far;"),
+        ("image: a, volumes: ['near:/data']", "", "near, which is not declared"),
+        ("image: a, environment: {KEY: '${KEY:?}'}", "", "the variable KEY is required"),
+        ("build: ../sources", "", "sources is outside the project"),
+        ("image: a, pre_start: [{command: migrate}]", "", "pre_start"),
+        ("image: a}, tool: {image: a, profiles: [tools], env_file: lost.env", "", ""),
     ] {
         let directory = TempDir::new().unwrap();
         let file =
@@ -193,6 +212,37 @@ fn a_project_that_no_machine_could_add_is_refused() {
         let why = read_in(directory.path(), &text).err().unwrap_or_default();
         assert!(why.contains(cause) && why.is_empty() == cause.is_empty(), "{service}: {why}");
     }
+}
+
+#[test]
+fn other_files_of_a_project_count_and_what_no_seed_brings_is_named() {
+    let directory = TempDir::new().unwrap();
+    let project = directory.path().join("web");
+    fs::create_dir(&project).unwrap();
+    let read = |file: &str, override_file: &str| {
+        fs::write(project.join("compose.yaml"), file).unwrap();
+        fs::write(project.join("compose.override.yaml"), override_file).unwrap();
+        read_in(directory.path(), &format!("{MACHINES}applications:\n  web: {{compose: web}}"))
+    };
+    fs::write(directory.path().join("shared.yaml"), "services: {base: {image: a}}").unwrap();
+    for file in [
+        "include: [../shared.yaml]",
+        "services: {web: {extends: {file: ../shared.yaml, service: base}}}",
+        "services: {web: {image: a}}\nsecrets: {key: {file: ../shared.yaml}}",
+    ] {
+        assert!(
+            read(file, "{}").is_err_and(|why| why.contains("shared.yaml is outside")),
+            "{file}"
+        );
+    }
+    let file = "services: {web: {image: a, volumes: ['/srv/a:/a'], devices: [/dev/ttyUSB7]}}\nnetworks: {front: {external: true}}";
+    let seed = read(file, "services:\n  web:\n    volumes: !override ['/srv/$B:/b:ro']").unwrap();
+    let warnings = crate::warnings(&seed).join("\n");
+    assert!(
+        warnings.contains("machine: /srv; /dev/ttyUSB7; the network front, which"),
+        "{warnings}"
+    );
+    assert!(warnings.contains("the variable B"), "{warnings}");
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! Finds what a description may say, but what is probably not what its author wants.
 
-use std::net::IpAddr;
-
 use crate::seed::{Machine, Seed};
 
 pub fn warnings(seed: &Seed) -> Vec<String> {
@@ -19,9 +17,18 @@ pub fn warnings(seed: &Seed) -> Vec<String> {
         warnings.push(format!("a seed mounts nothing, so mount {} on each machine", target.url));
     }
     for (name, application) in &seed.applications {
-        let address = application.options.get("address").and_then(|values| values.first());
-        // An address with a prefix brings its own network, and does not parse here.
-        let Some(address) = address.and_then(|text| text.parse::<IpAddr>().ok()) else { continue };
+        if !application.lacking.is_empty() {
+            warnings.push(format!(
+                "a seed does not bring what {name} needs on each machine: {}",
+                application.lacking.join("; ")
+            ));
+        }
+        // An address with a prefix brings its own network.
+        let Some(address) =
+            application.options.address.filter(|it| it.prefix_len.is_none()).map(|it| it.ip)
+        else {
+            continue;
+        };
         let outside = seed.machines.iter().find(|machine| machine.is_outside_network(address));
         if let Some(Machine { name: machine, .. }) = outside {
             warnings.push(format!("the address of {name} is not in the network of {machine}"));

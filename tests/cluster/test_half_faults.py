@@ -91,6 +91,31 @@ def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, faul
     check_counts(sick, name, answers)
 
 
+def test_a_card_that_is_busy_with_other_work_keeps_the_application(site, name):
+    """Rule 122."""
+    busy, observer, _ = site.nodes
+    site.lead(busy)
+    before = site.run_application(name, busy, *LEASE)
+    epoch = status_of(observer, name)["epoch"]
+    disk = site.disks[busy]
+    disk.set_bytes_per_second(15e6)
+    answers, syncs_ms = [before], []
+    with ThreadPoolExecutor() as pool:
+        options = ["if=/dev/zero", f"of={disk.ballast}", "bs=1M", "count=200", "conv=fsync"]
+        written = pool.submit(run, "dd", *options, deadline=LONG)
+        counted = pool.submit(site.answer, "/count", host=busy.address)
+
+        def is_written():
+            syncs_ms.append(disk_of(observer, busy)["sync_ms"])
+            return written.done()
+
+        wait_for(is_written, LONG, "the other work")
+    assert max(syncs_ms) > 1000, "the disk would not have looked slow"
+    answers += [counted.result(), site.answer("/count", host=busy.address)]
+    assert status_of(observer, name)["epoch"] == epoch
+    check_counts(busy, name, answers)
+
+
 def test_a_nearly_full_disk_of_another_node_does_not_stop_small_files(site):
     """The disk is below the reserve of files, but has enough room to keep working."""
     sick, writer, _ = site.nodes

@@ -2,12 +2,14 @@
 
     faulty_disk.py IMAGE DEVICE_FILE
 
-Each line on its standard input sets the seconds that a sync takes, or says `hang`. The disk fails when that input ends,
+Each line on its standard input sets the seconds that a sync takes, or the bytes that it writes in a second
+(`rate N`), or says `hang`. The disk fails when that input ends,
 so nothing keeps waiting for the disk of a test that has died. The structures are those of linux/fuse.h.
 """
 
 import ctypes
 import errno
+import math
 import os
 import struct
 import subprocess
@@ -48,6 +50,9 @@ class FaultyDisk:
     def set_sync_seconds(self, seconds: float) -> None:
         print(seconds, file=self.server.stdin)
 
+    def set_bytes_per_second(self, rate: float) -> None:
+        print("rate", rate, file=self.server.stdin)
+
     def hang(self) -> None:
         print("hang", file=self.server.stdin)
 
@@ -58,6 +63,7 @@ class FaultyDisk:
 
     def repair(self) -> None:
         self.set_sync_seconds(0)
+        self.set_bytes_per_second(math.inf)
         self.ballast.unlink(missing_ok=True)
 
     def remove(self) -> None:
@@ -71,6 +77,7 @@ class Server:
     def __init__(self, image: str) -> None:
         self.image = os.open(image, os.O_RDWR)
         self.sync_seconds, self.is_working = 0.0, threading.Event()
+        self.bytes_per_second = math.inf
         self.is_working.set()
 
     def answer(self, opcode: int, body: bytes) -> bytes | None:
@@ -94,6 +101,7 @@ class Server:
         offset, size = struct.unpack_from("<8xQI", body)
         if opcode == READ:
             return os.pread(self.image, size, offset)
+        time.sleep(size / self.bytes_per_second)
         return struct.pack("<I4x", os.pwrite(self.image, body[-size:], offset))
 
     def serve(self, connection: int) -> None:
@@ -117,6 +125,8 @@ def main(image: str, device: str) -> None:
     for line in sys.stdin:
         if line == "hang\n":
             server.is_working.clear()
+        elif line.startswith("rate"):
+            server.bytes_per_second = float(line.split()[1])
         else:
             server.sync_seconds = float(line)
             server.is_working.set()

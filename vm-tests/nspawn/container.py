@@ -29,12 +29,14 @@ class Container:
         size = f"size={DISK_WITH_DOCKER if self.has_docker else DISK}"
         subprocess.run(["mount", "-t", "tmpfs", "-o", size, "none", folder], check=True)
         self.root, self.data = self.folder / "root", self.folder / "data"
-        for made in ("upper", "work", "root", "data", "docker"):
+        for made in ("upper", "work", "root", "data", "docker", "containerd"):
             (self.folder / made).mkdir()
         # The container gets its own device node, because its systemd changes the mode.
         self.fuse = self.folder / "fuse"
         os.mknod(self.fuse, 0o20600, os.stat("/dev/fuse").st_rdev)
         upper = f"upperdir={self.folder / 'upper'},workdir={self.folder / 'work'}"
+        # A real disk can rename any directory.
+        upper += ",redirect_dir=on"
         options = f"lowerdir={lower},{upper}"
         subprocess.run(["mount", "-t", "overlay", "none", "-o", options, self.root], check=True)
         (self.root / "etc/hosts").write_text(hosts)
@@ -51,7 +53,7 @@ class Container:
         options, environment = [f"--bind={share}:/share"], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         if self.has_docker:
             # Docker's overlays cannot be on the machine's overlay, and its engine changes the network's settings.
-            options.append(f"--bind={self.folder / 'docker'}:/var/lib/docker")
+            options += [f"--bind={self.folder / it}:/var/lib/{it}" for it in ("docker", "containerd")]
             options.append("--system-call-filter=@keyring bpf")
             environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
         self.process = subprocess.Popen(

@@ -17,6 +17,17 @@ DEFAULT = "12"
 DOCKER = "docker"
 FOR_DOCKER = [
     "docker.io", "docker-cli", "docker-compose", "iptables", "docker-registry", "s6", "redis-server", "git",
+    "postgresql", "nginx", "dpkg-repack",
+]  # fmt: skip
+# The same with more of Debian's servers, and their clients.
+SERVERS = "servers"
+FOR_SERVERS = [
+    "mariadb-server", "prometheus", "mosquitto", "mosquitto-clients", "radicale", "pdns-server", "pdns-backend-sqlite3",
+    "bind9-dnsutils", "mumble-server", "openssl", "ntfy",
+]  # fmt: skip
+# A scenario enables those that it needs.
+DISABLED = [
+    "postgresql", "nginx", "mariadb", "prometheus", "mosquitto", "radicale", "pdns", "mumble-server", "ntfy",
 ]  # fmt: skip
 # Beyond the smallest Debian: systemd, what the package depends on, and what scenarios and their load use.
 INCLUDED = [
@@ -51,6 +62,8 @@ def contents(release):
     """Returns the suite and the packages."""
     if release == DOCKER:
         return SUITES["13"], INCLUDED + FOR_DOCKER
+    if release == SERVERS:
+        return SUITES["13"], INCLUDED + FOR_DOCKER + FOR_SERVERS
     return SUITES[release], INCLUDED + DEBIAN_ONLY
 
 
@@ -92,6 +105,12 @@ def settle(folder):
     for unit in MASKED:
         (units / unit).unlink(missing_ok=True)
         (units / unit).symlink_to("/dev/null")
+    presets = folder / "etc/systemd/system-preset"
+    presets.mkdir(exist_ok=True)
+    # A first boot enables every unit that no preset disables (systemd.preset(5)).
+    (presets / "10-scenarios.preset").write_text("".join(f"disable {it}.service\n" for it in DISABLED))
+    for name in DISABLED:
+        (units / "multi-user.target.wants" / f"{name}.service").unlink(missing_ok=True)
     default = units / "default.target"
     default.unlink(missing_ok=True)
     default.symlink_to("/lib/systemd/system/multi-user.target")
@@ -126,6 +145,17 @@ def layer_of(package, folder, lower, programs=(), site=None):
     finally:
         subprocess.run(["umount", merged], check=True)
     return upper
+
+
+def use_newest_docker(layer, compose):
+    """Gives the machines what a new installation of Docker has: this Compose, and containerd's image store."""
+    plugin = layer / "usr/local/lib/docker/cli-plugins/docker-compose"
+    drop_in = layer / "etc/systemd/system/docker.service.d/store.conf"
+    for file in (plugin, drop_in):
+        file.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copy(compose, plugin)
+    # Some scenarios write daemon.json themselves.
+    drop_in.write_text("[Service]\nEnvironment=TEST_INTEGRATION_USE_SNAPSHOTTER=1\n")
 
 
 def earlier_than(package, folder):

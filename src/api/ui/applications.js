@@ -29,9 +29,10 @@ function stateOf({ state, node }) {
   return isCurrent ? [state, APPLICATION_TONES[state] ?? "warn"] : [`unknown, was ${state}`, "warn"];
 }
 
-function problemsOf({ name, failure }) {
-  const own = view.status.safety.problems.filter(({ area, text }) => area === "applications" && text.split(/:? /, 1)[0] === name);
+function problemsOf({ name, failure, machines }) {
+  const own = view.status.safety.problems.filter(({ application }) => application === name);
   const problems = own.map(({ level, text }) => [text.replace(`${name}: `, ""), level === "failing" ? "bad" : "warn"]);
+  for (const [node, { notes }] of Object.entries(machines ?? {})) problems.push(...notes.map((note) => [`On ${node}, ${note}`, "quiet"]));
   return failure ? [...problems, [`Last failure: ${failure}`, "warn"]] : problems;
 }
 
@@ -107,6 +108,10 @@ function showCard(card, application) {
   const named = (member) => (isUp(member) ? member : `${member} (unreachable)`);
   setText(part(card, "machine"), node ? named(node) : "none", node && !isUp(node) ? "bad" : "");
   setText(part(card, "standbys"), standbys.map(named).join(", ") || "none", standbys.some(isUp) ? "" : "warn");
+  setText(part(card, "proven"), application.proven_on?.join(", ") ?? "no machine yet");
+  const ties = new Set(Object.values(application.machines ?? {}).flatMap((findings) => findings.with));
+  setText(part(card, "ties"), [...ties].join(", "));
+  part(card, "ties").parentElement.hidden = !ties.size;
   setText(part(card, "directory"), isolated(options.directory));
   setText(part(card, "version"), version ?? "");
   part(card, "version").parentElement.hidden = !version;

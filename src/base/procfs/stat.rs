@@ -38,6 +38,11 @@ impl Stat {
         self.0.starts_with('Z')
     }
 
+    /// Whether a signal such as SIGSTOP has stopped it.
+    pub fn is_stopped(&self) -> bool {
+        self.0.starts_with('T')
+    }
+
     pub fn is_exiting(&self) -> bool {
         self.has_flag(PF_EXITING)
     }

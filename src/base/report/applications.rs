@@ -1,9 +1,13 @@
 //! Applications that run on one machine at a time, as the API reports them and as their guards describe them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::DatabaseName;
+
+pub const APPLICATIONS_MAX: usize = 256;
 
 const NAME_BYTES_MAX: usize = 64;
 const LEASE_MS_MIN: u64 = 2000;
@@ -155,6 +159,42 @@ pub struct ApplicationStatus {
     pub port: Option<u16>,
     /// The index of the last log entry that changed the application.
     pub index: u64,
+    /// The reachable nodes on whose machines its present definition has run steadily. Only `/cluster` has this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proven_on: Vec<String>,
+    /// What the guards say, by the names of their nodes. Only `/cluster` has this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub machines: BTreeMap<String, GuardFindings>,
+}
+
+impl ApplicationStatus {
+    /// What the guard of the active machine says.
+    pub fn active_findings(&self) -> Option<&GuardFindings> {
+        self.machines.get(self.node.as_ref()?)
+    }
+
+    /// The applications that it has named as running on the same machine.
+    pub fn ties(&self) -> BTreeSet<&String> {
+        self.machines.values().flat_map(|findings| &findings.with).collect()
+    }
+}
+
+/// What a guard has found out about the application on its machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct GuardFindings {
+    /// The epoch of the instance, once it has been fully working for some seconds without an interruption.
+    pub steady_epoch: Option<u64>,
+    /// The present definition has had a steady instance on this machine.
+    pub is_proven: bool,
+    /// Why the instance is not fully working.
+    pub trouble: Option<String>,
+    /// The machine is no standby yet, but it is fetching what it lacks.
+    pub is_fetching: bool,
+    /// What the user should know, although it does not keep the application from running.
+    pub notes: Vec<String>,
+    /// The applications that have to run on the same machine.
+    pub with: BTreeSet<String>,
 }
 
 /// What a guard knows about the application's processes on its machine.
@@ -202,6 +242,9 @@ pub struct GuardReport {
     /// What a failover would lose, or what the guard does not control.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,
+    /// A guard of version 0.3 or earlier has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub findings: Option<GuardFindings>,
 }
 
 impl GuardReport {
@@ -211,8 +254,13 @@ impl GuardReport {
         {
             return Err("a failure has at most 256 bytes");
         }
-        let mut texts = self.gaps.iter().chain(&self.obstacle);
-        if self.gaps.len() > GAPS_MAX
+        let none = GuardFindings::default();
+        let GuardFindings { trouble, notes, with, .. } = self.findings.as_ref().unwrap_or(&none);
+        if with.len() > APPLICATIONS_MAX || !with.iter().all(|other| is_valid_name(other)) {
+            return Err("--with takes the names of at most 256 applications");
+        }
+        let mut texts = self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(notes);
+        if self.gaps.len().max(notes.len()) > GAPS_MAX
             || texts.any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
         {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");

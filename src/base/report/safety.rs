@@ -59,6 +59,9 @@ pub struct SafetyProblem {
     pub area: SafetyArea,
     pub level: SafetyLevel,
     pub text: String,
+    /// The name of the application that it concerns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub application: Option<String>,
 }
 
 /// Two nodes have different data. That does not heal by itself.

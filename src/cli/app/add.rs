@@ -1,20 +1,25 @@
-//! `litefs-py app add`: takes over an application of this machine. Nothing but the copy on the mount changes before
-//! the approval, so the command can be interrupted and repeated.
+//! `litefs-py app add`: takes over an application of this machine, as a transaction. Nothing but the copy on the mount
+//! changes before the approval, so the command can be interrupted and repeated. If the application is not what it was after
+//! the approval, that is taken back.
 
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 
 use super::cluster::Cluster;
-use super::given::{self, Given};
-use super::plan;
+use super::settings::{self, Given};
+use super::start::{StartFailure, await_start, not_running, report_standbys};
+use super::{Common, Named, neighbours, plan, remove, trial};
 use crate::output::{print, show_progress, tell};
 use crate::progress::{Progress, while_showing};
 use crate::run::application_name;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, dev};
+use crate::{Exit, Failure, block_on, dev, file_failure};
 use litefs_py_base::applications::{ApplicationState, is_within};
 use litefs_py_base::approvals::Approval;
-use litefs_py_guard::definition::{Adoption, Definition};
-use litefs_py_guard::{Settings, Workload, check_address};
+use litefs_py_guard::definition::{
+    Adoption, Definition, Transfer, Wishes, check_complete, keep_failed,
+};
+use litefs_py_guard::{Options, Settings, Workload, check_address, remove_all};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload"))]
@@ -42,8 +47,8 @@ pub struct Args {
 
 impl Args {
     pub fn has_workload(&self) -> bool {
-        !self.command.is_empty()
-            || ["compose", "unit"].iter().any(|it| self.given.0.contains_key(*it))
+        let Options { compose, unit, .. } = &self.given.0;
+        !(self.command.is_empty() && compose.is_empty() && unit.is_empty())
     }
 }
 
@@ -60,11 +65,14 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
 pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Failure> {
     let refuse =
         |why: String| Err(Failure::new(Exit::Usage, format!("cannot run {}: {why}", cluster.name)));
-    let mut settings =
-        given::settings(cluster.name, &definition.given, &definition.command, &cluster.config)?;
+    let mut settings = settings::of_options(
+        cluster.name,
+        &definition.given,
+        &definition.command,
+        &cluster.config,
+    )?;
     if let Workload::Units { is_derived, .. } = &mut settings.workload {
-        *is_derived =
-            !definition.given.contains_key("data") || definition.given.contains_key("replicate");
+        *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
     }
     if settings.version.is_some() {
         return refuse(
@@ -116,15 +124,14 @@ pub fn check_ports(
 
 /// Reads a stored definition, and asks whether root approves it.
 pub fn confirm_stored(cluster: &Cluster<'_>, args: &Args, id: &str) -> Result<Settings, Failure> {
-    if !args.given.0.is_empty() {
+    if args.given.0 != Options::default() {
         return Err(Failure::new(
             Exit::Usage,
             "--definition takes no other options of the application",
         ));
     }
     let definition = cluster.store().read(id)?;
-    let settings =
-        given::settings(cluster.name, &definition.options, &definition.command, &cluster.config)?;
+    let settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
     // It has the application's secrets, so it is printed only for somebody to read.
     if !args.yes {
         plan::confirm(&plan::of_definition(id, &definition), false)?;
@@ -133,18 +140,18 @@ pub fn confirm_stored(cluster: &Cluster<'_>, args: &Args, id: &str) -> Result<Se
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let (cluster, name) = (Cluster::open(&args.target, &args.name)?, &args.name);
+    let cluster = Cluster::open(&args.target, &args.name)?;
+    let name = &args.name;
     cluster.check_service()?;
     let last = cluster.approval()?;
     cluster.barrier()?;
-    let mut definition =
-        Definition::new(&cluster.config.node.name, args.given.0.clone(), args.command.clone());
-    given::make_absolute(&mut definition.given, &cluster.config.mount.path);
-    definition.options.clone_from(&definition.given);
+    let mut given = args.given.0.clone();
+    given.make_absolute(&cluster.config.mount.path);
+    let definition = Definition::new(&cluster.config.node.name, given, args.command.clone());
     if let Some(approval @ Approval { definition: Some(id), .. }) = &last {
         let known = cluster.store().read(id)?;
         let is_repeated = args.definition.as_ref() == Some(id)
-            || (&known.given, &known.command) == (&definition.given, &definition.command);
+            || (known.given == definition.given && known.command == definition.command);
         if !is_repeated {
             let why =
                 format!("{name} has been added already; litefs-py app update {name} changes it");
@@ -155,8 +162,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
             return print(&format!("it is stopped; litefs-py app start {name} starts it\n"));
         }
-        let settings = given::settings(name, &known.options, &known.command, &cluster.config)?;
-        return cluster.report_start(&settings, approval);
+        return report_start(
+            &cluster,
+            &settings::of_definition(name, &known, &cluster.config)?,
+            approval,
+        );
     }
     if cluster.application()?.is_some() {
         let why = format!(
@@ -164,70 +174,179 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         );
         return Err(Failure::new(Exit::CannotCreate, why));
     }
-    let (settings, id) = match &args.definition {
-        Some(id) => {
-            let settings = confirm_stored(&cluster, args, id)?;
-            Adoption::check_complete(&settings.data())?;
-            (settings, id.clone())
-        }
-        None if args.has_workload() => adopt(&cluster, args, definition)?,
-        None => {
-            let stored = cluster
-                .store()
-                .newest()
-                .map(|id| format!("; the newest on the mount is --definition {id}"));
-            let why = format!(
-                "give --compose, --unit, or a command after --{}",
-                stored.unwrap_or_default()
-            );
-            return Err(Failure::new(Exit::Usage, why));
-        }
-    };
-    cluster.serve_here()?;
-    let approval = cluster.approve(last.as_ref(), Some(&id))?;
-    cluster.report_start(&settings, &approval)
+    if let Some(id) = &args.definition {
+        let settings = confirm_stored(&cluster, args, id)?;
+        check_complete(&settings.data())?;
+        cluster.serve_here()?;
+        return report_start(&cluster, &settings, &cluster.approve(last.as_ref(), Some(id))?);
+    }
+    if !args.has_workload() {
+        let stored = cluster
+            .store()
+            .newest()
+            .map(|id| format!("; the newest on the mount is --definition {id}"));
+        let why =
+            format!("give --compose, --unit, or a command after --{}", stored.unwrap_or_default());
+        return Err(Failure::new(Exit::Usage, why));
+    }
+    adopt(&cluster, args, definition, last.as_ref())
 }
 
-/// Returns when the data and the definition are on the mount, with the id of the definition.
-fn adopt(
+/// For an application that has no earlier state to go back to.
+fn report_start(
+    cluster: &Cluster<'_>,
+    settings: &Settings,
+    approval: &Approval,
+) -> Result<(), Failure> {
+    await_start(cluster, settings, approval, false)?
+        .map_err(|failure| not_running(cluster.name, &failure.why))?;
+    report_standbys(cluster).map(drop)
+}
+
+/// Shows the plan. Returns when the user has agreed, and all but the data is on the mount.
+fn prepare(
     cluster: &Cluster<'_>,
     args: &Args,
-    definition: Definition,
-) -> Result<(Settings, String), Failure> {
-    let (name, settings) = (cluster.name, settings_here(cluster, &definition)?);
+    definition: &mut Definition,
+) -> Result<Adoption, Failure> {
+    let name = cluster.name;
+    let settings = settings_here(cluster, definition)?;
     check_ports(cluster, &settings, &[])?;
     let adoption = block_on(async {
         let _progress = Progress::start(format!("looking at {name}"));
         check_address(&settings).await?;
-        Ok(Adoption::plan(settings.clone(), None, args.copy_images).await?)
+        let wishes = Wishes { copies_images: args.copy_images, ..Wishes::default() };
+        Ok(Box::pin(Adoption::plan(settings, None, wishes)).await?)
     })?;
+    adoption.describe(definition);
+    let ties = neighbours::fit(cluster, &adoption, definition, None)?;
     let steps = if adoption.is_plain() {
         format!("{name} will run on one machine at a time.\n")
     } else {
         format!(
-            "{name} will be stopped for the copy, and will then run on one machine at a time. Its original files stay.\n"
+            "Most of the copy happens while {name} runs. Its downtime will be about {} s, plus its own stop and start.\n\
+             If it does not work as before then, the original runs again.\n",
+            adoption.expected_downtime().as_secs()
         )
     };
-    plan::confirm(&(plan::of_adoption(cluster, &adoption) + &steps), args.yes)?;
+    plan::confirm(&(plan::of_adoption(cluster, &adoption, &ties) + &steps), args.yes)?;
     cluster.serve_here()?;
-    let definition = while_showing("storing the definition", || {
-        adoption.complete(&cluster.store(), definition)
+    while_showing("storing the definition", || {
+        adoption.store_project(&cluster.store(), definition)
     })?;
     // A definition that is too large is refused before anything is stopped.
-    cluster.store().encode(&definition)?;
+    cluster.store().encode(definition)?;
+    neighbours::fetch(cluster, &ties)?;
+    Ok(adoption)
+}
+
+fn adopt(
+    cluster: &Cluster<'_>,
+    args: &Args,
+    mut definition: Definition,
+    last: Option<&Approval>,
+) -> Result<(), Failure> {
+    let name = cluster.name;
+    let adoption = prepare(cluster, args, &mut definition)?;
+    let had_directory = adoption.settings().data().exists();
+    let begun = adoption.begin_transfer(&mut definition, &plan::show_copy);
+    show_progress("");
+    let mut transfer = begun?;
     if !adoption.is_plain() {
         tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
     }
-    let copied = adoption.stop_original().and_then(|()| adoption.copy(true, &plan::show_copy));
-    show_progress("");
     // A definition is on the mount only together with all its data.
-    let id =
-        copied.and_then(|()| cluster.store().write(&definition)).inspect_err(|_| match adoption
-            .resume_original()
-        {
-            Ok(true) => tell(&format!("{name} runs again as it did before")),
-            Ok(false) => {}
-            Err(other) => tell(&other.to_string()),
-        })?;
-    Ok((settings, id))
+    let stored = adoption
+        .stop_original()
+        .and_then(|()| adoption.complete_transfer(&mut transfer, &definition, &plan::show_copy))
+        .and_then(|()| cluster.store().write(&definition));
+    show_progress("");
+    let id = stored.inspect_err(|_| resume(&adoption, false))?;
+    let approval = cluster.approve(last, Some(&id))?;
+    let settings = settings::of_definition(name, &definition, &cluster.config)?;
+    let is_transaction = adoption.has_earlier_state();
+    let mut outcome = await_start(cluster, &settings, &approval, !adoption.is_plain())?;
+    if outcome.is_ok()
+        && let Some(why) = block_on(async { Ok(adoption.first_change().await?) })?
+    {
+        outcome = Err(StartFailure { why, was_ready: true });
+    }
+    match outcome {
+        Ok(()) => {}
+        Err(failure) if is_transaction => {
+            return Err(take_back(
+                cluster,
+                &adoption,
+                &transfer,
+                &approval,
+                &failure,
+                had_directory,
+            ));
+        }
+        Err(failure) => return Err(not_running(name, &failure.why)),
+    }
+    print(&plan::of_asides(&adoption))?;
+    if report_standbys(cluster)? {
+        offer_test(args)?;
+    }
+    Ok(())
+}
+
+fn resume(adoption: &Adoption, was_replaced: bool) {
+    match adoption.resume_original(was_replaced) {
+        Ok(true) => tell(&format!("{} runs again as it did before", adoption.settings().name)),
+        Ok(false) => {}
+        Err(error) => tell(&error.to_string()),
+    }
+}
+
+/// Removes an application that has not worked, and starts the original again. Returns the command's failure.
+fn take_back(
+    cluster: &Cluster<'_>,
+    adoption: &Adoption,
+    transfer: &Transfer,
+    approval: &Approval,
+    failure: &StartFailure,
+    had_directory: bool,
+) -> Failure {
+    let name = cluster.name;
+    tell(&format!("{name} does not work as it did before, so it is removed again"));
+    let remove = || {
+        // The removal ends its guard, which stops it.
+        cluster.approve(Some(approval), None)?;
+        remove::await_removal(cluster)?;
+        resume(adoption, true);
+        let data = adoption.settings().data();
+        if failure.was_ready && !had_directory {
+            tell(&format!("what it has written meanwhile is in {}", keep_failed(&data)?.display()));
+            return Ok(());
+        }
+        transfer.discard()?;
+        if had_directory {
+            Ok(())
+        } else {
+            remove_all(&data).map_err(|error| file_failure("remove", &data, &error))
+        }
+    };
+    if let Err(other) = remove() {
+        tell(&format!("cannot take it back: {}", other.message));
+    }
+    let advice = format!("journalctl --identifier {name} has its log");
+    Failure::new(Exit::Unavailable, format!("{name} was not added: {}; {advice}", failure.why))
+}
+
+fn offer_test(args: &Args) -> Result<(), Failure> {
+    let name = &args.name;
+    let is_asked = !args.yes && std::io::stdin().is_terminal();
+    if is_asked
+        && plan::ask(&format!(
+            "It has not run on the standbys yet. Move {name} to each of them and back now?"
+        ))?
+    {
+        return trial::run(&Named {
+            name: name.clone(),
+            common: Common { target: args.target.clone(), json: false },
+        });
+    }
+    print(&format!("To prove that the standbys can run it: litefs-py app test {name}\n"))
 }

@@ -5,27 +5,26 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::WAIT;
-use crate::output::{print, show_progress};
+use crate::output::show_progress;
 use crate::progress::Progress;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, dev, file_failure, views};
+use crate::{Exit, Failure, block_on, dev, file_failure};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
-use litefs_py_base::engine::{SafetyArea, Status};
+use litefs_py_base::engine::{SafetyLevel, Status};
 use litefs_py_guard::definition::{Installation, SERVICE, Store};
-use litefs_py_guard::{Settings, systemctl};
+use litefs_py_guard::systemctl;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Besides the application's own start, the machine has to install the definition.
-const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
+pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long a command waits for the other machines' guards, and then for their images. Pulls go on after that.
-const GUARD_TIMEOUT: Duration = Duration::from_secs(8);
-const IMAGE_TIMEOUT: Duration = Duration::from_mins(1);
-
+/// How long the other machines leave a new application to its own, at least and at most, and after a failure there.
 const HEAD_START: Duration = Duration::from_mins(1);
+const PROOF_HEAD_START: Duration = Duration::from_mins(20);
+const FAILURE_HEAD_START: Duration = Duration::from_secs(15);
 
 pub struct Cluster<'a> {
     pub target: &'a Target,
@@ -35,13 +34,13 @@ pub struct Cluster<'a> {
     pub dev: Option<dev::Machine>,
 }
 
-/// What the guards warn of, for one application or for all.
+/// What puts applications at risk, for one application or for all.
 pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<Item = &'a String> {
-    let problems = status.safety.problems.iter().filter(|it| it.area == SafetyArea::Applications);
-    problems.map(|problem| &problem.text).filter(move |text| {
-        let first = text.split(' ').next().and_then(|word| word.strip_suffix(':'));
-        first.is_some_and(|first| name.is_none_or(|name| name == first))
-    })
+    let problems = status.safety.problems.iter().filter(|it| it.level == SafetyLevel::AtRisk);
+    let own = problems.filter(move |it| {
+        it.application.as_deref().is_some_and(|its| name.is_none_or(|name| name == its))
+    });
+    own.map(|problem| &problem.text)
 }
 
 impl<'a> Cluster<'a> {
@@ -97,10 +96,12 @@ impl<'a> Cluster<'a> {
     }
 
     /// Makes the node exchange its approvals with the others. It fails without a quorum.
+    pub fn approvals(&self) -> Result<Approvals, Failure> {
+        block_on(async { self.target.client().await?.get("/approvals").await })
+    }
+
     pub fn approval(&self) -> Result<Option<Approval>, Failure> {
-        let mut all: Approvals =
-            block_on(async { self.target.client().await?.get("/approvals").await })?;
-        Ok(all.remove(self.name))
+        Ok(self.approvals()?.remove(self.name))
     }
 
     /// Rule 80: root writes the approval into the node's data directory, and the node passes it on.
@@ -129,6 +130,21 @@ impl<'a> Cluster<'a> {
 
     pub fn begin_to_start(&self) -> Result<(), Failure> {
         self.control("start", "timeout=5s").map(drop)
+    }
+
+    /// Moves another application to this machine.
+    pub fn move_here(&self, other: &str) -> Result<(), Failure> {
+        let path = format!("/applications/{other}/move?{WAIT}");
+        let body = serde_json::json!({ "to": self.config.node.name });
+        let moved: ApplicationStatus =
+            block_on(async { self.target.client().await?.post(&path, Some(&body)).await })?;
+        if moved.node.as_ref() == Some(&self.config.node.name) {
+            return Ok(());
+        }
+        Err(Failure::new(
+            Exit::Unavailable,
+            format!("{other} has not moved here; litefs-py app list says why"),
+        ))
     }
 
     /// Returns when this node shows all that the application has written.
@@ -177,7 +193,7 @@ impl<'a> Cluster<'a> {
         &self,
         what: &str,
         timeout: Duration,
-        is_wanted: impl Fn(&Status, Option<&ApplicationStatus>) -> bool,
+        mut is_wanted: impl FnMut(&Status, Option<&ApplicationStatus>) -> bool,
     ) -> Result<Status, Failure> {
         let began = Instant::now();
         loop {
@@ -192,12 +208,39 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// A new application starts on the machine where it was added, unless that takes longer than [`HEAD_START`].
-    pub fn give_head_start(&self) -> Result<(), Failure> {
-        if self.installation().definition()?.node != self.config.node.name {
-            self.wait("the first start", HEAD_START, |_, one| one.is_some_and(|it| it.grants > 0))?;
+    /// A new application starts on the machine where it was added, unless that takes longer than [`HEAD_START`]. One that was
+    /// observed also has to prove itself there, because a guard would stop the other machines' own copies for good. Returns
+    /// whether the approval still holds.
+    pub fn give_head_start(&self, approval: &Approval) -> Result<bool, Failure> {
+        let definition = self.installation().definition()?;
+        let origin = &definition.node;
+        if *origin == self.config.node.name {
+            return Ok(true);
         }
-        Ok(())
+        let is_replaced = || {
+            approvals::read(&self.config.data_dir)
+                .is_ok_and(|all| all.get(self.name) > Some(approval))
+        };
+        self.wait("the first start", HEAD_START, |_, one| {
+            one.is_some_and(|it| it.grants > 0) || is_replaced()
+        })?;
+        let mut failed_at = None;
+        let is_on_trial = |status: &Status, one: &ApplicationStatus| {
+            one.version == Some(approval.revision.to_string())
+                && one.guards.iter().all(|node| node == origin)
+                && one.machines.get(origin).is_some_and(|findings| !findings.is_proven)
+                && status.members.iter().any(|member| member.name == *origin && member.reachable)
+        };
+        self.wait("the first start", PROOF_HEAD_START, |status, one| {
+            failed_at = failed_at.or(one
+                .filter(|it| it.failure.is_some() || it.state == ApplicationState::Stopped)
+                .map(|_| Instant::now()));
+            definition.observed.is_none()
+                || is_replaced()
+                || !one.is_some_and(|one| is_on_trial(status, one))
+                || failed_at.is_some_and(|at| at.elapsed() > FAILURE_HEAD_START)
+        })?;
+        Ok(!is_replaced())
     }
 
     /// Waits until this machine stands by with this revision, so that a start that follows finds a guard.
@@ -212,68 +255,5 @@ impl<'a> Cluster<'a> {
             one.is_none_or(stands_by) || !is_installed()
         })
         .map(drop)
-    }
-
-    /// Waits until this revision runs, and then for its standbys. Prints the result.
-    pub fn report_start(&self, settings: &Settings, approval: &Approval) -> Result<(), Failure> {
-        let (name, version) = (self.name, approval.revision.to_string());
-        let is_new = |one: &ApplicationStatus| one.version.as_ref() == Some(&version);
-        let is_running =
-            |one: &ApplicationStatus| is_new(one) && one.state == ApplicationState::Running;
-        let has_ended =
-            |one: &ApplicationStatus| is_running(one) || (is_new(one) && one.failure.is_some());
-        let timeout = settings.start_timeout + INSTALL_TIMEOUT;
-        let status = self.wait("the start", timeout, |_, one| one.is_some_and(has_ended))?;
-        let application = status.applications.iter().find(|one| one.name == name);
-        if !application.is_some_and(is_running) {
-            let why = application
-                .and_then(views::trouble)
-                .or(warnings(&status, Some(name)).next().cloned());
-            let why = why.unwrap_or_else(|| format!("{} may say why", self.service_log()));
-            return Err(Failure::new(
-                Exit::Unavailable,
-                format!(
-                    "{name} is not running: {why}; see litefs-py app logs {name}, and correct it with litefs-py app update {name}"
-                ),
-            ));
-        }
-        let lacking = |status: &Status, one: Option<&ApplicationStatus>| -> Vec<String> {
-            let has = |member: &String| {
-                one.is_some_and(|one| {
-                    one.node.as_ref() == Some(member) || one.standbys.contains(member)
-                })
-            };
-            status.members.iter().map(|it| it.name.clone()).filter(|it| !has(it)).collect()
-        };
-        self.wait("the standbys", GUARD_TIMEOUT, |all, one| lacking(all, one).is_empty())?;
-        let is_pulling =
-            |all: &Status| warnings(all, Some(name)).any(|it| it.contains("lacks the image"));
-        let status = self.wait("the standbys' images", IMAGE_TIMEOUT, |all, one| {
-            lacking(all, one).is_empty() || !is_pulling(all)
-        })?;
-        let Some(application) = status.applications.iter().find(|one| one.name == name) else {
-            return Ok(());
-        };
-        let place = application.node.as_deref().unwrap_or("no machine");
-        let standbys = match &application.standbys[..] {
-            [] => "no standby yet".to_owned(),
-            names => format!("standbys on {}", names.join(", ")),
-        };
-        let mut lines =
-            vec![format!("{name} is {} on {place}, with {standbys}", application.state.word())];
-        lines.extend(warnings(&status, Some(name)).cloned());
-        for member in lacking(&status, Some(application)) {
-            let advice = if !status.members.iter().any(|one| one.name == member && one.reachable) {
-                "it cannot be reached, and gets the definition when it is back".to_owned()
-            } else if self.dev.is_some() {
-                format!("litefs-py app logs {name} may say why")
-            } else {
-                format!("to make it one, run there: systemctl enable --now {SERVICE}")
-            };
-            if !lines.iter().any(|line| line.starts_with(&format!("{name}: {member} is no"))) {
-                lines.push(format!("{name}: {member} is no standby; {advice}"));
-            }
-        }
-        print(&(lines.join("\n") + "\n"))
     }
 }

@@ -2,12 +2,14 @@
 
 mod add;
 mod cluster;
-mod given;
 mod logs;
+mod neighbours;
 mod plan;
 mod remove;
 pub mod seeded;
 mod serve;
+mod settings;
+mod start;
 mod trial;
 mod update;
 
@@ -70,7 +72,7 @@ enum Action {
     Remove(remove::Args),
     /// Print the log of an application and its guards, from all machines.
     Logs(logs::Args),
-    /// Move an application to each standby in turn and back, and report how long each move took.
+    /// Move an application to each standby in turn and back, and check that it works there for some seconds.
     Test(Named),
     /// Run the guards of the added applications on this machine. This is what litefs-py-apps.service does.
     #[command(hide = true)]
@@ -78,6 +80,9 @@ enum Action {
     /// Runs the guard of an added application.
     #[command(hide = true)]
     Guard(serve::GuardArgs),
+    /// Makes the usual paths of the applications fail, unless they run here. This happens at boot, and after dpkg has run.
+    #[command(hide = true)]
+    Cover(serve::CoverArgs),
     #[command(flatten)]
     Control(Control),
 }
@@ -123,6 +128,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         Action::Test(named) => trial::run(named),
         Action::Serve(args) => serve::run(args),
         Action::Guard(args) => serve::run_guard(args),
+        Action::Cover(args) => serve::cover(args),
         Action::Control(action) => run_control(action),
     }
 }

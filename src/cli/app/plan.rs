@@ -2,15 +2,19 @@
 
 use std::io::BufRead;
 use std::path::Path;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::cluster::Cluster;
-use super::given;
+use super::neighbours::Ties;
 use crate::output::{print, show_progress, size};
 use crate::{Exit, Failure};
-use litefs_py_guard::Workload;
 use litefs_py_guard::definition::{Adoption, Capture, Content, Definition, SERVICE};
+use litefs_py_guard::{Extent, Need, Workload};
 
 const BAR_COLUMNS: u64 = 24;
+const BAR_INTERVAL: Duration = Duration::from_millis(50);
 
 fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     // A name may contain control characters, which a terminal would interpret.
@@ -19,27 +23,57 @@ fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
 }
 
-pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption) -> String {
+fn amount(Extent { files, bytes }: Extent) -> String {
+    format!("{} in {files} {}", size(bytes), if files == 1 { "file" } else { "files" })
+}
+
+/// How the application is started, as far as that has been derived.
+fn workload(adoption: &Adoption) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Workload::Units { units, .. } = &adoption.settings().workload {
+        lines.extend(units.all().map(|unit| unit.0.clone()));
+    }
+    if let Some(invocation) = adoption.capture.as_ref().map(Capture::invocation) {
+        lines.extend(invocation.files.iter().map(|file| file.display().to_string()));
+        lines.extend(
+            invocation.env_files.iter().map(|file| format!("the variables in {}", file.display())),
+        );
+        lines.extend(invocation.profiles.iter().map(|profile| format!("the profile {profile}")));
+    }
+    lines.extend(adoption.ports().map(|(name, ports)| format!("{name} has to listen on {ports}")));
+    lines
+}
+
+pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
-        Content::Copy(bytes) => format!("{} ({} to copy)", place.label, size(*bytes)),
+        Content::Copy(extent) => format!("{} ({} to copy)", place.label, amount(*extent)),
         Content::OnTheMount => format!("{} (already there)", place.label),
         Content::Empty => format!("{} (new, so it begins empty)", place.label),
+    });
+    let frozen = adoption.capture.iter().flat_map(|capture| {
+        capture
+            .frozen()
+            .iter()
+            .map(|within| capture.invocation().directory().join(within).display().to_string())
     });
     let images = adoption.capture.iter().flat_map(Capture::images);
     let images = images.map(|(name, bytes)| match bytes {
         Some(bytes) => format!("{name} ({} to copy)", size(bytes)),
-        None => format!("{name} (each machine pulls this version)"),
+        None => format!("{name} (each machine fetches this version)"),
     });
-    let mut notes = adoption.notes().to_vec();
+    let needs = adoption.needs().into_iter().map(|need| match need {
+        Need::Network { creation: Some(_), .. } => {
+            format!("{need}, which is created where it is missing")
+        }
+        _ => need.to_string(),
+    });
+    let mut notes: Vec<_> = adoption.notes().cloned().collect();
     notes.extend(
         adoption.dropped.iter().map(|it| format!("{} will no longer be used", it.display())),
     );
-    notes.extend((adoption.capture.is_some() && !adoption.places.is_empty()).then(|| {
-        format!(
-            "the containers will use the copies in {}, and no longer the originals",
-            data.display()
-        )
+    notes.extend(adoption.capture.as_ref().map(|_| {
+        "the images are pinned, so an updater such as Watchtower skips them; use docker compose pull and up, or app update --pull".to_owned()
     }));
     if let Workload::Command(words) = &adoption.settings().workload {
         let user = if cluster.dev.is_some() { "you" } else { "root" };
@@ -59,17 +93,21 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption) -> String {
         (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
     );
     [
+        section("What runs", workload(adoption)),
         section(&format!("Replicated, in {}", data.display()), places),
+        section("Frozen, so a change arrives only with app update", frozen),
         section(
             "Not replicated, so each machine has its own",
             adoption.local().iter().map(|it| it.display().to_string()),
         ),
         section("Images", images),
+        section("Each machine needs", needs),
+        section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
         section("Notes", notes),
         if adoption.is_plain() {
             String::new()
         } else {
-            format!("To copy in all: {}\n", size(adoption.bytes()))
+            format!("To copy in all: {}\n", amount(adoption.extent()))
         },
     ]
     .concat()
@@ -83,7 +121,7 @@ pub fn of_definition(id: &str, definition: &Definition) -> String {
             "The definition {id} was made on {}.\n",
             definition.node.replace(char::is_control, "?")
         ),
-        section("Options", given::words(&definition.options)),
+        section("Options", definition.options.words()),
         section("Command", definition.command.iter().cloned()),
         section(
             "Project",
@@ -93,24 +131,39 @@ pub fn of_definition(id: &str, definition: &Definition) -> String {
     .concat()
 }
 
-/// Prints the plan, and fails unless the user agrees.
-pub fn confirm(plan: &str, is_agreed: bool) -> Result<(), Failure> {
-    print(plan)?;
-    if is_agreed {
-        return Ok(());
-    }
-    print("Continue? [y/N] ")?;
+/// Where the originals are now.
+pub fn of_asides(adoption: &Adoption) -> String {
+    section("The originals are no longer used, and are kept here", adoption.asides())
+}
+
+/// Asks a question that has no as its default.
+pub fn ask(question: &str) -> Result<bool, Failure> {
+    print(&format!("{question} [y/N] "))?;
     let mut answer = String::new();
     // An error or the end of the input is no agreement.
     let _ = std::io::stdin().lock().read_line(&mut answer);
-    if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+    print(if answer.ends_with('\n') { "" } else { "\n" })?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+}
+
+/// Prints the plan, and fails unless the user agrees.
+pub fn confirm(plan: &str, is_agreed: bool) -> Result<(), Failure> {
+    print(plan)?;
+    if is_agreed || ask("Continue?")? {
         return Ok(());
     }
-    print(if answer.ends_with('\n') { "" } else { "\n" })?;
     Err(Failure::new(Exit::Usage, "nothing was changed; answer yes, or give --yes"))
 }
 
+/// Many threads call it, for each file.
 pub fn show_copy(label: &str, done_bytes: u64, all_bytes: u64) {
+    static SHOWN: Mutex<Option<Instant>> = Mutex::new(None);
+    let Some(mut shown) =
+        SHOWN.try_lock().filter(|it| it.is_none_or(|at| at.elapsed() > BAR_INTERVAL))
+    else {
+        return;
+    };
+    *shown = Some(Instant::now());
     let filled = (done_bytes * BAR_COLUMNS).checked_div(all_bytes).unwrap_or(0);
     let bar: String =
         (0..BAR_COLUMNS).map(|column| if column < filled { '#' } else { '.' }).collect();

@@ -13,7 +13,7 @@ use crate::run::application_name;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_guard::definition::{Handback, SERVICE};
-use litefs_py_guard::normalize;
+use litefs_py_guard::{ASIDE_SUFFIX, normalize};
 
 /// How long the machines may take to stop their guards.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -45,7 +45,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
         return forget(&cluster);
     }
-    let (approval, _) = defined(&cluster)?;
+    let (approval, id) = defined(&cluster)?;
     let (mut steps, mut handback) =
         (format!("{name} will be stopped, and removed from all machines.\n"), None);
     if let Some(directory) = &args.copy_to {
@@ -58,12 +58,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let (definition, settings) = serve::installed(&cluster, &approval)?;
         let planned =
             block_on(async { Ok(Handback::plan(settings, normalize(directory)).await?) })?;
-        let replaced = planned.replaced().into_iter().map(|(_, original, old)| {
-            format!(
-                "{} will get the present data, and its old files will move to {}.\n",
-                original.display(),
-                old.display()
-            )
+        let replaced = planned.replaced().map(|(_, original)| {
+            format!("{0} will get the present data, and this machine's old files stay in {0}{ASIDE_SUFFIX}.\n", original.display())
         });
         steps = std::iter::once(format!(
             "{steps}Its data will be copied to {}.\n",
@@ -72,6 +68,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         .chain(replaced)
         .collect();
         handback = Some((planned, definition));
+    }
+    let has_taken_paths =
+        cluster.store().read(&id).is_ok_and(|it| it.observed.is_some() && !it.places.is_empty());
+    if has_taken_paths
+        && handback.as_ref().is_none_or(|(planned, _)| planned.replaced().next().is_none())
+    {
+        steps += "Its usual paths get back the files that each machine had before it was added.\n";
     }
     plan::confirm(&(steps + "Its directory on the mount stays.\n"), args.yes)?;
     if cluster.application()?.is_some() {
@@ -94,8 +97,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     removed
 }
 
-/// Waits until the machines have removed the application, and removes the rest.
 fn forget(cluster: &Cluster<'_>) -> Result<(), Failure> {
+    let files = await_removal(cluster)?.map(|it| format!("; its files stay in {}", it.display()));
+    print(&format!("{} is removed{}\n", cluster.name, files.unwrap_or_default()))
+}
+
+/// Waits until the machines have removed the application, and removes the rest. Returns its directory, if it had one.
+pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Failure> {
     let name = cluster.name;
     let is_gone_here = || cluster.installation().definition().is_err() || !cluster.is_served_here();
     cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
@@ -113,6 +121,5 @@ fn forget(cluster: &Cluster<'_>) -> Result<(), Failure> {
         block_on(async { cluster.target.client().await?.delete::<Value>(&path).await })?;
     }
     cluster.store().remove()?;
-    let files = directory.map(|it| format!("; its files stay in {}", it.display()));
-    print(&format!("{name} is removed{}\n", files.unwrap_or_default()))
+    Ok(directory)
 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
-use super::given;
+use super::settings;
 use crate::run::{self, application_name};
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, logging};
@@ -15,7 +15,7 @@ use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::procfs::own_program;
 use litefs_py_guard::definition::{Definition, Installation, SERVICE};
-use litefs_py_guard::{Settings, Workload, normalize};
+use litefs_py_guard::{Installed, Settings, Workload, normalize};
 
 /// The node's own file is read this often. The node that gets an approval passes it on at once.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,6 +42,13 @@ pub struct GuardArgs {
     name: String,
     #[command(flatten)]
     target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct CoverArgs {
+    /// Uncover those of services instead, until the next time.
+    #[arg(long)]
+    lift: bool,
 }
 
 struct Machine {
@@ -124,7 +131,9 @@ impl Machine {
             return Ok(());
         }
         if !*is_installed {
-            cluster.give_head_start()?;
+            if !cluster.give_head_start(approval)? {
+                return Ok(());
+            }
             installation.start_guard(&self.program, &normalize(&self.target.config))?;
             tracing::info!("revision {} of {name} is installed", approval.revision);
             *is_installed = true;
@@ -133,14 +142,28 @@ impl Machine {
     }
 }
 
+pub fn cover(CoverArgs { lift }: &CoverArgs) -> Result<(), Failure> {
+    let mut outcome = Ok(());
+    for installation in Installation::all() {
+        if *lift {
+            installation.lift_covers();
+        } else {
+            outcome = outcome.and(installation.cover());
+        }
+    }
+    Ok(outcome?)
+}
+
 /// The definition that this machine has installed, and the settings of its guard.
 pub fn installed(
     cluster: &Cluster<'_>,
     approval: &Approval,
 ) -> Result<(Definition, Settings), Failure> {
     let definition = cluster.installation().definition()?;
-    let mut settings =
-        given::settings(cluster.name, &definition.options, &definition.command, &cluster.config)?;
+    let mut settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
+    let directory = cluster.installation().directory().to_owned();
+    settings.installation =
+        Some(Installed { directory, config: normalize(&cluster.target.config) });
     // A machine that has missed an update does not take over.
     settings.version = Some(approval.revision.to_string());
     if let Workload::Compose { original_file, .. } = &mut settings.workload {
@@ -157,7 +180,7 @@ pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> 
     {
         cluster.barrier()?;
         cluster.installation().update(&approval, &cluster.store())?;
-        cluster.give_head_start()?;
+        cluster.give_head_start(&approval)?;
     }
     let approval = cluster.installation().approval().ok_or_else(|| {
         Failure::new(Exit::NoInput, format!("{name} is not installed here; {SERVICE} does that"))

@@ -1,20 +1,25 @@
 //! `litefs-py app test`: proves that each standby can run an application.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::json as to_json;
 
+use super::start::Proof;
 use super::{Named, control};
 use crate::client::Client;
 use crate::output::{json, print};
 use crate::progress::Progress;
 use crate::{Exit, Failure, block_on, views};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::engine::Status;
 use litefs_py_mesh::http::percent_encode;
 
 /// A guard gives up a start long before this, unless it has an unusual --start-timeout.
 const MOVE_TIMEOUT: Duration = Duration::from_mins(30);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Serialize)]
 struct Trial {
@@ -41,6 +46,55 @@ async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Fail
     Err(Failure::new(Exit::Unavailable, why))
 }
 
+/// Waits until the application, and those that have moved with it, have worked on this node for some seconds.
+async fn await_proof(client: &Client, name: &str, node: &str) -> Result<(), Failure> {
+    let _progress = Progress::start(format!("watching {name} on {node}"));
+    let mut proofs: BTreeMap<String, Proof> = BTreeMap::new();
+    let began = Instant::now();
+    loop {
+        let status: Status = client.get("/cluster").await?;
+        let ties = status
+            .applications
+            .iter()
+            .find(|one| one.name == name)
+            .map(ApplicationStatus::ties)
+            .unwrap_or_default();
+        let is_member = |one: &&ApplicationStatus| {
+            one.name == name
+                || (one.state != ApplicationState::Stopped
+                    && (ties.contains(&one.name) || one.ties().iter().any(|it| *it == name)))
+        };
+        let mut is_done = true;
+        for one in status.applications.iter().filter(is_member) {
+            let proof = proofs.entry(one.name.clone()).or_default();
+            let is_here = one.node.as_deref() == Some(node);
+            let verdict = if is_here || proof.was_ready() { proof.judge(one) } else { None };
+            let is_hopeless = one.state == ApplicationState::Failed
+                || began.elapsed() > MOVE_TIMEOUT
+                || (one.name == name && !is_here);
+            match verdict.or_else(|| {
+                is_hopeless.then(|| {
+                    Err(views::trouble(one)
+                        .unwrap_or_else(|| format!("it is {}", one.state.word())))
+                })
+            }) {
+                Some(Ok(())) => {}
+                Some(Err(why)) if one.name == name => {
+                    return Err(Failure::new(Exit::Unavailable, why));
+                }
+                Some(Err(why)) => {
+                    return Err(Failure::new(Exit::Unavailable, format!("{}: {why}", one.name)));
+                }
+                None => is_done = false,
+            }
+        }
+        if is_done {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 pub fn run(named: &Named) -> Result<(), Failure> {
     block_on(async {
         let (client, name) = (named.common.target.client().await?, &named.name);
@@ -59,16 +113,21 @@ pub fn run(named: &Named) -> Result<(), Failure> {
         let mut trials = Vec::new();
         for node in status.standbys.into_iter().chain([home]) {
             let began = Instant::now();
-            let failure = try_move(&client, named, &node).await.err().map(|it| it.message);
+            let mut outcome = try_move(&client, named, &node).await;
+            let duration = began.elapsed();
+            if outcome.is_ok() {
+                outcome = await_proof(&client, name, &node).await;
+            }
+            let failure = outcome.err().map(|it| it.message);
             if !named.common.json {
                 print(&match &failure {
                     None => {
-                        format!("{node}: running after {:.1} s\n", began.elapsed().as_secs_f64())
+                        format!("{node}: running after {:.1} s\n", duration.as_secs_f64())
                     }
                     Some(why) => format!("{node}: failed: {why}\n"),
                 })?;
             }
-            trials.push(Trial { node, duration_ms: began.elapsed().as_millis(), failure });
+            trials.push(Trial { node, duration_ms: duration.as_millis(), failure });
         }
         if named.common.json {
             print(&json(&trials)?)?;

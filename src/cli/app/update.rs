@@ -1,19 +1,24 @@
-//! `litefs-py app update`: replaces the definition of an application.
+//! `litefs-py app update`: replaces the definition of an application, as a transaction. If the application does not work
+//! with the new one, the earlier one runs again, on the data that it had.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::add::{self, check_ports, confirm_stored, settings_here};
 use super::cluster::Cluster;
-use super::{given, plan};
+use super::start::{StartFailure, await_start, not_running, report_standbys};
+use super::{neighbours, plan, settings};
 use crate::backup::back_up_now;
 use crate::output::{print, show_progress, tell};
-use crate::progress::while_showing;
+use crate::progress::Progress;
 use crate::{Exit, Failure, block_on};
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::approvals::Approval;
-use litefs_py_base::config::Config;
-use litefs_py_guard::definition::{Adoption, Definition, pull_images, shell_word};
-use litefs_py_guard::{Settings, Workload, check_address};
+use litefs_py_guard::compose::Invocation;
+use litefs_py_guard::definition::{
+    Adoption, Capture, Definition, ProjectCopy, Transfer, UndoCopy, Wishes, has_room_to_undo,
+    provide_images, shell_word,
+};
+use litefs_py_guard::{Settings, Workload, check_address, list, tool};
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -26,6 +31,12 @@ pub struct Args {
     /// Remove this option, such as address. All options that you do not name stay as they are.
     #[arg(long, value_name = "OPTION")]
     unset: Vec<String>,
+    /// Accept older images than those that have run, and other ports than those that the application has had.
+    #[arg(long)]
+    force: bool,
+    /// Take over the containers that somebody has started on this machine. The guard does this.
+    #[arg(long, hide = true)]
+    as_started: bool,
 }
 
 /// The approval and the id of an application that has a definition.
@@ -39,48 +50,71 @@ pub fn defined(cluster: &Cluster<'_>) -> Result<(Approval, String), Failure> {
 }
 
 /// The last definition, with the changes of the command line.
-fn changed(args: &Args, last: &Definition, config: &Config) -> Result<Definition, Failure> {
-    let (mut options, mut command) = (last.given.clone(), last.command.clone());
+fn changed(cluster: &Cluster<'_>, args: &Args, last: &Definition) -> Result<Definition, Failure> {
+    let mut kept = last.given.clone();
+    let mut command = last.command.clone();
     if args.common.has_workload() {
-        options.retain(|name, _| name != "compose" && name != "unit");
+        kept.compose.clear();
+        kept.unit.clear();
         command.clone_from(&args.common.command);
     }
-    for name in &args.unset {
-        let unknown = || {
-            Failure::new(Exit::Usage, format!("--unset {name}: the application has no such option"))
-        };
-        options.remove(name.trim_start_matches('-')).ok_or_else(unknown)?;
-    }
-    let (earlier, mut named) = (options.clone(), args.common.given.0.clone());
-    options.extend(named.clone());
-    given::make_absolute(&mut options, &config.mount.path);
-    for (name, values) in &mut named {
-        values.clone_from(&options[name]);
-    }
-    // An earlier choice about a path stays, unless there is a new one about the same path.
-    let is_named = |path: &String| {
-        ["replicate", "local"].iter().filter_map(|it| named.get(*it)).any(|all| all.contains(path))
-    };
-    for name in ["replicate", "local"] {
-        let kept = earlier.get(name).into_iter().flatten().filter(|path| !is_named(path));
-        let all: Vec<_> = kept.chain(named.get(name).into_iter().flatten()).cloned().collect();
-        if all.is_empty() {
-            options.remove(name);
-        } else {
-            options.insert(name.to_owned(), all);
-        }
-    }
-    Ok(Definition::new(&config.node.name, options, command))
+    // Whether a word names a volume depends on the workload.
+    let mut named = args.common.given.0.clone();
+    named.compose.extend(kept.compose.clone());
+    named.make_absolute(&cluster.config.mount.path);
+    Ok(Definition::new(&cluster.config.node.name, kept.changed(&args.unset, &named)?, command))
 }
 
-fn plan(
+/// Gives Compose the options that it had for the last definition, unless there are new ones.
+fn inherit(
+    cluster: &Cluster<'_>,
+    args: &Args,
+    last: &ProjectCopy,
+    invocation: &mut Invocation,
+) -> Result<(), Failure> {
+    let earlier = last.invocation.clone().unwrap_or_default();
+    let has_own_files = args.common.has_workload();
+    if !has_own_files {
+        let installation = cluster.installation();
+        if installation.approval().is_some() {
+            installation.offer_project()?;
+        }
+        let conflicts = installation.conflicts();
+        if !conflicts.is_empty() {
+            return Err(Failure::new(
+                Exit::Data,
+                format!(
+                    "{} in {} was changed here, and on another machine as in {}; merge that, and give --compose",
+                    list(conflicts.iter().map(|file| file.display())),
+                    last.directory().display(),
+                    installation.project_directory().display()
+                ),
+            ));
+        }
+        invocation.files = Some(earlier.files)
+            .filter(|files| !files.is_empty())
+            .unwrap_or(invocation.files.clone());
+    }
+    if invocation.env_files.is_empty() && !args.unset.iter().any(|name| name.ends_with("env-file"))
+    {
+        let directory = invocation.expanded()?.directory().to_owned();
+        let moved =
+            |file: &PathBuf| directory.join(file.strip_prefix(last.directory()).unwrap_or(file));
+        invocation.env_files = earlier.env_files.iter().map(moved).collect();
+    }
+    invocation.profiles = earlier.profiles;
+    invocation.name = earlier.name;
+    Ok(())
+}
+
+fn observe(
     cluster: &Cluster<'_>,
     args: &Args,
     last: &Definition,
-) -> Result<(Adoption, Definition), Failure> {
-    let definition = changed(args, last, &cluster.config)?;
-    let mut settings = settings_here(cluster, &definition)?;
-    let old = given::settings(cluster.name, &last.options, &last.command, &cluster.config)?;
+    definition: &Definition,
+) -> Result<Adoption, Failure> {
+    let mut settings = settings_here(cluster, definition)?;
+    let old = settings::of_definition(cluster.name, last, &cluster.config)?;
     check_ports(cluster, &settings, &old.listen)?;
     if settings.data() != old.data() {
         let why = format!(
@@ -90,139 +124,296 @@ fn plan(
         );
         return Err(Failure::new(Exit::Usage, why));
     }
-    if matches!(
-        (&settings.workload, &old.workload),
-        (Workload::Units { .. }, Workload::Units { .. })
-    ) {
-        // On a standby, the units may no longer show that a directory is theirs.
-        let was_given = |path: &PathBuf| {
-            last.given
-                .get("replicate")
-                .is_some_and(|all| all.iter().any(|one| path == Path::new(one)))
-        };
-        let derived = old.choices.replicate.iter().filter(|path| !was_given(path));
-        let kept: Vec<_> =
-            derived.filter(|path| !settings.choices.is_local(path)).cloned().collect();
-        settings.choices.replicate.extend(kept);
-    }
-    if let Workload::Compose { files, .. } = &settings.workload {
-        if last.node != definition.node && !args.common.has_workload() {
-            let why = format!(
-                "the project's files are on {}; run this there, or give --compose",
-                last.node
-            );
-            return Err(Failure::new(Exit::NoInput, why));
+    match (&mut settings.workload, &old.workload) {
+        (Workload::Units { units, .. }, Workload::Units { units: earlier, .. }) => {
+            // On a standby, nothing shows which units and directories are the application's.
+            if !args.common.has_workload() {
+                *units = earlier.clone();
+            }
+            let derived =
+                old.choices.replicate.iter().filter(|path| !last.given.replicate.contains(path));
+            let kept: Vec<_> =
+                derived.filter(|path| !settings.choices.is_local(path)).cloned().collect();
+            settings.choices.replicate.extend(kept);
         }
-        if args.pull {
-            tell("pulling the images");
-            while_showing("pulling the images", || pull_images(files))?;
+        (Workload::Compose { invocation, .. }, _) => {
+            last.project
+                .iter()
+                .try_for_each(|project| inherit(cluster, args, project, invocation))?;
+            if !args.as_started {
+                let _progress = Progress::start("pulling and building the images");
+                block_on(async { Ok(provide_images(invocation, args.pull).await?) })?;
+            }
         }
+        _ => {}
     }
-    let adoption = block_on(async {
+    let wishes = Wishes {
+        copies_images: args.common.copy_images,
+        is_as_started: args.as_started,
+        is_forced: args.force,
+    };
+    block_on(async {
         if settings.options.address != old.options.address {
             check_address(&settings).await?;
         }
-        Ok(Adoption::plan(settings.clone(), Some(last), args.common.copy_images).await?)
-    })?;
-    Ok((adoption, definition))
+        Ok(Box::pin(Adoption::plan(settings, Some(last), wishes)).await?)
+    })
+}
+
+/// How the data goes back if an update fails.
+enum Undo {
+    /// The software stays the same, so the data can too.
+    Needless,
+    Backup,
+    Copy,
+    Impossible,
+}
+
+/// An update that the user has agreed to.
+struct Update<'a> {
+    cluster: &'a Cluster<'a>,
+    last: Approval,
+    last_id: String,
+    earlier: Definition,
+    definition: Definition,
+    /// There is none for a stored definition.
+    adoption: Option<Adoption>,
+    undo: Undo,
+    is_forced: bool,
+}
+
+impl Undo {
+    fn choose(
+        cluster: &Cluster<'_>,
+        args: &Args,
+        changes_software: bool,
+        settings: &Settings,
+    ) -> Self {
+        if args.as_started {
+            // The new software is running already.
+            Self::Impossible
+        } else if !changes_software {
+            Self::Needless
+        } else if !cluster.config.backup.targets.is_empty() {
+            Self::Backup
+        } else if has_room_to_undo(&settings.data(), &cluster.installation().undo_directory()) {
+            Self::Copy
+        } else {
+            Self::Impossible
+        }
+    }
+
+    fn describe(&self) -> &'static str {
+        match self {
+            Self::Needless => "If it does not work then, the present definition runs again.",
+            Self::Backup | Self::Copy => {
+                "If it does not work then, the present definition runs again, with the data from before the update."
+            }
+            Self::Impossible => {
+                "If it does not work then, it cannot go back, because there is no copy of the earlier data."
+            }
+        }
+    }
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let (cluster, name) =
-        (Cluster::open(&args.common.target, &args.common.name)?, &args.common.name);
+    let cluster = Cluster::open(&args.common.target, &args.common.name)?;
+    let name = &args.common.name;
     cluster.check_service()?;
-    let ((last, last_id), store) = (defined(&cluster)?, cluster.store());
+    let (last, last_id) = defined(&cluster)?;
+    let store = cluster.store();
     cluster.barrier()?;
-    let (settings, id, adoption) = if let Some(id) = &args.common.definition {
-        (confirm_stored(&cluster, &args.common, id)?, id.clone(), None)
+    let earlier = store.read(&last_id)?;
+    let (definition, adoption, undo) = if let Some(id) = &args.common.definition {
+        let settings = confirm_stored(&cluster, &args.common, id)?;
+        let definition = store.read(id)?;
+        let undo =
+            Undo::choose(&cluster, args, definition.has_other_software_than(&earlier), &settings);
+        (definition, None, undo)
     } else {
-        let (adoption, definition) = plan(&cluster, args, &store.read(&last_id)?)?;
+        let mut definition = changed(&cluster, args, &earlier)?;
+        let adoption = observe(&cluster, args, &earlier, &definition)?;
+        adoption.describe(&mut definition);
+        let ties = neighbours::fit(&cluster, &adoption, &mut definition, Some(&earlier))?;
+        let changes_software = adoption
+            .capture
+            .as_ref()
+            .map_or(definition.has_other_software_than(&earlier), Capture::has_other_images);
+        let undo = Undo::choose(&cluster, args, changes_software, adoption.settings());
         let steps = format!(
-            "{name} will be stopped, backed up if there is a backup, and started with the new definition.\n"
+            "{name} will be stopped, backed up if there is a backup, and started with the new definition.\n{}\n",
+            undo.describe()
         );
-        plan::confirm(&(plan::of_adoption(&cluster, &adoption) + &steps), args.common.yes)?;
+        plan::confirm(&(plan::of_adoption(&cluster, &adoption, &ties) + &steps), args.common.yes)?;
         cluster.serve_here()?;
-        let definition =
-            while_showing("storing the definition", || adoption.complete(&store, definition))?;
-        let id = store.write(&definition)?;
-        (adoption.settings().clone(), id, Some(adoption))
+        let _progress = Progress::start("storing the definition");
+        adoption.store_project(&store, &mut definition)?;
+        store.encode(&definition)?;
+        (definition, Some(adoption), undo)
     };
-    if id == last_id {
+    if definition.is_same_as(&earlier) {
         return print(&format!("{name} has this definition already\n"));
     }
-    let before = cluster.application()?;
-    let was_stopped = before.as_ref().is_some_and(|it| it.state == ApplicationState::Stopped);
-    let replaced =
-        replace(&cluster, &settings, adoption.as_ref(), (&last, &last_id), &id, before.is_some());
-    let started = (before.is_some() && !was_stopped).then(|| cluster.begin_to_start());
-    let approval = replaced?;
-    started.transpose()?;
-    store.keep_only(&[&id, &last_id])?;
-    if was_stopped {
-        cluster.wait_for_guard(&approval)?;
-        return print(&format!(
-            "{name} is stopped, and stays so; litefs-py app start {name} starts it\n"
-        ));
+    Update {
+        cluster: &cluster,
+        last,
+        last_id,
+        earlier,
+        definition,
+        adoption,
+        undo,
+        is_forced: args.force,
     }
-    cluster.report_start(&settings, &approval)
+    .carry_out()
 }
 
-/// Stops the application, prints the way back, and approves the new definition.
-fn replace(
-    cluster: &Cluster<'_>,
-    settings: &Settings,
-    adoption: Option<&Adoption>,
-    (last, last_id): (&Approval, &str),
-    id: &str,
-    is_registered: bool,
-) -> Result<Approval, Failure> {
-    let name = cluster.name;
-    if is_registered {
+/// What brings back the data from before an update.
+#[derive(Default)]
+struct WayBack {
+    copy: Option<UndoCopy>,
+    /// The value of `--at` for a restore.
+    moment: Option<String>,
+}
+
+impl Update<'_> {
+    fn carry_out(mut self) -> Result<(), Failure> {
+        let cluster = self.cluster;
+        let name = cluster.name;
+        let before = cluster.application()?.map(|it| it.state);
+        let was_running = before == Some(ApplicationState::Running);
+        let settings = settings::of_definition(name, &self.definition, &cluster.config)?;
+
+        let begun = self
+            .adoption
+            .as_ref()
+            .map(|it| it.begin_transfer(&mut self.definition, &plan::show_copy));
+        let mut transfer = begun.transpose()?;
+        let mut way_back = WayBack::default();
+        if matches!(self.undo, Undo::Copy) && was_running {
+            way_back.copy = Some(UndoCopy::begin(
+                &settings.data(),
+                &cluster.installation().undo_directory(),
+                &plan::show_copy,
+            )?);
+        }
+        show_progress("");
+        if before.is_some() {
+            tell(&format!(
+                "stopping {name}; if this is interrupted, repeat the command, and start {name} with litefs-py app start"
+            ));
+            cluster.stop()?;
+        }
+        let replaced = self.replace(&settings, transfer.as_mut(), &mut way_back);
+        show_progress("");
+        let should_run = before.is_some_and(|state| state != ApplicationState::Stopped);
+        let started = should_run.then(|| cluster.begin_to_start());
+        let approval = replaced?;
+        started.transpose()?;
+        if before == Some(ApplicationState::Stopped) {
+            cluster.wait_for_guard(&approval)?;
+            print(&format!(
+                "{name} is stopped, and stays so; litefs-py app start {name} starts it\n"
+            ))?;
+        } else if let Err(failure) = await_start(cluster, &settings, &approval, true)? {
+            if !was_running || matches!(self.undo, Undo::Impossible) {
+                return Err(not_running(name, &failure.why));
+            }
+            return Err(self.take_back(&approval, transfer.as_ref(), &way_back, &failure));
+        } else {
+            report_standbys(cluster)?;
+        }
+        print(&self.adoption.as_ref().map(plan::of_asides).unwrap_or_default())?;
+        Ok(cluster
+            .store()
+            .keep_only(&[approval.definition.as_deref().unwrap_or_default(), &self.last_id])?)
+    }
+
+    /// Prints the way back, and approves the new definition. The application has to be stopped.
+    fn replace(
+        &self,
+        settings: &Settings,
+        transfer: Option<&mut Transfer>,
+        way_back: &mut WayBack,
+    ) -> Result<Approval, Failure> {
+        let cluster = self.cluster;
+        let name = cluster.name;
+        let back = format!("litefs-py app update {name} --definition {} --yes", self.last_id);
+        if cluster.config.backup.targets.is_empty() {
+            print(&format!(
+                "There is no backup, so later changes of the data cannot be undone. This brings back the definition:\n  {back}\n"
+            ))?;
+        } else {
+            let at = back_up_now(cluster.target, &settings.options.directory)?;
+            let directory = shell_word(settings.options.directory.as_ref());
+            print(&format!(
+                "To undo this update, with all changes of the data since:\n  litefs-py app stop {name} && litefs-py restore {directory} --in-place --at '{at}' && {back} && litefs-py app start {name}\n"
+            ))?;
+            way_back.moment = Some(at);
+        }
+        if let Some(copy) = &mut way_back.copy {
+            copy.complete(&plan::show_copy)?;
+        }
+        if let Some((adoption, transfer)) = self.adoption.as_ref().zip(transfer) {
+            adoption.complete_transfer(transfer, &self.definition, &plan::show_copy)?;
+        }
+        // Whoever names a stored definition has chosen its images.
+        if self.is_forced || self.adoption.is_none() {
+            settings.forget_images()?;
+        }
+        let id = cluster.store().write(&self.definition)?;
+        cluster.approve(Some(&self.last), Some(&id))
+    }
+
+    fn restore_data(&self, settings: &Settings, way_back: &WayBack) -> Result<(), Failure> {
+        if let Some(copy) = &way_back.copy {
+            let kept = copy.restore(&plan::show_copy);
+            show_progress("");
+            tell(&format!("the data as the update has left it is in {}", kept?.display()));
+        } else if let (Undo::Backup, Some(at)) = (&self.undo, &way_back.moment) {
+            let mut restore = tool::command("/proc/self/exe");
+            restore.args(["restore", "--in-place", &format!("--at={at}")]);
+            restore.arg(format!("--api=unix:{}", self.cluster.config.api.socket.display()));
+            let restored = tool::output(restore.args(["--", &settings.options.directory]));
+            tell(&restored.map_err(|error| {
+                Failure::new(Exit::Io, format!("cannot restore the data: {error}"))
+            })?);
+        }
+        Ok(())
+    }
+
+    /// Brings back the earlier definition. Returns the command's failure.
+    fn take_back(
+        &self,
+        approval: &Approval,
+        transfer: Option<&Transfer>,
+        way_back: &WayBack,
+        failure: &StartFailure,
+    ) -> Failure {
+        let cluster = self.cluster;
+        let name = cluster.name;
         tell(&format!(
-            "stopping {name}; if this is interrupted, repeat the command, and start {name} with litefs-py app start"
+            "{name} does not work with the new definition, so the earlier one comes back"
         ));
-        cluster.stop()?;
-    }
-    let back = format!("litefs-py app update {name} --definition {last_id} --yes");
-    if cluster.config.backup.targets.is_empty() {
-        print(&format!(
-            "There is no backup, so changes of the data cannot be undone. This brings back the definition:\n  {back}\n"
-        ))?;
-    } else {
-        let (at, directory) = (
-            back_up_now(cluster.target, &settings.options.directory)?,
-            shell_word(settings.options.directory.as_ref()),
+        let go_back = || {
+            let settings = settings::of_definition(name, &self.earlier, &cluster.config)?;
+            cluster.stop()?;
+            self.restore_data(&settings, way_back)?;
+            transfer.iter().try_for_each(|transfer| transfer.discard())?;
+            let approval = cluster.approve(Some(approval), Some(&self.last_id))?;
+            cluster.begin_to_start()?;
+            await_start(cluster, &settings, &approval, false)?
+                .map_err(|again| not_running(name, &again.why))
+        };
+        match go_back() {
+            Ok(()) => tell(&format!("{name} runs again as it did before")),
+            Err(other) => tell(&format!("cannot take the update back: {}", other.message)),
+        }
+        let advice = format!(
+            "see litefs-py app logs {name}, or give --force if its ports have changed on purpose"
         );
-        print(&format!(
-            "To undo this update, with all changes of the data since:\n  litefs-py app stop {name} && litefs-py restore {directory} --in-place --at '{at}' && {back} && litefs-py app start {name}\n"
-        ))?;
-    }
-    let copied = adoption.iter().try_for_each(|adoption| adoption.copy(false, &plan::show_copy));
-    show_progress("");
-    copied?;
-    cluster.approve(Some(last), Some(id))
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::{Args as _, FromArgMatches};
-
-    use super::*;
-
-    #[test]
-    fn a_new_path_is_added_to_the_earlier_ones() {
-        let typed = ["update", "web", "--replicate=/c", "--local=/b", "--unset=prefer"];
-        let matches = Args::augment_args(clap::Command::new("update")).get_matches_from(typed);
-        let options =
-            [("replicate", vec!["/a".into(), "/b".into()]), ("prefer", vec!["n1".into()])];
-        let last =
-            Definition::new("n1", options.map(|(name, all)| (name.into(), all)).into(), vec![]);
-        let new = changed(
-            &Args::from_arg_matches(&matches).unwrap(),
-            &last,
-            &litefs_py_base::config::example(),
+        Failure::new(
+            Exit::Unavailable,
+            format!("{name} was not updated: {}; {advice}", failure.why),
         )
-        .unwrap();
-        assert_eq!(given::words(&new.given), ["--local=/b", "--replicate=/a", "--replicate=/c"]);
     }
 }

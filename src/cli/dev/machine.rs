@@ -10,11 +10,8 @@ use std::path::PathBuf;
 use super::layout::{Layout, Node};
 use crate::{Exit, Failure, file_failure};
 use litefs_py_base::config::Config;
-use litefs_py_guard::GuardError;
-use litefs_py_guard::definition::{Installation, Options};
-
-/// These options would change the one machine that all nodes share.
-const OF_REAL_MACHINES: [&str; 4] = ["compose", "unit", "replicate", "address"];
+use litefs_py_guard::definition::Installation;
+use litefs_py_guard::{GuardError, Options};
 
 pub struct Machine {
     node: Node,
@@ -57,18 +54,25 @@ impl Machine {
 
     /// The options of an application for this node. Fails if they need real machines.
     pub fn adapt(&self, options: &Options) -> Result<Options, Failure> {
-        if let Some(option) = OF_REAL_MACHINES.iter().find(|it| options.contains_key(**it)) {
+        // These would change the one machine that all nodes share.
+        let of_real_machines = [
+            ("compose", !options.compose.is_empty()),
+            ("unit", !options.unit.is_empty()),
+            ("replicate", !options.replicate.is_empty()),
+            ("address", options.address.is_some()),
+        ];
+        if let Some((option, _)) = of_real_machines.iter().find(|(_, is_given)| *is_given) {
             let why = format!(
                 "--{option} needs real machines, and the nodes of a dev cluster share this one; give a command after --, \
                  with --listen and --to for its port"
             );
             return Err(Failure::new(Exit::Usage, why));
         }
-        let mut adapted = options.clone();
+        let mut adapted = options.texts()?;
         for value in adapted.values_mut().flatten() {
             *value = self.with_own_mount(value);
         }
-        Ok(adapted)
+        Ok(Options::of_texts(&adapted)?)
     }
 
     /// The guards share their ports with each other, so they would not notice that another cluster has one.

@@ -1,7 +1,6 @@
 //! `litefs-py run`: the guard of an application, and the commands that it and its services start.
 
 mod node;
-mod options;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,9 +14,8 @@ use super::target::Target;
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::config::Config;
-use litefs_py_guard::{self as guard, GuardError, Payload, Settings};
+use litefs_py_guard::{self as guard, GuardError, Options, Payload, Settings};
 use node::ApiNode;
-pub use options::Options;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload").required(true))]
@@ -50,6 +48,9 @@ pub struct PermitArgs {
     /// The service needs no permit once the cluster has forgotten this application.
     #[arg(long)]
     until_forgotten: Option<String>,
+    /// The service's packages must not be older than those that have run this application's data.
+    #[arg(long)]
+    application: Option<String>,
     #[command(flatten)]
     target: Target,
 }
@@ -69,6 +70,7 @@ pub fn application_name(text: &str) -> Result<String, &'static str> {
 impl From<GuardError> for Failure {
     fn from(error: GuardError) -> Self {
         let exit = match error {
+            GuardError::Usage(_) => Exit::Usage,
             GuardError::NoCommand(_) => Exit::NoInput,
             GuardError::Listen { .. }
             | GuardError::TargetInUse(_)
@@ -79,7 +81,7 @@ impl From<GuardError> for Failure {
             | GuardError::NotRoot
             | GuardError::Input(_)
             | GuardError::Refused(_) => Exit::Config,
-            GuardError::Obstacle(_) => Exit::Unavailable,
+            GuardError::Obstacle(_) | GuardError::MissingImage(_) => Exit::Unavailable,
             GuardError::File { .. } => Exit::Io,
             GuardError::System { .. } => Exit::OsError,
         };
@@ -110,7 +112,7 @@ pub fn run_guard(
         let (path, is_outdated) = (format!("/applications/{name}"), Box::new(is_outdated));
         let api = ApiNode { client: target.client().await?, path, is_outdated };
         let on_start = || tracing::info!("{node} is ready to run {name}");
-        Ok(guard::run(settings, Arc::new(api), on_start).await?)
+        Ok(Box::pin(guard::run(settings, Arc::new(api), on_start)).await?)
     })
 }
 
@@ -147,7 +149,13 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
     let why = "this service belongs to litefs-py run, and this is not its active machine; use litefs-py app";
     let may_start = guard::is_permitted(&args.permit)
         || args.until_forgotten.as_ref().is_some_and(is_forgotten);
-    may_start.then_some(()).ok_or_else(|| Failure::new(Exit::NoPermission, why))
+    if !may_start {
+        return Err(Failure::new(Exit::NoPermission, why));
+    }
+    // A service with a root directory of its own cannot see the payload. Its guard records the versions a little later.
+    let payload =
+        args.application.as_deref().and_then(|name| Payload::installed(name).ok().flatten());
+    Ok(payload.iter().try_for_each(Payload::record_software)?)
 }
 
 pub fn clean_up(CleanupArgs { name }: &CleanupArgs) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! The node's API, as a guard uses it.
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::client::{Answer, Client, READ_TIMEOUT};
@@ -53,6 +53,22 @@ impl Node for ApiNode {
         Box::pin(async move {
             let path = format!("{}?after={after}", self.path);
             self.read(self.client.ask(Method::GET, &path, None, READ_TIMEOUT).await)
+        })
+    }
+
+    fn other<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>> {
+        Box::pin(async move {
+            match self
+                .client
+                .ask(Method::GET, &format!("/applications/{name}"), None, READ_TIMEOUT)
+                .await
+            {
+                Ok(answer) if answer.code == StatusCode::NOT_FOUND => Ok(None),
+                answer => self.read(answer).map(Some),
+            }
         })
     }
 

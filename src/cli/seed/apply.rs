@@ -20,6 +20,7 @@ use crate::target::Target;
 use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
 use litefs_py_base::engine::{MemberRole, Status};
 use litefs_py_base::members::Told;
+use litefs_py_base::not_added::{self, NotAdded};
 use litefs_py_guard::{systemctl, tool};
 use litefs_py_seed::exchange::{self, Host, State, Step};
 use litefs_py_seed::media::SEED_PATH;
@@ -100,6 +101,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 std::thread::sleep(2 * POLL_INTERVAL);
             }
         }
+    }
+    if let Ok(config) = load_config(&args.config) {
+        // Nothing will be added any more. The directory may be gone.
+        let _ = not_added::write(&config.data_dir, &NotAdded::new());
     }
     Ok(())
 }
@@ -215,18 +220,34 @@ fn add_witness(own: &OwnMachine, status: &Status) -> Result<(), Failure> {
 
 fn add_applications(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
     let missing = seeded::missing(&own.seed, &own.target)?;
+    let data_dir = load_config(&own.target.config)?.data_dir;
+    let mut reasons = not_added::read(&data_dir);
+    let report = |reasons: &NotAdded| {
+        not_added::write(&data_dir, reasons)
+            .map_err(|error| file_failure("write to", &data_dir, &error))
+    };
+    reasons.retain(|name, _| missing.iter().any(|(other, _)| *other == name));
+    report(&reasons)?;
     let Some((first, _)) = missing.first() else { return Ok(None) };
     let earlier = own.seed.machines.iter().take_while(|other| **other != own.machine);
     let states = block_on(async { Ok(exchange::ask_for_states(&own.tls, earlier).await) })?;
     if let Some((adder, _)) = states.iter().find(|(_, state)| *state == Ok(State::Member)) {
         return Ok(Some(format!("waiting for {} to add {first}", adder.name)));
     }
+    for (name, _) in &missing {
+        reasons
+            .entry((*name).clone())
+            .or_insert_with(|| "it is in the seed, and is being added".to_owned());
+    }
+    report(&reasons)?;
     let mut outcome = Ok(None);
     for (name, application) in missing {
         progress.report(&format!("adding {name}"));
         if let Err(Failure { exit, message }) =
             seeded::add(name, application, &own.seed, &own.target)
         {
+            reasons.insert(name.clone(), message.replace(char::is_control, " "));
+            report(&reasons)?;
             outcome = Err(Failure::new(
                 exit,
                 format!(

@@ -23,10 +23,10 @@ const PROBE_TIME: Duration = Duration::from_millis(200);
 const DISCARD_PORT: u16 = 9;
 
 /// An address as the user gives it. Without a prefix length, it takes that of the machine's own address in its network.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressSpec {
     pub ip: IpAddr,
-    prefix_len: Option<u8>,
+    pub prefix_len: Option<u8>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,13 @@ fn bits(ip: IpAddr) -> (u128, u8) {
 fn is_in_network(ip: IpAddr, own: Address) -> bool {
     let ((ours, len), (theirs, own_len)) = (bits(ip), bits(own.ip));
     len == own_len && (ours ^ theirs).unbounded_shr(len.saturating_sub(own.prefix_len).into()) == 0
+}
+
+impl std::fmt::Display for AddressSpec {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let prefix = self.prefix_len.map(|len| format!("/{len}")).unwrap_or_default();
+        write!(f, "{}{prefix}", self.ip)
+    }
 }
 
 impl FromStr for AddressSpec {

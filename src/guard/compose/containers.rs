@@ -1,14 +1,14 @@
-//! The containers of a project, as the engine lists them.
+//! Containers, as the engine describes them (`GET /containers/{id}/json` of its API).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::docker::Docker;
-use super::model::items;
 use crate::error::GuardError;
 use litefs_py_mesh::http::percent_encode;
 
@@ -17,41 +17,160 @@ pub const GUARDED_LABEL: &str = "litefs-py.application";
 
 const SSH_PORT: u16 = 22;
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 pub struct Container {
-    id: String,
-    state: String,
-    /// As `docker ps` shows it, such as `Exited (0) 2 seconds ago` or `Up 3 minutes (healthy)`.
+    pub id: String,
+    name: String,
+    /// The id of its image.
+    pub image: String,
+    pub state: State,
+    pub restart_count: u32,
+    pub config: Settings,
+    pub host_config: HostConfig,
+    pub mounts: Vec<Mount>,
+    pub network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct State {
     pub status: String,
-    labels: BTreeMap<String, String>,
-    #[serde(default)]
-    ports: Value,
-    #[serde(default)]
-    mounts: Value,
-    #[serde(default)]
-    network_settings: Value,
+    pub pid: u32,
+    pub exit_code: i32,
+    health: Option<Health>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Health {
+    status: String,
+}
+
+/// What a container was created with. An image has the defaults for the same.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Settings {
+    pub hostname: String,
+    pub user: String,
+    pub env: Option<Vec<String>>,
+    pub cmd: Option<Vec<String>>,
+    pub entrypoint: Option<Vec<String>>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub volumes: Option<BTreeMap<String, Value>>,
+    healthcheck: Option<Healthcheck>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Healthcheck {
+    /// In nanoseconds. It is 0 for Docker's default.
+    interval: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct HostConfig {
+    /// By the container's ports, such as `80/tcp`.
+    pub port_bindings: Option<BTreeMap<String, Option<Vec<Binding>>>>,
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Binding {
+    pub host_port: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Mount {
+    /// Only a volume has one.
+    pub name: Option<String>,
+    pub source: PathBuf,
+    pub destination: PathBuf,
+    #[serde(rename = "RW")]
+    pub is_writable: bool,
+    pub propagation: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct NetworkSettings {
+    pub networks: Option<BTreeMap<String, Attachment>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct Attachment {
+    #[serde(rename = "IPAddress")]
+    ip_address: String,
+}
+
+async fn find(docker: &Docker, filters: &Value) -> Result<Vec<Container>, GuardError> {
+    let path = format!("/containers/json?all=1&filters={}", percent_encode(&filters.to_string()));
+    let mut found = Vec::new();
+    for Listed { id } in docker.get::<Vec<Listed>>(&path).await?.unwrap_or_default() {
+        found.extend(docker.get::<Container>(&format!("/containers/{id}/json")).await?);
+    }
+    Ok(found)
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listed {
+    id: String,
 }
 
 /// The containers with this value in a label of Compose. That includes the stopped ones.
 pub async fn list(docker: &Docker, label: &str, value: &str) -> Result<Vec<Container>, GuardError> {
-    let filters = json!({"label": [format!("com.docker.compose.{label}={value}")]});
-    let path = format!("/containers/json?all=1&filters={}", percent_encode(&filters.to_string()));
-    Ok(docker.get(&path).await?.unwrap_or_default())
+    find(docker, &json!({"label": [format!("com.docker.compose.{label}={value}")]})).await
+}
+
+pub async fn running(docker: &Docker) -> Result<Vec<Container>, GuardError> {
+    find(docker, &json!({"status": ["running", "paused"]})).await
+}
+
+impl Settings {
+    pub fn variables(&self) -> BTreeMap<&str, &str> {
+        self.env.iter().flatten().filter_map(|pair| pair.split_once('=')).collect()
+    }
 }
 
 impl Container {
+    pub fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
     pub fn label(&self, name: &str) -> &str {
-        self.labels.get(&format!("com.docker.compose.{name}")).map_or("", String::as_str)
+        let labels = self.config.labels.as_ref();
+        labels
+            .and_then(|all| all.get(&format!("com.docker.compose.{name}")))
+            .map_or("", String::as_str)
+    }
+
+    /// The paths in a label of Compose that has a list of them.
+    pub fn listed_paths(&self, label: &str) -> impl Iterator<Item = &Path> {
+        self.label(label).split(',').filter(|path| !path.is_empty()).map(Path::new)
     }
 
     pub fn service(&self) -> &str {
         self.label("service")
     }
 
-    /// Whether it is a container of this service, and not one of `docker compose run`.
+    /// Whether `docker compose run` has made it.
+    pub fn is_one_off(&self) -> bool {
+        self.label("oneoff") == "True"
+    }
+
     pub fn serves(&self, service: &str) -> bool {
-        self.service() == service && self.label("oneoff") != "True"
+        self.service() == service && !self.is_one_off()
     }
 
     pub fn project_directory(&self) -> &Path {
@@ -59,37 +178,52 @@ impl Container {
     }
 
     pub fn is_guarded(&self) -> bool {
-        self.labels.contains_key(GUARDED_LABEL)
+        self.config.labels.as_ref().is_some_and(|all| all.contains_key(GUARDED_LABEL))
     }
 
     pub fn is_running(&self) -> bool {
-        matches!(self.state.as_str(), "running" | "paused")
+        matches!(self.state.status.as_str(), "running" | "paused")
     }
 
     pub fn has_succeeded(&self) -> bool {
-        self.status.starts_with("Exited (0)")
+        self.state.status == "exited" && self.state.exit_code == 0
     }
 
-    /// The name of the volume that it has at this path, or the source of the bind.
-    pub fn source_at(&self, target: &Path) -> Option<&str> {
-        let is_it = |one: &&Value| one["Destination"].as_str().map(Path::new) == Some(target);
-        let mount = items(&self.mounts).find(is_it)?;
-        mount[if mount["Type"] == "bind" { "Source" } else { "Name" }].as_str()
+    /// Whether Docker restarts it even after it has succeeded.
+    pub fn is_lasting(&self) -> bool {
+        matches!(self.host_config.restart_policy.name.as_str(), "always" | "unless-stopped")
+    }
+
+    pub fn is_unhealthy(&self) -> bool {
+        self.state.health.as_ref().is_some_and(|health| health.status == "unhealthy")
+    }
+
+    /// If its own health check has no verdict yet, the pause between two checks.
+    pub fn pending_check(&self) -> Option<Duration> {
+        self.state.health.as_ref().filter(|health| health.status == "starting")?;
+        Some(Duration::from_nanos(
+            self.config.healthcheck.as_ref().map_or(0, |check| check.interval),
+        ))
+    }
+
+    pub fn mount_at(&self, target: &Path) -> Option<&Mount> {
+        self.mounts.iter().find(|mount| mount.destination == target)
+    }
+
+    pub fn networks(&self) -> impl Iterator<Item = &String> {
+        self.network_settings.networks.iter().flat_map(BTreeMap::keys)
     }
 
     /// Its published TCP ports, at its own addresses. A connection to the machine's port would prove nothing, because
     /// Docker's proxy accepts it. SSH comes last, because it logs each connection.
     pub fn published(&self) -> Vec<SocketAddr> {
-        let networks = self.network_settings["Networks"].as_object().into_iter().flatten();
-        let ips: Vec<IpAddr> =
-            networks.filter_map(|(_, one)| one["IPAddress"].as_str()?.parse().ok()).collect();
-        let ports =
-            items(&self.ports).filter(|it| it["Type"] == "tcp" && it["PublicPort"].is_u64());
-        let ports = ports.filter_map(|one| u16::try_from(one["PrivatePort"].as_u64()?).ok());
+        let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
+        let ips: Vec<IpAddr> = attachments.filter_map(|one| one.ip_address.parse().ok()).collect();
+        let ports = self.host_config.port_bindings.iter().flat_map(BTreeMap::keys);
+        let ports = ports.filter_map(|port| port.strip_suffix("/tcp")?.parse().ok());
         let mut all: Vec<_> =
             ports.flat_map(|port| ips.iter().map(move |ip| SocketAddr::new(*ip, port))).collect();
         all.sort_by_key(|address| (address.port() == SSH_PORT, *address));
-        all.dedup();
         all
     }
 

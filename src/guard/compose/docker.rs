@@ -1,12 +1,13 @@
 //! Asks the Docker engine on this machine over its HTTP API. Each call returns within a few seconds.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use http_body_util::Full;
-use hyper::body::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -18,6 +19,8 @@ use litefs_py_mesh::http;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Docker {
     socket: PathBuf,
@@ -25,7 +28,9 @@ pub struct Docker {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Info {
+pub struct Info {
+    #[serde(default)]
+    pub runtimes: BTreeMap<String, Value>,
     cgroup_driver: String,
     cgroup_version: Option<String>,
     security_options: Option<Vec<String>>,
@@ -70,9 +75,43 @@ impl Docker {
 
     /// Whether the engine's cgroup driver is systemd. Fails if a guard cannot use the engine.
     pub async fn has_systemd_driver(&self) -> Result<bool, GuardError> {
-        let info: Info = self.get("/info").await?.ok_or_else(|| unsupported("this is not one"))?;
+        let info = self.info().await?;
         info.check()?;
         Ok(info.cgroup_driver == "systemd")
+    }
+
+    pub async fn info(&self) -> Result<Info, GuardError> {
+        self.get("/info").await?.ok_or_else(|| unsupported("this is not one"))
+    }
+
+    /// Whether the engine has an event with these filters since a Unix time. With `until_ms`, it looks only at the last
+    /// events that it remembers. Otherwise it waits for one, or for the engine's end.
+    pub async fn has_event(&self, filters: &Value, since_ms: u64, until_ms: Option<u64>) -> bool {
+        let seconds = |ms: u64| format!("{}.{:03}000000", ms / 1000, ms % 1000);
+        let until = until_ms.map(|ms| format!("&until={}", seconds(ms))).unwrap_or_default();
+        let filters = http::percent_encode(&filters.to_string());
+        let path = format!("/events?since={}{until}&filters={filters}", seconds(since_ms));
+        let Ok(mut response) = self.send(Method::GET, &path, &Value::Null).await else {
+            return false;
+        };
+        response.status().is_success() && matches!(response.frame().await, Some(Ok(_)))
+    }
+
+    pub async fn delete(&self, path: &str) -> Result<(), GuardError> {
+        self.ask(Method::DELETE, path, &Value::Null).await.map(drop)
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<Response<Incoming>, AnyError> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let request = Request::builder().method(method).uri(path).header(HOST, "docker");
+        let request = request.header(CONTENT_TYPE, "application/json");
+        let mut sender = http::handshake(UnixStream::connect(&self.socket).await?).await?;
+        Ok(sender.send_request(request.body(Full::new(Bytes::from(body)))?).await?)
     }
 
     /// Returns `None` if the engine has no such object.
@@ -94,15 +133,8 @@ impl Docker {
         body: &Value,
     ) -> Result<Option<Bytes>, GuardError> {
         let exchange = async {
-            let body = if body.is_null() { String::new() } else { body.to_string() };
-            let request = Request::builder().method(method).uri(path).header(HOST, "docker");
-            let request = request.header(CONTENT_TYPE, "application/json");
-            let mut sender = http::handshake(UnixStream::connect(&self.socket).await?).await?;
-            let response = sender.send_request(request.body(Full::new(Bytes::from(body)))?).await?;
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>((
-                response.status(),
-                http::read_body(response.into_body()).await?,
-            ))
+            let response = self.send(method, path, body).await?;
+            Ok::<_, AnyError>((response.status(), http::read_body(response.into_body()).await?))
         };
         let why = match tokio::time::timeout(ANSWER_TIMEOUT, exchange).await {
             Ok(Ok((StatusCode::NOT_FOUND, _))) => return Ok(None),

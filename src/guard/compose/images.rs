@@ -6,10 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
+use super::containers::Settings;
 use super::docker::Docker;
 use crate::error::GuardError;
+use crate::tool;
 use litefs_py_base::durable;
 use litefs_py_mesh::http::percent_encode_path;
 
@@ -17,7 +18,10 @@ use litefs_py_mesh::http::percent_encode_path;
 /// with the data.
 pub const RECORD_FILE: &str = "images.json";
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// How many ids and digests of earlier images the record has for each service.
+const REPLACED_MAX: usize = 32;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Image {
     pub id: String,
@@ -30,7 +34,12 @@ pub struct Image {
     #[serde(default)]
     pub size: u64,
     #[serde(default, skip_serializing)]
-    config: Value,
+    architecture: String,
+    #[serde(default, skip_serializing)]
+    pub(super) config: Option<Settings>,
+    /// In the record: the ids and the digests of the images that have run before this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    replaced: Vec<String>,
 }
 
 /// By the names of the services.
@@ -42,15 +51,52 @@ impl Image {
     }
 
     pub fn volumes(&self) -> Vec<PathBuf> {
-        let declared = self.config["Volumes"].as_object().into_iter().flatten();
+        let declared = self.config.iter().flat_map(|config| config.volumes.iter().flatten());
         declared.map(|(path, _)| Path::new("/").join(path).components().collect()).collect()
     }
 
-    pub(super) fn is_older_than(&self, other: &Self) -> bool {
-        let mut digests = self.repo_digests.iter().flatten();
-        let is_same = digests.any(|one| other.repo_digests.iter().flatten().any(|it| it == one));
+    fn names(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.id).chain(self.repo_digests.iter().flatten())
+    }
+
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        self.names().any(|name| other.names().any(|it| it == name))
+    }
+
+    /// Reproducible builds all have the same time, so an image is also older than one that has replaced it.
+    pub fn is_older_than(&self, other: &Self) -> bool {
         let seconds = |image: &Self| image.created.chars().take(19).collect::<String>();
-        !is_same && self.id != other.id && seconds(self) < seconds(other)
+        let was_replaced = self.names().any(|name| other.replaced.contains(name));
+        !self.is_same_as(other) && (was_replaced || seconds(self) < seconds(other))
+    }
+
+    /// Fails unless this machine can make a container of it. With containerd's store, Docker lists images that lack their
+    /// layers (moby, issue 49473).
+    pub(super) async fn check_usable(
+        &self,
+        docker: &Docker,
+        service: &str,
+    ) -> Result<(), GuardError> {
+        let unusable = |why: String| {
+            GuardError::Obstacle(format!("it cannot run the image of {service}: {why}"))
+        };
+        let version: serde_json::Value = docker.get("/version").await?.unwrap_or_default();
+        let (own, its) = (version["Arch"].as_str().unwrap_or_default(), self.architecture.as_str());
+        let emulators = fs::read_dir("/proc/sys/fs/binfmt_misc").into_iter().flatten().flatten();
+        let is_emulated =
+            emulators.into_iter().any(|it| it.file_name().to_string_lossy().starts_with("qemu"));
+        if !(own == its
+            || its.is_empty()
+            || matches!((own, its), ("amd64", "386") | ("arm64", "arm"))
+            || is_emulated)
+        {
+            return Err(unusable(format!("that is for {its}, and this machine is {own}")));
+        }
+        let mut create = tool::command("docker");
+        create.args(["create", "--pull=never", "--network=none", "--entrypoint=true", &self.id]);
+        let container =
+            tool::output_async(create).await.map_err(|error| unusable(error.to_string()))?;
+        docker.delete(&format!("/containers/{container}?v=1")).await
     }
 }
 
@@ -61,8 +107,7 @@ pub async fn find_all(
 ) -> Result<Images, GuardError> {
     let mut images = Images::new();
     for (service, name) in names {
-        let missing =
-            || GuardError::Obstacle(format!("it lacks the image {name}; pull or build it"));
+        let missing = || GuardError::MissingImage(name.clone());
         images.insert(service.clone(), Image::find(docker, name).await?.ok_or_else(missing)?);
     }
     Ok(images)
@@ -73,24 +118,43 @@ fn recorded(data: &Path) -> Images {
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// A tag such as `latest` can differ between machines, and an older version may damage data that a newer one has
+/// Rule 125: a tag such as `latest` can differ between machines, and an older version may damage data that a newer one has
 /// migrated. Blocks.
 pub fn check_age(images: &Images, data: &Path) -> Result<(), GuardError> {
-    let last = recorded(data);
-    let is_older = |(service, image): &(&String, &Image)| {
-        last.get(*service).is_some_and(|last| image.is_older_than(last))
-    };
-    images.iter().find(is_older).map_or(Ok(()), |(service, _)| {
+    first_older(images, data).map_or(Ok(()), |service| {
         Err(GuardError::Obstacle(format!(
-            "its image of {service} is older than the last one that ran; pull it, or remove {} to go back",
+            "its image of {service} is older than the last one that ran; get the newer one, or remove {} to go back",
             data.join(RECORD_FILE).display()
         )))
     })
 }
 
+/// The first service whose image is older than the one that has run last. Blocks.
+pub fn first_older<'a>(images: &'a Images, data: &Path) -> Option<&'a String> {
+    let last = recorded(data);
+    let is_older = |(service, image): &(&String, &Image)| {
+        last.get(*service).is_some_and(|last| image.is_older_than(last))
+    };
+    images.iter().find(is_older).map(|(service, _)| service)
+}
+
 /// Blocks.
 pub fn record(images: &Images, data: &Path) -> io::Result<()> {
-    let (path, bytes) = (data.join(RECORD_FILE), serde_json::to_vec_pretty(images)?);
+    let mut all = recorded(data);
+    for (service, image) in images {
+        let mut new = image.clone();
+        if let Some(last) = all.remove(service) {
+            if last.is_same_as(image) {
+                new = last;
+            } else {
+                new.replaced =
+                    last.names().chain(&last.replaced).take(REPLACED_MAX).cloned().collect();
+            }
+        }
+        all.insert(service.clone(), new);
+    }
+    let path = data.join(RECORD_FILE);
+    let bytes = serde_json::to_vec_pretty(&all)?;
     if fs::read(&path).is_ok_and(|known| known == bytes) {
         Ok(())
     } else {

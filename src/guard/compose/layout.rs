@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::model::{Model, escape, items, unescape};
+use super::config::{Bind, Config, Resource, Service, Text, Volume, VolumeKind};
+use super::model::Model;
 use crate::error::GuardError;
 use crate::gaps::is_database;
 use crate::places::{Choices, Place, belongs_to_the_machine, normalize, outermost, undecided};
@@ -33,7 +33,7 @@ pub enum Origin {
 pub struct Moved {
     pub service: String,
     /// The entry in the service's `volumes`.
-    pub(super) entry: Value,
+    pub entry: Volume,
     pub place: Place,
     pub origin: Origin,
 }
@@ -43,6 +43,8 @@ pub struct Layout {
     pub moved: Vec<Moved>,
     /// The paths and the names of volumes that stay on each machine.
     pub local: BTreeSet<PathBuf>,
+    /// The anonymous volumes among them, by their paths in the containers.
+    pub anonymous: BTreeSet<PathBuf>,
     /// Where the containers see what the user has left local.
     pub local_targets: Vec<PathBuf>,
     /// What the user should know about the project.
@@ -52,22 +54,32 @@ pub struct Layout {
 struct Planner<'a> {
     model: &'a Model,
     choices: &'a Choices,
-    /// The directories of the machine that are replicated.
+    /// The paths of the machine that are replicated.
     directories: BTreeSet<PathBuf>,
     undecided: BTreeSet<String>,
     layout: Layout,
 }
 
-fn is_writable(entry: &Value) -> bool {
-    entry["read_only"] != true
+/// Whether a file that a container can write is one of the machine's own, such as `/etc/hosts`.
+fn is_system_file(path: &Path) -> bool {
+    belongs_to_the_machine(path)
+        || path.parent() == Some(Path::new("/etc"))
+        || ["/etc/ssl", "/usr", "/bin", "/sbin", "/lib"].iter().any(|it| path.starts_with(it))
 }
 
-fn entries(model: &Model) -> impl Iterator<Item = (&String, &Value)> {
-    model.services().flat_map(|(name, one)| items(&one["volumes"]).map(move |entry| (name, entry)))
-}
-
-pub fn bind_source(entry: &Value) -> Option<PathBuf> {
-    (entry["type"] == "bind").then(|| normalize(&unescape(&entry["source"])))
+/// Chooses the single files that the containers can write, such as Traefik's `acme.json`.
+pub fn choose_written_files(model: &Model, choices: &mut Choices) {
+    for (_, entry) in model.config.mounts() {
+        let Some(source) = entry.bind_source() else { continue };
+        if !(choices.files.contains(&source) || source.is_file()) || choices.is_local(&source) {
+            continue;
+        }
+        let is_own = source.starts_with(model.directory()) || !is_system_file(&source);
+        if !entry.read_only && is_own && !choices.is_replicated(&source) {
+            choices.replicate.push(source.clone());
+        }
+        choices.files.insert(source);
+    }
 }
 
 impl Layout {
@@ -84,18 +96,22 @@ impl Layout {
                 && !choices.is_local(path)
                 && fs::metadata(path).map_or(true, |found| found.is_dir())
         };
-        let writable = entries(model).filter(|(_, entry)| is_writable(entry));
-        let in_project = writable.filter_map(|(_, entry)| bind_source(entry)).filter(is_data);
-        let chosen = entries(model).filter_map(|(_, entry)| bind_source(entry));
+        let writable = model.config.mounts().filter(|(_, entry)| !entry.read_only);
+        let in_project = writable.filter_map(|(_, entry)| entry.bind_source()).filter(is_data);
+        let chosen = model.config.mounts().filter_map(|(_, entry)| entry.bind_source());
         let chosen = chosen.filter(|path| choices.is_replicated(path) && !choices.is_local(path));
         let all: BTreeSet<_> = in_project.chain(chosen).collect();
         let is_outermost = |path: &&PathBuf| !path.ancestors().skip(1).any(|it| all.contains(it));
         let directories: BTreeSet<_> = all.iter().filter(is_outermost).cloned().collect();
         choices.check(&directories.iter().map(PathBuf::as_path).collect::<Vec<_>>(), mount)?;
-        let (undecided_paths, layout) = Default::default();
-        let mut planner =
-            Planner { model, choices, directories, undecided: undecided_paths, layout };
-        for (name, service) in model.services() {
+        let mut planner = Planner {
+            model,
+            choices,
+            directories,
+            undecided: BTreeSet::new(),
+            layout: Self::default(),
+        };
+        for (name, service) in &model.config.services {
             planner.service(name, service, image_volumes.get(name).map_or(&[], Vec::as_slice))?;
         }
         let unset = |name| format!("the variable {name} is not set, so it is empty");
@@ -111,109 +127,132 @@ impl Layout {
 
     /// A Compose file that takes the moved volumes from these paths. Compose merges the volumes of a service by their
     /// targets.
-    pub fn override_file(&self, path_of: impl Fn(&Place) -> PathBuf) -> Value {
-        let mut file = json!({"services": {}, "volumes": {}});
+    pub fn override_file(&self, path_of: impl Fn(&Place) -> PathBuf) -> Config {
+        let mut file = Config::default();
         for Moved { service, entry, place, origin } in &self.moved {
-            let (mut entry, path) = (entry.clone(), escape(&path_of(place)));
+            let mut entry = entry.clone();
+            let path = Text::of_path(&path_of(place));
             if let Origin::Directory(_) = origin {
-                entry["source"] = path.into();
                 // Without the mount, the start has to fail. The mount has no labels of SELinux.
-                let propagation = entry["bind"]["propagation"].take();
-                entry["bind"] = json!({"create_host_path": false});
-                if !propagation.is_null() {
-                    entry["bind"]["propagation"] = propagation;
-                }
+                let propagation = entry.bind.and_then(|bind| bind.propagation);
+                entry.bind =
+                    Some(Bind { create_host_path: Some(false), propagation, ..Bind::default() });
+                entry.source = Some(path);
             } else {
                 // It stays a volume, so that Docker fills a new one from the image. Docker never changes the options
                 // of a volume, so another path needs another name.
-                let name = format!("litefs-py-{}", hex(&Sha256::digest(&path)[..8]));
-                file["volumes"][&name] =
-                    json!({"driver_opts": {"type": "none", "o": "bind", "device": path}});
-                entry["source"] = name.into();
+                let name = format!("litefs-py-{}", hex(&Sha256::digest(path.escaped())[..8]));
+                let options =
+                    [("type", Text::new("none")), ("o", Text::new("bind")), ("device", path)];
+                let driver_opts = options.map(|(key, value)| (key.to_owned(), value)).into();
+                entry.source = Some(Text::new(&name));
+                file.volumes.insert(name, Resource { driver_opts, ..Resource::default() });
             }
-            push(&mut file["services"][service]["volumes"], entry);
+            file.services.entry(service.clone()).or_default().volumes.push(entry);
         }
         file
     }
 }
 
-pub fn push(list: &mut Value, item: Value) {
-    match list.as_array_mut() {
-        Some(items) => items.push(item),
-        None => *list = json!([item]),
-    }
+/// Fails if the service would have processes or containers that the guard cannot kill.
+fn check_confinable(name: &str, service: &Service) -> Result<(), GuardError> {
+    let why = if service.cgroup_parent.is_some() {
+        "cgroup_parent, but the guard needs that to kill it; remove the line"
+    } else if service.pre_start.is_some() {
+        // `createPreStartContainer` in Compose's `pkg/compose/pre_start.go`.
+        "pre_start, whose containers the guard cannot kill; make that a service which it depends on"
+    } else if service.provider.is_some() || service.models.is_some() {
+        "a provider or models, which run outside its containers; remove them"
+    } else {
+        return Ok(());
+    };
+    Err(GuardError::Input(format!("the service {name} has {why}")))
 }
 
 impl Planner<'_> {
     fn service(
         &mut self,
         name: &str,
-        service: &Value,
+        service: &Service,
         image_volumes: &[PathBuf],
     ) -> Result<(), GuardError> {
-        if !service["cgroup_parent"].is_null() {
-            return Err(GuardError::Input(format!(
-                "the service {name} has cgroup_parent, but the guard needs that to kill it; remove the line"
-            )));
-        }
+        check_confinable(name, service)?;
         let mut covered: Vec<PathBuf> = Vec::new();
-        for entry in items(&service["volumes"]) {
-            covered.push(unescape(&entry["target"]));
-            match (bind_source(entry), entry["source"].as_str()) {
+        for entry in &service.volumes {
+            covered.push(entry.target.path());
+            match (entry.bind_source(), &entry.source) {
                 (Some(source), _) => self.bind(name, entry, source)?,
-                _ if entry["type"] != "volume" => {}
-                (None, Some(volume)) => self.volume(name, entry, volume)?,
-                (None, None) => self.anonymous(name, entry.clone())?,
+                _ if entry.kind != VolumeKind::Volume => {}
+                (None, Some(volume)) => self.volume(name, entry, volume.escaped())?,
+                (None, None) => self.anonymous(name, service, entry.clone())?,
             }
         }
-        let in_memory = items(&service["tmpfs"]).filter_map(Value::as_str);
-        covered.extend(in_memory.filter_map(|one| one.split(':').next()).map(PathBuf::from));
-        let lenders =
-            items(&service["volumes_from"]).filter_map(|one| one.as_str()?.split(':').next());
-        let lent =
-            lenders.flat_map(|lender| items(&self.model.json["services"][lender]["volumes"]));
-        covered.extend(lent.map(|entry| unescape(&entry["target"])));
+        covered.extend(
+            service.tmpfs.iter().filter_map(|one| one.split(':').next()).map(PathBuf::from),
+        );
+        let lenders = service
+            .volumes_from
+            .iter()
+            .filter_map(|one| self.model.config.services.get(one.split(':').next()?));
+        covered.extend(lenders.flat_map(|lender| &lender.volumes).map(|entry| entry.target.path()));
         for target in image_volumes.iter().filter(|target| !covered.contains(target)) {
-            self.anonymous(name, json!({"type": "volume", "target": escape(target)}))?;
+            self.anonymous(
+                name,
+                service,
+                Volume { target: Text::of_path(target), ..Volume::default() },
+            )?;
         }
-        self.note(name, service);
+        if service.privileged || service.has_docker_socket() {
+            self.layout.notes.push(format!(
+                "{name} controls its machine, so it can start processes that the guard does not kill"
+            ));
+        }
+        for port in service.ports.iter().filter_map(super::config::Published::port) {
+            if let Some(host) = port.ip {
+                self.layout
+                    .notes
+                    .push(format!("{name} publishes the port {} only at {host}", port.number));
+            }
+        }
         Ok(())
     }
 
-    fn add(&mut self, service: &str, entry: Value, place: Place, origin: Origin) {
+    fn add(&mut self, service: &str, entry: Volume, place: Place, origin: Origin) {
         self.layout.moved.push(Moved { service: service.to_owned(), entry, place, origin });
     }
 
-    fn leave(&mut self, entry: &Value, source: PathBuf) {
+    fn leave(&mut self, entry: &Volume, source: PathBuf) {
         if self.choices.is_local(&source) {
-            self.layout.local_targets.push(unescape(&entry["target"]));
+            self.layout.local_targets.push(entry.target.path());
         }
         self.layout.local.insert(source);
     }
 
-    fn bind(&mut self, service: &str, entry: &Value, source: PathBuf) -> Result<(), GuardError> {
+    fn bind(&mut self, service: &str, entry: &Volume, source: PathBuf) -> Result<(), GuardError> {
         let within = source.strip_prefix(self.model.directory()).ok();
-        if self.directories.iter().any(|directory| source.starts_with(directory)) {
-            let mut place = Place::of_host(&source);
+        let is_inner = source.ancestors().skip(1).any(|above| self.directories.contains(above));
+        let is_open = !entry.read_only && !self.choices.is_local(&source);
+        if is_open && !is_inner && is_database(&source) {
+            return Err(GuardError::Input(format!(
+                "{} is a database that is bound by itself; bind its directory, or give --local to leave it on each machine",
+                source.display()
+            )));
+        }
+        if is_inner || self.directories.contains(&source) {
+            let mut place = self.choices.place_of(&source);
             if let Some(within) = within {
                 place.directory = Path::new(PROJECT_DIRECTORY).join(within).components().collect();
             }
             self.add(service, entry.clone(), place, Origin::Directory(source));
             return Ok(());
         }
-        if is_writable(entry) && !self.choices.is_local(&source) {
-            if is_database(&source) {
-                return Err(GuardError::Input(format!(
-                    "{} is a database that is bound by itself; bind its directory, or give --local to leave it on each machine",
-                    source.display()
-                )));
-            }
+        if is_open {
             let is_directory = fs::metadata(&source).map_or(true, |found| found.is_dir());
             if within.is_none() && is_directory && !belongs_to_the_machine(&source) {
                 self.undecided.insert(source.display().to_string());
             } else if within.is_some() {
                 self.layout.notes.push(format!(
-                    "{} is a single file, so what {service} writes to it is not replicated; bind its directory if that matters",
+                    "what {service} writes to {0} is not replicated; give --replicate {0} if that matters",
                     source.display()
                 ));
             }
@@ -222,75 +261,59 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn volume(&mut self, service: &str, entry: &Value, key: &str) -> Result<(), GuardError> {
-        let volume = &self.model.json["volumes"][key];
-        let name = volume["name"].as_str().unwrap_or(key);
-        let has_driver = volume["driver"].as_str().is_some_and(|driver| driver != "local");
-        let (options, is_external) = (&volume["driver_opts"], volume["external"] == true);
-        let is_bind = options["o"].as_str().is_some_and(|it| it.split(',').any(|it| it == "bind"));
-        let is_plain = !has_driver && options.as_object().is_none_or(serde_json::Map::is_empty);
+    fn volume(&mut self, service: &str, entry: &Volume, key: &str) -> Result<(), GuardError> {
+        let volume = self.model.config.volumes.get(key).cloned().unwrap_or_default();
+        let has_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
+        let bound = volume.bound_directory();
+        let is_plain = !has_driver && volume.driver_opts.is_empty();
         let is_chosen = self.choices.is_replicated(key.as_ref());
-        if is_chosen && (has_driver || !(is_plain || is_bind)) {
+        if is_chosen && (has_driver || !(is_plain || bound.is_some())) {
             return Err(GuardError::Input(format!(
                 "cannot replicate the volume {key}, because its files are not on this machine's disk; give --local {key}"
             )));
         }
-        if self.choices.is_local(key.as_ref()) || !(is_chosen || (is_plain && !is_external)) {
-            let is_decided = self.choices.is_local(key.as_ref()) || options["type"] == "tmpfs";
-            if is_writable(entry) && !is_decided {
+        if self.choices.is_local(key.as_ref()) || !(is_chosen || (is_plain && !volume.external)) {
+            let is_in_memory =
+                volume.driver_opts.get("type").is_some_and(|it| it.escaped() == "tmpfs");
+            if !entry.read_only && !self.choices.is_local(key.as_ref()) && !is_in_memory {
                 self.undecided.insert(key.to_owned());
             }
             self.leave(entry, key.into());
             return Ok(());
         }
-        let directory = Path::new("volumes").join(key);
-        let original = is_bind.then(|| unescape(&options["device"]));
-        let place = Place { label: format!("the volume {key}"), directory, original };
-        self.add(service, entry.clone(), place, Origin::Volume(name.to_owned()));
+        let place = Place {
+            original: bound,
+            ..Place::new(format!("the volume {key}"), Path::new("volumes").join(key))
+        };
+        let name = volume.name.unwrap_or_else(|| key.to_owned());
+        self.add(service, entry.clone(), place, Origin::Volume(name));
         Ok(())
     }
 
-    fn anonymous(&mut self, service: &str, entry: Value) -> Result<(), GuardError> {
-        let target = normalize(&unescape(&entry["target"]));
+    fn anonymous(
+        &mut self,
+        name: &str,
+        service: &Service,
+        entry: Volume,
+    ) -> Result<(), GuardError> {
+        let target = normalize(&entry.target.path());
         if self.choices.is_local(&target) {
+            self.layout.anonymous.insert(target.clone());
             self.leave(&entry, target);
             return Ok(());
         }
-        if self.model.replicas(service) > 1 {
+        if service.replicas() > 1 {
             return Err(GuardError::Input(format!(
-                "each container of the service {service} has a volume of its own at {0}; give --local {0}",
+                "each container of the service {name} has a volume of its own at {0}; give --local {0}",
                 target.display()
             )));
         }
         // One volume can be mounted inside another, but their files are separate.
         let flat = target.to_string_lossy().replace('%', "%25").replace('/', "%2F");
-        let directory = Path::new("anonymous").join(service).join(flat);
-        let label = format!("the volume {} of {service}", target.display());
-        let origin = Origin::Anonymous { service: service.to_owned(), target };
-        self.add(service, entry, Place { label, directory, original: None }, origin);
+        let directory = Path::new("anonymous").join(name).join(flat);
+        let place = Place::new(format!("the volume {} of {name}", target.display()), directory);
+        self.add(name, entry, place, Origin::Anonymous { service: name.to_owned(), target });
         Ok(())
-    }
-
-    fn note(&mut self, name: &str, service: &Value) {
-        let mut sources = items(&service["volumes"]).filter_map(bind_source);
-        if service["privileged"] == true || sources.any(|source| source.ends_with("docker.sock")) {
-            self.layout.notes.push(format!(
-                "{name} controls its machine, so it can start processes that the guard does not kill"
-            ));
-        }
-        if items(&service["devices"]).next().is_some() {
-            self.layout
-                .notes
-                .push(format!("{name} uses devices, which each machine needs to have"));
-        }
-        for port in items(&service["ports"]) {
-            let host = port["host_ip"].as_str().filter(|ip| !["0.0.0.0", "::"].contains(ip));
-            if let (Some(host), Some(number)) = (host, port["published"].as_str()) {
-                self.layout
-                    .notes
-                    .push(format!("{name} publishes the port {number} only at {host}"));
-            }
-        }
     }
 
     /// A choice that names nothing is a typing error. Only a path of `--local` may be one inside a container.

@@ -1,20 +1,32 @@
 //! Runs an unchanged Docker Compose project as the instance (docs/internals/decisions/compose-in-a-cgroup.md).
 //!
-//! [`model`] is the project as Compose has resolved it, and [`layout`] decides which of its volumes move to the mount.
-//! The result is one more Compose file, with which [`project`] runs it. [`containers`] and [`images`] ask the
-//! [`docker`] engine what is on this machine.
+//! [`model`] is the project as Compose has resolved it into a [`config`], and [`layout`] decides which of its volumes move
+//! to the mount. The result is one more Compose file, with which [`project`] runs it. [`containers`] and [`images`] ask the
+//! [`docker`] engine what is on this machine, and [`requirements`] says what has to be there. [`started`] compares the
+//! containers with the model, [`condition`] judges them, and [`habits`] notices when somebody replaces them.
 
+mod condition;
+pub mod config;
 mod containers;
 mod docker;
-mod images;
+pub(crate) mod habits;
+pub(crate) mod images;
 mod layout;
 mod model;
 mod project;
+pub mod reader;
+mod requirements;
+mod started;
 #[cfg(test)]
 mod tests;
 
-pub use docker::Docker;
-pub use images::{Image, RECORD_FILE};
-pub use layout::{Layout, PROJECT_DIRECTORY, bind_source, push};
-pub use model::{Model, compose, escape, items, override_link, unescape};
-pub use project::Project;
+pub(crate) use containers::Container;
+pub(crate) use docker::Docker;
+pub(crate) use layout::PROJECT_DIRECTORY;
+pub use layout::{Layout, choose_written_files};
+pub(crate) use model::override_link;
+pub use model::{Invocation, Model};
+pub(crate) use project::{Project, shows};
+pub use requirements::needs_of;
+pub(crate) use requirements::observe_needs;
+pub(crate) use started::Started;

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
+use super::config::Config;
 use crate::error::GuardError;
+use crate::observation::Protocol;
 use crate::places::normalize;
 use crate::tool;
 use litefs_py_base::text;
@@ -29,37 +31,52 @@ pub const OVERRIDES: &str = "/var/lib/litefs-py-compose";
 
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Clone)]
-pub struct Model {
+/// The options of `docker compose` that say which project it is.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Invocation {
     /// The first one is in the project's directory.
     pub files: Vec<PathBuf>,
-    /// In its texts, each dollar sign is doubled, as in a Compose file.
-    pub json: Value,
+    pub env_files: Vec<PathBuf>,
+    pub profiles: BTreeSet<String>,
+    pub name: Option<String>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Model {
+    /// It has all files that Compose has read, and no directory.
+    pub invocation: Invocation,
+    pub config: Config,
     /// Compose has replaced them by empty texts.
     pub unset_variables: BTreeSet<String>,
 }
 
-pub fn escape(path: &Path) -> String {
-    path.to_string_lossy().replace('$', "$$")
-}
-
-/// The path in a text of the model. It is empty if the value is no text.
-pub fn unescape(value: &Value) -> PathBuf {
-    value.as_str().unwrap_or_default().replace("$$", "$").into()
-}
-
-pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-/// The command `docker compose` for these files.
-pub fn compose(files: &[PathBuf]) -> Command {
-    let mut command = tool::command("docker");
-    command.args(["compose", "--ansi=never"]);
-    for file in files {
-        command.arg("--file").arg(file);
+impl Invocation {
+    pub fn of(files: Vec<PathBuf>, env_files: Vec<PathBuf>) -> Self {
+        Self { files, env_files, ..Self::default() }
     }
-    command
+
+    /// The same with the files that `--compose` stands for.
+    pub fn expanded(&self) -> Result<Self, GuardError> {
+        Ok(Self { files: Model::files(&self.files)?, ..self.clone() })
+    }
+
+    pub fn directory(&self) -> &Path {
+        self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
+    }
+
+    pub fn command(&self) -> Command {
+        let mut command = tool::command("docker");
+        command.args(["compose", "--ansi=never"]);
+        for file in &self.files {
+            command.arg("--file").arg(file);
+        }
+        for file in &self.env_files {
+            command.arg("--env-file").arg(file);
+        }
+        command.args(self.profiles.iter().map(|profile| format!("--profile={profile}")));
+        command.args(self.name.iter().map(|name| format!("--project-name={name}")));
+        command
+    }
 }
 
 fn has_default_name(file: &Path) -> bool {
@@ -67,7 +84,7 @@ fn has_default_name(file: &Path) -> bool {
 }
 
 /// Whether this is a link to the file that a guard has generated.
-fn is_generated(file: &Path) -> bool {
+pub(super) fn is_generated(file: &Path) -> bool {
     fs::read_link(file).is_ok_and(|target| target.starts_with(OVERRIDES))
 }
 
@@ -132,70 +149,52 @@ impl Model {
         Ok(files)
     }
 
-    pub async fn read(given: &[PathBuf]) -> Result<Self, GuardError> {
-        let files = Self::files(given)?;
-        let first = files.first().cloned().unwrap_or_default();
+    pub async fn read(given: &Invocation) -> Result<Self, GuardError> {
+        let invocation = given.expanded()?;
+        let first = invocation.files.first().cloned().unwrap_or_default();
         let invalid = |why: &dyn std::fmt::Display| {
             GuardError::Input(format!("Compose cannot read {}: {why}", first.display()))
         };
-        let mut version = compose(&[]);
-        version.arg("version");
-        tool::output_async(version).await.map_err(|_| {
-            GuardError::Input(
-                "--compose needs Docker with the plugin Compose, version 2 or later".into(),
-            )
-        })?;
-        let mut command = compose(&files);
+        let mut command = invocation.command();
         command.args(["config", "--format=json"]);
         let mut command = tokio::process::Command::from(command);
         let output = command.kill_on_drop(true).output().await;
         let said = output.iter().map(|it| String::from_utf8_lossy(&it.stderr)).collect::<String>();
-        let printed = tool::judge(command.as_std(), output).map_err(|error| invalid(&error))?;
-        let json = serde_json::from_str(&printed).map_err(|error| invalid(&error))?;
-        let model = Self { files, json, unset_variables: unset_variables(&said) };
-        if model.services().next().is_none() {
+        let printed = match tool::judge(command.as_std(), output) {
+            Ok(printed) => printed,
+            Err(error) => {
+                let mut version = Invocation::default().command();
+                version.arg("version");
+                let missing = "--compose needs Docker with the plugin Compose, version 2 or later";
+                tool::output_async(version).await.map_err(|_| GuardError::Input(missing.into()))?;
+                return Err(invalid(&error));
+            }
+        };
+        let config: Config = serde_json::from_str(&printed).map_err(|error| invalid(&error))?;
+        if config.services.is_empty() {
             return Err(invalid(&"it has no services"));
         }
-        Ok(model)
-    }
-
-    pub fn name(&self) -> &str {
-        self.json["name"].as_str().unwrap_or_default()
+        Ok(Self { invocation, config, unset_variables: unset_variables(&said) })
     }
 
     pub fn directory(&self) -> &Path {
-        self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
-    }
-
-    pub fn services(&self) -> impl Iterator<Item = (&String, &Value)> {
-        self.json["services"].as_object().into_iter().flatten()
-    }
-
-    /// The name of a service's image. Compose names an image that it builds after the project and the service.
-    pub fn image(&self, service: &str) -> String {
-        let named = self.json["services"][service]["image"].as_str();
-        named.map_or_else(|| format!("{}-{service}", self.name()), str::to_owned)
-    }
-
-    /// How many containers a service has.
-    pub fn replicas(&self, service: &str) -> u64 {
-        let service = &self.json["services"][service];
-        service["deploy"]["replicas"].as_u64().or(service["scale"].as_u64()).unwrap_or(1)
+        self.invocation.directory()
     }
 
     /// The published TCP port that most likely has a web page: none of the system ports other than 80 and 443.
     pub fn port(&self) -> Option<u16> {
-        let ports = self.services().flat_map(|(_, service)| items(&service["ports"]));
-        let ports = ports.filter(|one| one["protocol"] != "udp" && one["host_ip"] != "127.0.0.1");
-        let ports =
-            ports.filter_map(|one| Some((one["published"].as_str()?, one["target"].as_u64()?)));
-        let rank = |target: u64| (target < 1024 && ![80, 443].contains(&target), target != 80);
-        ports.min_by_key(|(_, target)| rank(*target))?.0.parse().ok()
+        let all = self.config.services.values().flat_map(|service| &service.ports);
+        let public = all.filter(|one| {
+            one.protocol == Protocol::Tcp && !one.host_ip.is_some_and(|ip| ip.is_loopback())
+        });
+        let rank = |target: u16| (target < 1024 && ![80, 443].contains(&target), target != 80);
+        let numbered = public.filter_map(|one| Some((one.port()?.number, one.target)));
+        numbered.min_by_key(|(_, target)| rank(*target)).map(|(number, _)| number)
     }
 
     /// How long `docker compose stop` takes at most. It stops services that depend on each other one at a time.
     pub fn stop_timeout(&self) -> Duration {
-        let periods = self.services().map(|(_, one)| one["stop_grace_period"].as_str());
+        let periods = self.config.services.values().map(|one| one.stop_grace_period.as_deref());
         periods.map(|text| text.and_then(go_duration).unwrap_or(DEFAULT_GRACE_PERIOD)).sum()
     }
 }

@@ -9,20 +9,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::containers::{self, Container, GUARDED_LABEL};
+use super::config::{Config, Text, Volume};
+use super::containers::{self, Container, GUARDED_LABEL, Mount};
 use super::docker::Docker;
 use super::images::{self, Images};
-use super::layout::{Layout, Moved, Origin, push};
-use super::model::{Model, OVERRIDES, compose, escape, override_link, unescape};
+use super::layout::{Layout, Origin};
+use super::model::{Invocation, Model, OVERRIDES, override_link};
+use super::started::Started;
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
-use crate::health::{Condition, first_in_use};
 use crate::payload::guard_directory;
-use crate::places::{belongs_to_the_machine, normalize};
+use crate::places::Place;
 use crate::settings::Settings;
-use crate::tool::docker;
+use crate::tool::{self, docker};
 
 /// Docker's error names this file when it refuses a start.
 const PERMIT_FILE: &str = "only-litefs-py-starts-this-application";
@@ -32,117 +33,154 @@ const PERMIT_TARGET: &str = "/.litefs-py-permit";
 pub struct Project {
     pub docker: Docker,
     /// The name that Compose gives it.
-    name: String,
+    pub name: String,
     files: Vec<PathBuf>,
+    #[serde(default)]
+    env_files: Vec<PathBuf>,
     /// The user's file, if the guard runs a copy of the project.
     original_file: Option<PathBuf>,
     guard_directory: PathBuf,
     cgroup: Cgroup,
     /// The image of each service that has containers.
-    images: BTreeMap<String, String>,
+    pub(super) images: BTreeMap<String, String>,
     /// The services whose containers should never exit.
-    lasting: Vec<String>,
-    /// The paths that each machine needs to have.
-    required: Vec<PathBuf>,
+    pub(super) lasting: Vec<String>,
     pub stop_timeout: Duration,
     #[serde(skip)]
-    override_file: Value,
+    override_file: Config,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerVolume {
+    driver: String,
+    mountpoint: PathBuf,
+    options: Option<BTreeMap<String, String>>,
 }
 
 impl Project {
     /// Reads the project, and changes nothing.
     pub async fn resolve(
         settings: &Settings,
-        files: &[PathBuf],
+        invocation: &Invocation,
         original_file: Option<&Path>,
     ) -> Result<(Self, Model, Layout), GuardError> {
         // An engine that is refused may not even be able to read the files.
         let docker = Docker::find().await?;
         let cgroup = Cgroup::new(&settings.name, docker.has_systemd_driver().await?);
-        let model = Model::read(files).await?;
-        let running = model.services().filter(|(name, _)| model.replicas(name) > 0);
-        let names = running.map(|(name, _)| (name.clone(), model.image(name))).collect();
+        let model = Model::read(invocation).await?;
+        let services = &model.config.services;
+        let running = services.iter().filter(|(_, service)| service.replicas() > 0);
+        let names = running.map(|(name, _)| (name.clone(), model.config.image(name))).collect();
         let found = images::find_all(&docker, &names).await?;
         let volumes = found.iter().map(|(name, image)| (name.clone(), image.volumes())).collect();
-        let layout = Layout::plan(&model, &volumes, &settings.choices, &settings.mount)?;
-        let is_lasting =
-            |one: &Value| one["restart"] == "always" || one["restart"] == "unless-stopped";
-        let lasting = model.services().filter(|(_, one)| is_lasting(one));
+        let mut layout = Layout::plan(&model, &volumes, &settings.choices, &settings.mount)?;
+        let lasting = services.iter().filter(|(_, service)| service.is_lasting());
         let mut project = Self {
             docker,
-            name: model.name().to_owned(),
-            files: model.files.clone(),
+            name: model.config.name.clone(),
+            files: model.invocation.files.clone(),
+            env_files: model.invocation.env_files.clone(),
             original_file: original_file.map(Path::to_owned),
             guard_directory: guard_directory(&settings.name),
             cgroup,
             images: names,
             lasting: lasting.map(|(name, _)| name.clone()).collect(),
-            required: Vec::new(),
             stop_timeout: model.stop_timeout(),
             override_file: layout.override_file(|place| settings.data().join(&place.directory)),
         };
-        let is_foreign = |path: &&PathBuf| {
-            path.is_absolute()
-                && !layout.local_targets.contains(path)
-                && !belongs_to_the_machine(path)
-                && !project.directories().any(|directory| path.starts_with(directory))
-        };
-        project.required = layout.local.iter().filter(is_foreign).cloned().collect();
-        project.confine(&model, &settings.name);
-        let layout = project.find_originals(layout).await?;
+        project.confine(&model, settings);
+        project.find_originals(&mut layout, settings).await?;
         Ok((project, model, layout))
     }
 
     /// The restart policies stay, so Docker restarts a container that crashes. Without the permit, each start fails.
-    fn confine(&mut self, model: &Model, application: &str) {
-        let permit = json!({
-            "type": "bind", "source": escape(&self.permit()), "target": PERMIT_TARGET,
-            "read_only": true, "bind": {"create_host_path": false},
-        });
-        for (name, _) in model.services() {
-            let service = &mut self.override_file["services"][name];
-            service["cgroup_parent"] = self.cgroup.parent.clone().into();
-            service["labels"] = json!({GUARDED_LABEL: application});
-            push(&mut service["volumes"], permit.clone());
+    fn confine(&mut self, model: &Model, settings: &Settings) {
+        let permit = Volume {
+            read_only: true,
+            ..Volume::strict_bind(&self.permit(), Text::new(PERMIT_TARGET))
+        };
+        for name in model.config.services.keys() {
+            let service = self.override_file.services.entry(name.clone()).or_default();
+            service.cgroup_parent = Some(self.cgroup.parent.clone());
+            service.labels = [(GUARDED_LABEL.to_owned(), Text::new(&settings.name))].into();
+            service.volumes.push(permit.clone());
+            service.hostname =
+                settings.observed.as_ref().and_then(|it| it.hostnames.get(name).cloned());
         }
     }
 
-    async fn find_originals(&self, mut layout: Layout) -> Result<Layout, GuardError> {
+    async fn find_originals(
+        &self,
+        layout: &mut Layout,
+        settings: &Settings,
+    ) -> Result<(), GuardError> {
         let unguarded = self.unguarded().await?;
-        for moved in layout.moved.iter_mut().filter(|one| one.place.original.is_none()) {
-            let volume = match &moved.origin {
-                Origin::Directory(_) => None,
-                Origin::Volume(name) => Some(name.as_str()),
+        let copy = self.directories().next().unwrap_or(Path::new("/"));
+        let usual =
+            self.directories().last().filter(|_| settings.observed.is_some()).unwrap_or(copy);
+        for moved in &mut layout.moved {
+            let place = &mut moved.place;
+            match &moved.origin {
+                Origin::Directory(source) => {
+                    if let Ok(within) = source.strip_prefix(copy) {
+                        place.original = Some(crate::tree::join(usual, within));
+                    }
+                }
+                Origin::Volume(_) if place.original.is_some() => {}
+                Origin::Volume(name) => {
+                    place.volume = Some(name.clone());
+                    self.locate_volume(name, place).await?;
+                }
                 Origin::Anonymous { service, target } => {
                     let mut its = unguarded.iter().filter(|one| one.serves(service));
-                    its.find_map(|one| one.source_at(target)).filter(|it| !it.starts_with('/'))
+                    if let Some(name) = its.find_map(|one| one.mount_at(target)?.name.as_ref()) {
+                        self.locate_volume(name, place).await?;
+                    }
                 }
-            };
-            let Some(volume) = volume else { continue };
-            let found: Option<Value> = self.docker.get(&format!("/volumes/{volume}")).await?;
-            let Some(found) = found else { continue };
-            let options = &found["Options"];
-            let path = match options["o"].as_str() {
-                Some(flags) if flags.split(',').any(|flag| flag == "bind") => &options["device"],
-                None if found["Driver"] == "local" => &found["Mountpoint"],
-                _ => &Value::Null,
-            };
-            let elsewhere = || {
-                GuardError::Input(format!(
-                    "cannot replicate {}, because its files are not on this machine's disk; give --local",
-                    moved.place.label
-                ))
-            };
-            moved.place.original = Some(path.as_str().ok_or_else(elsewhere)?.into());
+            }
         }
-        Ok(layout)
+        Ok(())
+    }
+
+    async fn locate_volume(&self, name: &str, place: &mut Place) -> Result<(), GuardError> {
+        let Some(found) = self.docker.get::<DockerVolume>(&format!("/volumes/{name}")).await?
+        else {
+            return Ok(());
+        };
+        let options = found.options.unwrap_or_default();
+        match (options.get("o"), options.get("device")) {
+            (Some(flags), Some(device)) if flags.split(',').any(|flag| flag == "bind") => {
+                (place.original, place.volume) = (Some(device.into()), None);
+            }
+            (None, _) if found.driver == "local" => place.original = Some(found.mountpoint),
+            _ => {
+                return Err(GuardError::Input(format!(
+                    "cannot replicate {}, because its files are not on this machine's disk; give --local",
+                    place.label
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives this machine the volume of a place under its usual name. Docker would otherwise make an empty one for whoever
+    /// names it.
+    pub async fn create_volume(&self, place: &mut Place) -> Result<(), GuardError> {
+        let Some(name) = place.volume.clone() else { return Ok(()) };
+        let key = place.directory.file_name().unwrap_or_default().to_string_lossy();
+        let labels =
+            json!({"com.docker.compose.project": self.name, "com.docker.compose.volume": key});
+        self.docker.post("/volumes/create", &json!({"Name": name, "Labels": labels})).await?;
+        self.locate_volume(&name, place).await
     }
 
     fn user_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.files.first().into_iter().chain(&self.original_file)
     }
 
-    fn directories(&self) -> impl Iterator<Item = &Path> {
+    /// The directory of the files that the guard runs comes first, and the user's own last.
+    pub fn directories(&self) -> impl Iterator<Item = &Path> {
         self.user_files().filter_map(|file| file.parent())
     }
 
@@ -156,9 +194,18 @@ impl Project {
 
     /// The command `docker compose` for the guarded project.
     pub fn compose(&self) -> Command {
-        let mut command = compose(&[&self.files[..], &[self.override_path()]].concat());
-        command.arg(format!("--project-name={}", self.name));
-        command
+        let files = [&self.files[..], &[self.override_path()]].concat();
+        Invocation {
+            name: Some(self.name.clone()),
+            ..Invocation::of(files, self.env_files.clone())
+        }
+        .command()
+    }
+
+    /// Whether the guard has made this container, and not the user.
+    pub(super) fn has_made(&self, container: &Container) -> bool {
+        container.listed_paths("project.config_files").next()
+            == self.files.first().map(PathBuf::as_path)
     }
 
     /// Blocks.
@@ -168,12 +215,18 @@ impl Project {
         // Users of the group `docker` read it too. It has only paths.
         fs::write(self.override_path(), serde_json::to_vec_pretty(&self.override_file)?)?;
         fs::set_permissions(self.override_path(), fs::Permissions::from_mode(0o644))?;
-        for link in self.user_files().filter_map(|file| override_link(file)) {
+        self.link_override();
+        Ok(())
+    }
+
+    /// Blocks.
+    pub fn link_override(&self) {
+        let links = self.user_files().filter_map(|file| override_link(file));
+        for link in links.filter(|link| fs::read_link(link).ok() != Some(self.override_path())) {
             // Without the link, `docker compose up` starts unguarded containers, which the guard then stops.
             let _ = fs::remove_file(&link);
             let _ = symlink(self.override_path(), &link);
         }
-        Ok(())
     }
 
     /// Removes what the guards of a project have left. The volumes on the mount keep their files. Blocks.
@@ -215,25 +268,17 @@ impl Project {
         cgroup::processes(&self.cgroup.path())
     }
 
-    /// Fails if the project could not start here now. With `data`, that includes images that are too old for it.
-    pub async fn check(&self, data: Option<PathBuf>) -> Result<Images, GuardError> {
-        let found = images::find_all(&self.docker, &self.images).await?;
-        let required = self.required.clone();
-        let check = move || {
-            if let Some(path) = required.iter().find(|path| !path.exists()) {
-                let path = path.display();
-                return Err(GuardError::Obstacle(format!("it lacks {path}; create or mount it")));
-            }
-            data.iter().try_for_each(|data| images::check_age(&found, data))?;
-            Ok(found)
-        };
-        let checked = tokio::task::spawn_blocking(check).await;
-        checked.map_err(|error| GuardError::system("check the images")(error.into()))?
+    /// Fails if one is missing.
+    pub async fn images(&self) -> Result<Images, GuardError> {
+        images::find_all(&self.docker, &self.images).await
     }
 
-    /// Blocks.
-    pub fn record(images: &Images, data: &Path) -> io::Result<()> {
-        images::record(images, data)
+    /// Fails unless this machine can make a container of each image.
+    pub async fn check_usable(&self) -> Result<(), GuardError> {
+        for (service, image) in &self.images().await? {
+            image.check_usable(&self.docker, service).await?;
+        }
+        Ok(())
     }
 
     /// The containers that were created without the override. Fails if they are those of another project.
@@ -252,57 +297,23 @@ impl Project {
         }
     }
 
-    /// Fails if the running containers were started with options that make them another project than this one.
-    pub async fn check_as_started(&self, layout: &Layout) -> Result<(), GuardError> {
-        let directory = self.directories().next().unwrap_or(Path::new("/")).to_string_lossy();
-        let all = containers::list(&self.docker, "project.working_dir", &directory).await?;
-        // Stopped containers count only if they may be all that is left of the project.
-        let has_own = all.iter().any(|one| one.label("project") == self.name);
-        let counts = |one: &&Container| one.is_running() || !has_own;
-        for one in all.iter().filter(counts).filter(|one| one.serves(one.service())) {
-            let is_elsewhere = |moved: &&Moved| {
-                let source = one.source_at(&unescape(&moved.entry["target"]));
-                moved.service == one.service()
-                    && source.is_some_and(|source| match &moved.origin {
-                        Origin::Directory(path) => normalize(source.as_ref()) != *path,
-                        Origin::Volume(name) => source != name,
-                        Origin::Anonymous { .. } => false,
-                    })
-            };
-            let (name, service) = (one.label("project"), one.service());
-            let mut files = one.label("project.config_files").split(',').map(Path::new);
-            let why = if name != self.name {
-                format!("under the name {name}; put COMPOSE_PROJECT_NAME={name} into its .env")
-            } else if let Some(file) =
-                files.find(|it| it.is_file() && !self.files.iter().any(|own| own == it))
-            {
-                format!("with {} too; give --compose for each of its files", file.display())
-            } else if !self.images.contains_key(service) {
-                format!(
-                    "with the service {service}; remove that container, or put its profile into COMPOSE_PROFILES in .env"
-                )
-            } else if let Some(moved) = layout.moved.iter().find(is_elsewhere) {
-                format!(
-                    "with other data than {}; put its variables into .env, and run docker compose up",
-                    moved.place.label
-                )
-            } else {
-                continue;
-            };
-            return Err(GuardError::Input(format!("the project runs {why}")));
-        }
-        Ok(())
-    }
-
     pub async fn runs_unguarded(&self) -> Result<bool, GuardError> {
         Ok(self.unguarded().await?.iter().any(Container::is_running))
     }
 
     /// Stops the unguarded containers, and returns the services of those that ran. With `even_stopped`, the others also
-    /// lose their restart policy.
-    pub async fn retire_unguarded(&self, even_stopped: bool) -> Result<Vec<String>, GuardError> {
+    /// lose their restart policy. Where the usual paths are taken, other containers than those of the guard's own
+    /// services cannot reach old data, so they may run.
+    pub async fn retire_unguarded(
+        &self,
+        even_stopped: bool,
+        has_taken_paths: bool,
+    ) -> Result<Vec<String>, GuardError> {
+        let is_harmless = |one: &Container| {
+            has_taken_paths && (one.is_one_off() || !self.images.contains_key(one.service()))
+        };
         let mut ran = Vec::new();
-        for container in self.unguarded().await? {
+        for container in self.unguarded().await?.iter().filter(|one| !is_harmless(one)) {
             if container.is_running() || even_stopped {
                 container.retire(&self.docker).await?;
             }
@@ -311,35 +322,43 @@ impl Project {
         Ok(ran)
     }
 
-    /// With `is_probed`, the user's own health check replaces those of the containers and their ports.
-    pub async fn condition(&self, is_starting: bool, is_probed: bool) -> Condition {
-        if self.processes().is_empty() {
-            return Condition::Down("no container is running".to_owned());
-        }
-        let all = match containers::list(&self.docker, "project", &self.name).await {
-            Ok(all) => all,
-            Err(error) => return Condition::Unknown(error.to_string()),
-        };
-        for service in self.images.keys() {
-            let its = || all.iter().filter(|one| one.is_guarded() && one.serves(service));
-            if its().next().is_none() {
-                return Condition::Down(format!("{service} has no container"));
-            }
-            for one in its().filter(|one| !one.has_succeeded() || self.lasting.contains(service)) {
-                let ports = one.published();
-                let is_unready = if is_starting && !ports.is_empty() {
-                    first_in_use(&ports).await.is_none()
-                } else {
-                    is_starting && one.status.ends_with("(health: starting)")
-                };
-                let is_unhealthy = one.status.ends_with("(unhealthy)");
-                if !one.is_running() || (is_unhealthy && !is_probed) {
-                    return Condition::Down(format!("{service}: {}", one.status));
-                } else if is_unready && !is_probed {
-                    return Condition::Down(format!("{service} does not answer yet"));
-                }
-            }
-        }
-        Condition::Up
+    /// The running containers that are none of its services.
+    pub async fn neighbours(&self) -> Result<Vec<Container>, GuardError> {
+        let mut all = containers::running(&self.docker).await?;
+        all.retain(|one| {
+            one.label("project") != self.name
+                || one.is_one_off()
+                || !self.images.contains_key(one.service())
+        });
+        Ok(all)
     }
+
+    /// Restarts the lasting containers of others that use the places, such as that of a backup. A container keeps seeing
+    /// what was at a path when it started.
+    pub async fn restart_readers(&self, places: &[Place]) -> Result<(), GuardError> {
+        for reader in self.neighbours().await?.iter().filter(|one| one.is_lasting()) {
+            if reader.mounts.iter().any(|mount| places.iter().any(|place| shows(mount, place))) {
+                tracing::info!(
+                    "restarting the container {}, so that it sees the data",
+                    reader.name()
+                );
+                let mut restart = tool::command("docker");
+                restart.args(["restart", &reader.id]);
+                tool::output_async(restart)
+                    .await
+                    .map_err(GuardError::system("restart a container"))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn started(&self) -> Result<Started, GuardError> {
+        Started::find(&self.docker, &self.name).await
+    }
+}
+
+/// Whether a container's mount is a place, or lies in it.
+pub fn shows(mount: &Mount, place: &Place) -> bool {
+    let is_its_volume = mount.name.is_some() && mount.name == place.volume;
+    is_its_volume || place.original.as_ref().is_some_and(|path| mount.source.starts_with(path))
 }

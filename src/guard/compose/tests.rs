@@ -4,15 +4,20 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Image, Layout, Model, override_link};
+use super::config::Config;
+use super::images::Image;
+use super::{Invocation, Layout, Model, needs_of, override_link};
 use crate::error::GuardError;
+use crate::needs::Need;
 use crate::places::Choices;
 
 /// A project in `/project` with the service `web`, as `docker compose config` prints it.
 fn model(service: Value, volumes: Value) -> Model {
     let mut json = json!({"name": "project"});
     (json["services"]["web"], json["volumes"]) = (service, volumes);
-    Model { files: vec!["/project/compose.yaml".into()], json, unset_variables: [].into() }
+    json["volumes"] = json["volumes"].as_object().cloned().unwrap_or_default().into();
+    let invocation = Invocation::of(vec!["/project/compose.yaml".into()], Vec::new());
+    Model { invocation, config: serde_json::from_value(json).unwrap(), unset_variables: [].into() }
 }
 
 fn bind(source: &str, target: &str) -> Value {
@@ -25,7 +30,8 @@ fn volume(source: &str, target: &str) -> Value {
 
 fn plan(model: &Model, replicate: &[&str], local: &[&str]) -> Result<Layout, GuardError> {
     let paths = |all: &[&str]| all.iter().map(PathBuf::from).collect();
-    let choices = Choices { replicate: paths(replicate), local: paths(local), whole: None };
+    let choices =
+        Choices { replicate: paths(replicate), local: paths(local), ..Choices::default() };
     let declared = BTreeMap::from([("web".to_owned(), paths(&["/data", "/declared"]))]);
     Layout::plan(model, &declared, &choices, "/litefs".as_ref())
 }
@@ -62,6 +68,7 @@ fn the_override_keeps_options_and_dollar_signs() {
     let volumes = json!([bind("/project/a$$b", "/data"), inner, volume("cache", "/declared")]);
     let layout = plan(&model(json!({"volumes": volumes}), json!({"cache": {}})), &[], &[]).unwrap();
     let file = layout.override_file(|place| Path::new("/litefs/x").join(&place.directory));
+    let file = serde_json::to_value(file).unwrap();
     let entries = &file["services"]["web"]["volumes"];
     assert_eq!(entries[0]["source"], "/litefs/x/project/a$$b");
     assert_eq!(entries[0]["bind"], json!({"create_host_path": false}));
@@ -98,7 +105,7 @@ fn what_the_project_does_not_own_needs_a_choice() {
 #[test]
 fn the_stop_covers_all_grace_periods() {
     let mut model = model(json!({"stop_grace_period": "1m30.5s"}), Value::Null);
-    model.json["services"]["cache"] = json!({});
+    model.config.services.entry("cache".into()).or_default();
     assert_eq!(model.stop_timeout(), Duration::from_millis(100_500));
 }
 
@@ -142,4 +149,58 @@ fn the_files_that_the_environment_lists_are_read() {
     let line = "\u{feff}export COMPOSE_FILE='./compose.yaml:more/volumes.yaml' # both\r\n";
     std::fs::write(directory.path().join(".env"), line).unwrap();
     assert_eq!(Model::files(std::slice::from_ref(&file)).unwrap(), [file, other]);
+}
+
+#[test]
+fn a_local_directory_is_needed_even_if_the_container_sees_it_at_the_same_path() {
+    let service = json!({"volumes": [bind("/no-such-data", "/no-such-data")], "devices": ["/dev/ttyUSB7:/dev/a"]});
+    let model = model(service, Value::Null);
+    let layout = plan(&model, &[], &["/no-such-data", "/declared"]).unwrap();
+    let needs = needs_of(&model, &layout, &[model.directory()], None);
+    assert_eq!(needs, [Need::Path("/no-such-data".into()), Need::Path("/dev/ttyUSB7".into())]);
+}
+
+#[test]
+fn a_hook_that_would_escape_the_guard_is_refused() {
+    let model = model(json!({"pre_start": [{"command": ["migrate"]}]}), Value::Null);
+    assert!(plan(&model, &[], &[]).unwrap_err().to_string().contains("pre_start"));
+}
+
+/// The first text is what Compose 5.5 prints.
+#[test]
+fn what_compose_cannot_read_again_is_corrected_and_the_rest_is_kept() {
+    let mut config: Config =
+        serde_json::from_value(json!({"name": "a", "x-own": 1, "services": {"web": {
+            "depends_on": {"tool": {"condition": "service_started", "required": false}},
+            "ulimits": {"core": {}, "nproc": 3},
+            "blkio_config": {"weight": 30, "device_read_bps": [{"Path": "/dev/sda", "Rate": "1"}]},
+            "secrets": [{"source": "key", "mode": "0440"}],
+            "label_file": ["/a/labels"], "entrypoint": [], "command": null, "mem_limit": "1024",
+        }}}))
+        .unwrap();
+    config.make_portable();
+    assert_eq!(
+        serde_json::to_value(config).unwrap(),
+        json!({"name": "a", "x-own": 1, "services": {"web": {
+            "ulimits": {"core": {"soft": 0, "hard": 0}, "nproc": 3},
+            "blkio_config": {"weight": 30, "device_read_bps": [{"path": "/dev/sda", "rate": "1"}]},
+            "secrets": [{"source": "key", "mode": 0o440}],
+            "entrypoint": [], "mem_limit": "1024",
+        }}})
+    );
+}
+
+/// Rule 125.
+#[test]
+fn an_image_that_was_replaced_is_older_whatever_its_time() {
+    let data = tempfile::tempdir().unwrap();
+    let images = |id: &str| {
+        let image = serde_json::from_value(json!({"Id": id, "Created": "1970-01-01T00:00:00Z"}));
+        BTreeMap::from([("web".to_owned(), image.unwrap())])
+    };
+    for id in ["first", "second", "third", "third"] {
+        super::images::check_age(&images(id), data.path()).unwrap();
+        super::images::record(&images(id), data.path()).unwrap();
+    }
+    assert!(super::images::check_age(&images("first"), data.path()).is_err());
 }

@@ -1,68 +1,160 @@
-//! Takes over an application that runs on this machine: it stops it, and copies its data to the mount.
+//! Takes over an application of this machine, or prepares a new definition of one that has been added.
 //!
-//! The original data stays as it is. A marker in the application's directory says that a copy is incomplete, so a
-//! repetition copies again, and any other directory is never overwritten.
+//! The plan comes from an [observation](super::observer), and changes nothing. All that can be checked is checked there.
+//! The [transfer](super::transfer) of the data then leaves the original as it is.
 
-use std::fs;
-use std::io;
+use std::collections::{BTreeSet, HashSet};
+use std::fs::Metadata;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use super::copying::{Progress, copy_directory, size_of};
-use super::{Capture, Definition, Installation, Store, failed, remove_tree};
-use crate::compose::compose;
+use super::claims::Claims;
+use super::mirror::Progress;
+use super::observer::Observation;
+use super::original::Original;
+use super::transfer::{self, Transfer, begun_on, check_complete, check_unwritten};
+use super::{Capture, Definition, Installation, Store, failed};
+use crate::compose::shows;
 use crate::error::GuardError;
-use crate::gaps::written_files;
-use crate::health::{Condition, first_in_use};
-use crate::payload::{Kind, Payload};
+use crate::gaps::is_database;
+use crate::health::first_in_use;
+use crate::needs::{self, Need};
+use crate::observation::FileId;
+use crate::owners::{self, Accounts};
+use crate::payload::Payload;
 use crate::places::Place;
-use crate::settings::Settings;
-use crate::tool;
-use litefs_py_base::durable;
-use litefs_py_base::procfs::{pids, program_of};
+use crate::settings::{Settings, Workload};
+use crate::tree::{Extent, join, walk};
+use crate::usual_paths::UsualPaths;
 use litefs_py_base::report::size;
 
-const MARKER: &str = "litefs-py-app-add-is-incomplete";
+/// From this size on, a directory may be a library that the user would rather keep on a share.
+const LIBRARY_BYTES: u64 = 10 << 30;
+
+/// A unit may allow any time for its stop, but systemd ends the guard after 10 minutes.
+const STOP_TIME_MAX: Duration = Duration::from_mins(5);
+
+/// What a small machine takes to install a definition, and what it gets through in a second while the application is down.
+const INSTALLATION_TIME: Duration = Duration::from_secs(5);
+const CHECKED_FILES_PER_SECOND: u64 = 20_000;
+const DATABASE_BYTES_PER_SECOND: u64 = 25 << 20;
 
 /// What a place begins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     OnTheMount,
     Empty,
-    /// The original, with its size.
-    Copy(u64),
+    /// A copy of the original.
+    Copy(Extent),
 }
 
-impl Content {
-    fn copied_bytes(self) -> Option<u64> {
-        if let Self::Copy(bytes) = self { Some(bytes) } else { None }
-    }
+/// The options of the command that are no part of the definition.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Wishes {
+    pub copies_images: bool,
+    /// The update takes over the containers that the user has started.
+    pub is_as_started: bool,
+    /// The update may bring older images, and the application may have other ports afterwards.
+    pub is_forced: bool,
 }
 
 pub struct Adoption {
     settings: Settings,
     payload: Payload,
+    seen: Observation,
+    original: Original,
+    /// The application has no definition yet.
+    is_new: bool,
+    database_bytes: u64,
     pub places: Vec<(Place, Content)>,
     /// The places of the last definition that the new one lacks.
     pub dropped: Vec<PathBuf>,
     pub capture: Option<Capture>,
-    was_running: bool,
+}
+
+/// What the user should know about these files of a place.
+fn notes_on(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String> {
+    let label = &place.label;
+    let names = || entries.iter().filter_map(|(within, _)| within.file_name()?.to_str());
+    let mut notes = Vec::new();
+    if names().any(|name| ["PG_VERSION", "ibdata1"].contains(&name)) {
+        notes.push(format!(
+            "{label} belongs to a database server, whose commits become several times slower and write far more to the disks"
+        ));
+    }
+    if Extent::of(entries).bytes > LIBRARY_BYTES {
+        notes.push(format!("every machine will store all of {label}; if it is on a share, or can be left behind, give --local"));
+    }
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    if let Some(name) = names().find(|name| name.ends_with(&format!("@{hostname}"))) {
+        notes.push(format!(
+            "{name} in {label} is named after this machine; give the application a fixed name"
+        ));
+    }
+    notes
 }
 
 impl Adoption {
-    /// Changes nothing. The places of the `last` definition are on the mount already, and any other must not be.
+    /// The places of the `last` definition are on the mount already, and any other must not be.
     pub async fn plan(
-        settings: Settings,
+        mut settings: Settings,
         last: Option<&Definition>,
-        copies_images: bool,
+        wishes: Wishes,
     ) -> Result<Self, GuardError> {
-        let (payload, data) = (Payload::resolve(&settings).await?, settings.data());
-        let (known, is_new) = (last.map_or(&[][..], |last| &last.places), last.is_none());
-        let begun_on = fs::read_to_string(data.join(MARKER)).ok().filter(|_| is_new);
-        if begun_on.as_ref().is_some_and(|node| *node != settings.node) {
-            Self::check_complete(&data)?;
+        let is_new = last.is_none();
+        let earlier = last.and_then(|last| last.observed.as_ref());
+        settings.choices.files.extend(earlier.iter().flat_map(|it| it.files.clone()));
+        let mut seen = Observation::begin(&mut settings, earlier, is_new).await?;
+        settings.observed = Some(seen.observed.clone());
+        let payload = Payload::resolve(&settings).await?;
+        seen.complete(&settings, &payload).await?;
+        let original =
+            if is_new { Original::of(&payload, &seen.started).await? } else { Original::Command };
+        let mut adoption = Self {
+            settings,
+            payload,
+            seen,
+            original,
+            is_new,
+            database_bytes: 0,
+            places: Vec::new(),
+            dropped: Vec::new(),
+            capture: None,
+        };
+        adoption.survey(last.map_or(&[], |last| &last.places)).await?;
+        adoption.plan_workload(last, wishes).await?;
+        needs::check(
+            adoption.needs().into_iter().filter(|need| adoption.is_checked(need)).collect(),
+            adoption.payload.docker(),
+        )
+        .await?;
+        adoption.check_room()?;
+        Ok(adoption)
+    }
+
+    /// The application itself has its ports now, and a missing network is created only when the user has agreed.
+    fn is_checked(&self, need: &Need) -> bool {
+        let is_created = |name: &String| {
+            let creates = |it: &Need| matches!(it, Need::Network { name: its, creation: Some(_) } if its == name);
+            self.seen.observed.needs.iter().any(creates)
+        };
+        match need {
+            Need::Network { name, .. } => !is_created(name),
+            Need::FreePort(_) => self.is_new && self.seen.pids.is_empty(),
+            _ => true,
         }
-        let mut places = Vec::new();
-        for place in &payload.places {
+    }
+
+    /// Finds out what each place begins with, and whether it can be copied.
+    async fn survey(&mut self, known: &[PathBuf]) -> Result<(), GuardError> {
+        let data = self.settings.data();
+        let begun_on = begun_on(&data).filter(|_| self.is_new);
+        if begun_on.as_ref().is_some_and(|node| *node != self.settings.node) {
+            check_complete(&data)?;
+        }
+        let mut files = HashSet::new();
+        for place in &self.payload.places {
             let is_there = known.iter().any(|known| place.directory.starts_with(known));
             let path = data.join(&place.directory);
             if !is_there && begun_on.is_none() && path.exists() {
@@ -72,46 +164,145 @@ impl Adoption {
                     place.label
                 )));
             }
-            let content = match place.original.as_ref().filter(|path| path.exists()) {
-                _ if is_there => Content::OnTheMount,
-                Some(original) => Content::Copy(size_of(original)),
+            let content = match place.original.as_ref().filter(|path| !is_there && path.exists()) {
+                Some(original) => {
+                    let entries = walk(original).map_err(failed("read", original))?;
+                    for (within, found) in &entries {
+                        let path = join(original, within);
+                        if found.file_type().is_char_device() || found.file_type().is_block_device()
+                        {
+                            return Err(GuardError::Input(format!(
+                                "the mount cannot store the device {}; remove it",
+                                path.display()
+                            )));
+                        }
+                        self.database_bytes += if found.len() > 1 << 20 && is_database(&path) {
+                            found.len()
+                        } else {
+                            0
+                        };
+                        files.insert(FileId::of(found));
+                    }
+                    self.seen.notes.extend(notes_on(place, &entries));
+                    Content::Copy(Extent::of(&entries))
+                }
+                None if is_there => Content::OnTheMount,
                 None => Content::Empty,
             };
-            places.push((place.clone(), content));
+            self.places.push((place.clone(), content));
         }
-        let (mut capture, mut was_running) = (None, false);
-        if let (Some(project), Some(plan)) = (payload.project(), &payload.plan) {
-            if is_new {
-                project.check_as_started(&plan.1).await?;
-            }
-            was_running = project.runs_unguarded().await?;
-            capture =
-                Some(Capture::plan(&project.docker, plan, &settings.choices, copies_images).await?);
-        } else if payload.units().is_some() {
-            was_running = is_new && matches!(payload.condition(true, true).await, Condition::Up);
-        } else if let Some(to) = first_in_use(&settings.to).await.filter(|_| is_new) {
-            return Err(GuardError::TargetInUse(to));
-        }
-        let is_kept =
-            |known: &&PathBuf| payload.places.iter().any(|it| known.starts_with(&it.directory));
-        let dropped =
+        let is_kept = |known: &&PathBuf| {
+            self.payload.places.iter().any(|it| known.starts_with(&it.directory))
+        };
+        self.dropped =
             known.iter().filter(|known| !is_kept(known)).map(|it| data.join(it)).collect();
-        let adoption = Self { settings, payload, places, dropped, capture, was_running };
-        adoption.check_room()?;
-        Ok(adoption)
+        let Some(project) = self.payload.project() else {
+            return check_unwritten(&files, &self.seen.pids);
+        };
+        for neighbour in project.neighbours().await? {
+            let is_written = |place: &&Place| {
+                neighbour.mounts.iter().any(|mount| mount.is_writable && shows(mount, place))
+            };
+            if let Some(Place { label, .. }) = self.copies().into_iter().find(is_written) {
+                let name = neighbour.name();
+                return Err(GuardError::Input(format!(
+                    "the container {name} can write to {label}; stop it first"
+                )));
+            }
+        }
+        check_unwritten(&files, &self.seen.pids)
     }
 
-    pub fn bytes(&self) -> u64 {
+    async fn plan_workload(
+        &mut self,
+        last: Option<&Definition>,
+        wishes: Wishes,
+    ) -> Result<(), GuardError> {
+        if wishes.is_forced {
+            self.seen.observed.ports.clear();
+            self.seen.observed.needs.retain(|need| !need.is_used_by_instance());
+        }
+        if let (Some(project), Some(plan)) = (self.payload.project(), self.payload.plan.as_deref())
+        {
+            let is_as_started = self.is_new || wishes.is_as_started;
+            if is_as_started {
+                self.seen.started.check(&project.docker, &plan.0, &plan.1).await?;
+            }
+            let started = is_as_started.then_some(&self.seen.started);
+            let last = last.and_then(|last| last.project.as_ref());
+            let mut capture = Capture::plan(
+                &project.docker,
+                plan,
+                &self.settings.choices,
+                started,
+                last,
+                wishes.copies_images,
+            )
+            .await?;
+            if let Workload::Compose { invocation, .. } = &self.settings.workload {
+                capture.keep_invocation(invocation);
+            }
+            capture.check_readable(&self.settings.name).await?;
+            if !self.is_new && !wishes.is_forced {
+                capture.check_age(&self.settings.data())?;
+            }
+            if !is_as_started {
+                capture.forget_unpublished(&mut self.seen.observed.ports, last);
+            }
+            self.seen.observed.frozen.clone_from(capture.frozen());
+            self.capture = Some(capture);
+        } else if let Workload::Units { units, is_derived } = &self.settings.workload {
+            if *is_derived && self.places.is_empty() && self.is_new {
+                if self.seen.pids.is_empty() {
+                    let why = "it is not running, and does not say where it keeps its data; start it, or name that with --replicate";
+                    return Err(units.main.failure(why.to_owned()));
+                }
+                self.seen.notes.push(
+                    "it has no data that can be seen; if it has some, name that with --replicate"
+                        .into(),
+                );
+            }
+        } else if let Some(to) = first_in_use(&self.settings.to).await.filter(|_| self.is_new) {
+            return Err(GuardError::TargetInUse(to));
+        }
+        Ok(())
+    }
+
+    fn copies(&self) -> Vec<&Place> {
+        self.places
+            .iter()
+            .filter(|(_, content)| matches!(content, Content::Copy(_)))
+            .map(|(place, _)| place)
+            .collect()
+    }
+
+    /// All that goes to the mount, including the images.
+    pub fn extent(&self) -> Extent {
         let images = self.capture.iter().flat_map(Capture::images).filter_map(|(_, bytes)| bytes);
-        self.places.iter().filter_map(|(_, content)| content.copied_bytes()).chain(images).sum()
+        let mut all = Extent { files: 0, bytes: images.sum() };
+        for (_, content) in &self.places {
+            if let Content::Copy(extent) = content {
+                all.files += extent.files;
+                all.bytes += extent.bytes;
+            }
+        }
+        all
+    }
+
+    /// How long the application will be down, apart from its own stop and start. The mount converts each SQLite database
+    /// when it is first opened.
+    pub fn expected_downtime(&self) -> Duration {
+        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND
+            + self.database_bytes / DATABASE_BYTES_PER_SECOND;
+        INSTALLATION_TIME + Duration::from_secs(seconds)
     }
 
     fn check_room(&self) -> Result<(), GuardError> {
         let mount = &self.settings.mount;
         let room = rustix::fs::statvfs(mount).map_err(|it| failed("measure", mount)(it.into()))?;
-        let (free, needed) = (room.f_bavail.saturating_mul(room.f_frsize), self.bytes());
+        let (free, needed) = (room.f_bavail.saturating_mul(room.f_frsize), self.extent().bytes);
         // An interrupted copy gives its space back.
-        if needed <= free || self.settings.data().join(MARKER).exists() {
+        if needed <= free || begun_on(&self.settings.data()).is_some() {
             return Ok(());
         }
         Err(GuardError::Input(format!(
@@ -125,117 +316,165 @@ impl Adoption {
     pub fn local(&self) -> Vec<PathBuf> {
         let Some(((_, layout), capture)) = self.payload.plan.as_deref().zip(self.capture.as_ref())
         else {
-            return self.settings.choices.local.clone();
+            return self.settings.choices.local.iter().chain(&self.seen.local).cloned().collect();
         };
         layout.local.iter().filter(|path| !capture.includes(path)).cloned().collect()
     }
 
-    pub fn notes(&self) -> &[String] {
-        self.payload.plan.as_deref().map_or(&[], |(_, layout)| &layout.notes)
+    /// What each machine has to have.
+    pub fn needs(&self) -> Vec<Need> {
+        let mut needs = self.payload.needs_of_files(&self.settings);
+        needs::merge(&mut needs, &self.seen.observed.needs);
+        needs
     }
 
-    /// Writes the archives of a definition to the mount, and completes it.
-    pub fn complete(
-        &self,
-        store: &Store,
-        mut definition: Definition,
-    ) -> Result<Definition, GuardError> {
-        definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
-        let text = |path: &PathBuf| path.display().to_string();
-        definition.options.insert("data".to_owned(), vec![text(&self.settings.data())]);
-        if let Some(capture) = &self.capture {
-            capture.store(store, &Installation::new(&self.settings.name), &mut definition)?;
-        } else if !self.places.is_empty() {
-            let originals = self.places.iter().filter_map(|(place, _)| place.original.as_ref());
-            definition.options.insert("replicate".to_owned(), originals.map(text).collect());
-        }
-        Ok(definition)
-    }
-
-    /// `verb` is `start` or `stop`.
-    fn control_original(&self, verb: &str) -> io::Result<()> {
-        match (&self.payload.kind, &self.payload.plan) {
-            (Kind::Units(units), _) if verb == "start" => units.start(),
-            (Kind::Units(units), _) => units.systemctl(&[verb]),
-            (_, Some(plan)) => tool::output(compose(&plan.0.files).arg(verb)).map(drop),
-            _ => Ok(()),
-        }
-    }
-
-    pub fn stop_original(&self) -> Result<(), GuardError> {
-        self.control_original("stop").map_err(GuardError::system("stop the application"))
-    }
-
-    /// After a failure, starts the application as it ran before. Returns whether it did.
-    pub fn resume_original(&self) -> Result<bool, GuardError> {
-        if self.was_running {
-            self.control_original("start")
-                .map_err(GuardError::system("start the application again"))?;
-        }
-        Ok(self.was_running)
-    }
-
-    fn copies(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
-        let copied = self.places.iter().filter(|(_, content)| content.copied_bytes().is_some());
-        copied.filter_map(|(place, _)| Some((place, place.original.as_ref()?)))
-    }
-
-    /// A copy of files that are being written could be damaged.
-    fn check_unwritten(&self) -> Result<(), GuardError> {
-        let real: Vec<_> = self.copies().filter_map(|(_, path)| path.canonicalize().ok()).collect();
-        for pid in pids().filter(|pid| *pid != std::process::id()) {
-            let mut written = written_files(pid).map(|(_, path)| path);
-            if let Some(path) = written.find(|path| real.iter().any(|it| path.starts_with(it))) {
-                let program = program_of(pid).unwrap_or_default();
-                return Err(GuardError::Input(format!(
-                    "{program} (process {pid}) has {} open for writing; stop it first",
-                    path.display()
-                )));
+    /// The services, or the units, with the ports on which they have to listen.
+    pub fn ports(&self) -> impl Iterator<Item = (&str, String)> {
+        let name = |service: &'_ String| {
+            if service.is_empty() {
+                self.payload.units().map(|it| it.main.0.as_str())
+            } else {
+                None
             }
-        }
-        Ok(())
-    }
-
-    /// Copies the data. The application has to be stopped.
-    pub fn copy(&self, is_new: bool, progress: Progress<'_>) -> Result<(), GuardError> {
-        let data = self.settings.data();
-        self.check_unwritten()?;
-        self.payload.create_directory(&data).map_err(failed("create", &data))?;
-        if is_new && !self.places.is_empty() {
-            durable::write(&data.join(MARKER), self.settings.node.as_bytes())
-                .map_err(failed("write to", &data))?;
-        }
-        for (place, original) in self.copies() {
-            // An update has no marker, so a place gets its name only when it is complete.
-            let (target, partial) = (data.join(&place.directory), data.join("partial-copy"));
-            remove_tree(&target)?;
-            remove_tree(&partial)?;
-            copy_directory(original, &partial, &place.label, progress)?;
-            let moved = target.parent().iter().try_for_each(fs::create_dir_all);
-            moved
-                .and_then(|()| fs::rename(&partial, &target))
-                .map_err(failed("create", &target))?;
-        }
-        Ok(())
-    }
-
-    /// Fails if this directory has a copy that no approval has followed. The original may have run since.
-    pub fn check_complete(data: &Path) -> Result<(), GuardError> {
-        fs::read_to_string(data.join(MARKER)).map_or(Ok(()), |node| {
-            Err(GuardError::Input(format!(
-                "{} has an unfinished copy; repeat litefs-py app add on {}, or remove that directory",
-                data.display(),
-                node.escape_debug()
-            )))
+        };
+        let listening = self.seen.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
+        listening.map(move |(service, ports)| {
+            (name(service).unwrap_or(service), crate::observation::list(ports))
         })
     }
 
-    /// Removes the marker, before the first start of the application on the mount.
-    pub(crate) fn finish(data: &Path) -> io::Result<()> {
-        match fs::remove_file(data.join(MARKER)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+    /// Where the originals of the copied places are, once the guard has started here.
+    pub fn asides(&self) -> Vec<String> {
+        let paths = UsualPaths::of(Installation::new(&self.settings.name).directory()).ok();
+        let describe = |(place, content): &(Place, Content)| {
+            let original = place
+                .original
+                .as_ref()
+                .filter(|_| matches!(content, Content::Copy(extent) if extent.bytes > 0))?;
+            let kept = match paths.as_ref().and_then(|paths| paths.aside(place)) {
+                Some(aside) => aside.display().to_string(),
+                None if place.has_usual_path() => {
+                    format!("beneath the mounts at {}", original.display())
+                }
+                None => original.display().to_string(),
+            };
+            Some(format!("{}: {kept}", place.label))
+        };
+        self.places.iter().filter_map(describe).collect()
+    }
+
+    pub fn notes(&self) -> impl Iterator<Item = &String> {
+        let of_project = self.payload.plan.iter().flat_map(|plan| &plan.1.notes);
+        of_project.chain(self.capture.iter().flat_map(Capture::notes)).chain(&self.seen.notes)
+    }
+
+    /// Spells out in a definition what has been derived on this machine, except for the project's archives.
+    pub fn describe(&self, definition: &mut Definition) {
+        definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
+        let options = &mut definition.options;
+        options.data = Some(self.settings.data());
+        if self.capture.is_some() {
+            options.replicate.clone_from(&self.settings.choices.replicate);
+        } else {
+            options.replicate =
+                self.places.iter().filter_map(|(place, _)| place.original.clone()).collect();
         }
+        if let Some(units) = self.payload.units() {
+            options.unit = units.all().cloned().collect();
+            let own = units.own_timeout("TimeoutStopUSec").map(|time| {
+                time.clamp(
+                    self.settings.stop_timeout,
+                    STOP_TIME_MAX.max(self.settings.stop_timeout),
+                )
+            });
+            options.stop_timeout = options.stop_timeout.or(own);
+        }
+        // Without this, machines of version 0.3 can run it too.
+        let is_needed = !self.is_plain() || !options.with.is_empty() || options.apart;
+        definition.observed = is_needed.then(|| self.seen.observed.clone());
+    }
+
+    /// What the application of a definition that has been [described](Self::describe) takes on each machine.
+    pub fn claims(&self, definition: &Definition) -> Claims {
+        Claims::of(
+            definition,
+            self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory())),
+        )
+    }
+
+    /// Writes the archives of a project to the mount, and completes its definition.
+    pub fn store_project(
+        &self,
+        store: &Store,
+        definition: &mut Definition,
+    ) -> Result<(), GuardError> {
+        let installation = Installation::new(&self.settings.name);
+        self.capture.iter().try_for_each(|capture| capture.store(store, &installation, definition))
+    }
+
+    /// Copies the data while the application still runs.
+    pub fn begin_transfer(
+        &self,
+        definition: &mut Definition,
+        progress: Progress<'_>,
+    ) -> Result<Transfer, GuardError> {
+        let data = self.settings.data();
+        self.payload.create_directory(&data).map_err(failed("create", &data))?;
+        let marker =
+            Some(self.settings.node.as_str()).filter(|_| self.is_new && !self.places.is_empty());
+        let transfer = Transfer::begin(&data, &self.copies(), marker, progress)?;
+        // The numbers in a container's files are the container's own.
+        if let Some(observed) = definition.observed.as_mut().filter(|_| self.capture.is_none()) {
+            let (uids, gids): (BTreeSet<_>, BTreeSet<_>) = transfer.owners().unzip();
+            observed.users.extend(Accounts::users().names_of(uids));
+            observed.groups.extend(Accounts::groups().names_of(gids));
+        }
+        Ok(transfer)
+    }
+
+    /// Copies the rest. The application has to be stopped.
+    pub fn complete_transfer(
+        &self,
+        transfer: &mut Transfer,
+        definition: &Definition,
+        progress: Progress<'_>,
+    ) -> Result<(), GuardError> {
+        let data = self.settings.data();
+        let observed = definition
+            .observed
+            .as_ref()
+            .filter(|it| !it.users.is_empty() && !self.places.is_empty());
+        // The record of the owners has to be right for the files that join the others.
+        if let Some(observed) = observed
+            .filter(|_| !self.copies().is_empty() || self.is_new || !self.seen.pids.is_empty())
+        {
+            owners::adopt(&data, observed, &[Path::new(transfer::PARTIAL_DIRECTORY)])
+                .map_err(failed("change the owners in", &data))?;
+        }
+        transfer.complete(progress)
+    }
+
+    /// Whether something would be lost if the application stayed added although it does not work.
+    pub fn has_earlier_state(&self) -> bool {
+        self.original.was_running() || self.extent().files > 0
+    }
+
+    pub fn stop_original(&self) -> Result<(), GuardError> {
+        self.original.stop().map_err(GuardError::system("stop the application"))
+    }
+
+    /// After a failure, starts the application as it ran before. Returns whether it did. With `was_replaced`, it had been
+    /// approved, and has been removed again.
+    pub fn resume_original(&self, was_replaced: bool) -> Result<bool, GuardError> {
+        self.original
+            .resume(&self.settings.name, was_replaced)
+            .map_err(GuardError::system("start the application again"))?;
+        Ok(self.original.was_running())
+    }
+
+    /// How the instance that runs on this machine now differs from the original.
+    pub async fn first_change(&self) -> Result<Option<String>, GuardError> {
+        self.original.first_change(&self.seen.observed.hostnames).await
     }
 
     pub fn settings(&self) -> &Settings {

@@ -2,29 +2,36 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::copying::size_of;
 use super::installation::Installation;
-use super::{Definition, Store};
-use crate::compose::{
-    Docker, Image, Layout, Model, bind_source, compose, escape, items, override_link, unescape,
-};
+use super::{Definition, Store, failed};
+use crate::compose::config::{Config, Text};
+use crate::compose::images::{self, Image, Images};
+use crate::compose::{Docker, Invocation, Layout, Model, Started, override_link, reader};
 use crate::error::GuardError;
+use crate::observation::Port;
+use crate::payload::guard_directory;
 use crate::places::Choices;
 use crate::tool;
+use crate::tree::Extent;
+use crate::usual_paths::ASIDE_SUFFIX;
+use litefs_py_base::durable;
 use litefs_py_base::report::size;
 use litefs_py_mesh::http::percent_encode_path;
 
 /// How much the files that the containers only read may have together.
 const FILES_BYTES_MAX: u64 = 256 << 20;
 
-/// The other files at the top of the project are kept up to this size, for the day when it is handed back.
+/// How much the sources of the images that the project builds may have together.
+const SOURCES_BYTES_MAX: u64 = 64 << 20;
+
+/// The other files at the top of the project are kept up to this size, so that it can be edited on each machine.
 const OWN_FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -36,6 +43,9 @@ pub struct ProjectCopy {
     /// The Compose file that the guards run.
     pub(super) model: Value,
     pub(super) images: Vec<PinnedImage>,
+    /// How Compose reads the user's project. Version 0.3 gave it nothing but the files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invocation: Option<Invocation>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -48,15 +58,28 @@ pub(super) struct PinnedImage {
     pub archive: Option<String>,
 }
 
+/// An image, and how the other machines get it.
+struct Chosen {
+    image: Image,
+    /// It is `None` if the image has to be packed first.
+    pinned: Option<PinnedImage>,
+}
+
 /// What will be taken. Making it changes nothing.
 pub struct Capture {
     model: Model,
-    /// Relative to the project's directory.
+    invocation: Invocation,
+    /// These three are relative to the project's directory. The containers read the `frozen` ones among the `files`, and
+    /// the `replicated` ones are left out of them.
     files: BTreeSet<PathBuf>,
+    frozen: BTreeSet<PathBuf>,
+    replicated: BTreeSet<PathBuf>,
     /// The paths in the project's directory that stay where they are.
     local: Vec<PathBuf>,
-    /// By their names in the user's file, each with its digest if the machines can pull that.
-    images: BTreeMap<String, (Image, Option<String>)>,
+    /// By their names in the user's file.
+    images: BTreeMap<String, Chosen>,
+    has_other_images: bool,
+    notes: Vec<String>,
 }
 
 /// The digest of an image, if a registry hands that out without a login.
@@ -70,19 +93,74 @@ async fn public_digest(docker: &Docker, image: &Image) -> Option<String> {
     None
 }
 
-/// Pulls the newest images of the user's project, except those that it builds.
-pub fn pull_images(given: &[PathBuf]) -> Result<(), GuardError> {
-    let pulled = tool::output(compose(&Model::files(given)?).args(["pull", "--ignore-buildable"]));
-    pulled.map(drop).map_err(GuardError::system("pull the images"))
-}
-
-/// Pulls the images of the user's project that this machine lacks, and builds the others.
-pub fn provide_images(given: &[PathBuf]) -> Result<(), GuardError> {
-    let files = Model::files(given)?;
-    for step in [&["pull", "--ignore-buildable", "--policy=missing"][..], &["build"]] {
-        tool::output(compose(&files).args(step)).map_err(GuardError::system("get the images"))?;
+/// Pulls the images of the user's project that this machine lacks, and builds those whose sources it has. With
+/// `takes_newest`, it also pulls newer versions.
+pub async fn provide_images(given: &Invocation, takes_newest: bool) -> Result<(), GuardError> {
+    let Model { invocation, config, .. } = Model::read(given).await?;
+    let has_sources = |context: PathBuf| context.is_relative() || context.is_dir();
+    let built = config
+        .services
+        .iter()
+        .filter(|(_, one)| one.build.as_ref().is_some_and(|it| has_sources(it.context.path())));
+    let built: Vec<_> = built.map(|(name, _)| name).collect();
+    let mut pull = invocation.command();
+    pull.args(["pull", "--ignore-buildable"]).args((!takes_newest).then_some("--policy=missing"));
+    let docker = Docker::find().await?;
+    let mut is_lacking = false;
+    for (name, _) in config.services.iter().filter(|(_, one)| one.build.is_none()) {
+        is_lacking |= Image::find(&docker, &config.image(name)).await?.is_none();
+    }
+    // Compose pulls `latest` even if it is there.
+    if takes_newest || is_lacking {
+        tool::output_async(pull).await.map_err(GuardError::system("pull the images"))?;
+    }
+    if !built.is_empty() {
+        let mut build = invocation.command();
+        build.arg("build").args(takes_newest.then_some("--pull")).arg("--").args(built);
+        tool::output_async(build).await.map_err(GuardError::system("build the images"))?;
     }
     Ok(())
+}
+
+/// Lists the files in a directory of sources. Returns false as soon as they have more than `room_bytes`.
+fn list_sources(
+    directory: &Path,
+    is_skipped: &dyn Fn(&Path) -> bool,
+    room_bytes: &mut u64,
+    found: &mut Vec<PathBuf>,
+) -> bool {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter(|entry| !is_skipped(&entry.path())).all(|entry| {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            return list_sources(&entry.path(), is_skipped, room_bytes, found);
+        }
+        let Some(file) = entry.path().metadata().ok().filter(fs::Metadata::is_file) else {
+            return true;
+        };
+        found.push(entry.path());
+        // A tar file takes this much for each entry.
+        room_bytes.checked_sub(file.len() + 512).map(|left| *room_bytes = left).is_some()
+    })
+}
+
+/// With containerd's store, `docker save` leaves out the layers that it has only unpacked (moby, issue 49473).
+fn check_layers(archive: &Path, name: &str) -> Result<(), GuardError> {
+    let tar =
+        |words: &[&str]| tool::output(tool::command("tar").arg("--file").arg(archive).args(words));
+    let names = tar(&["--list"]).map_err(failed("read", archive))?;
+    let manifest: Value = serde_json::from_str(
+        &tar(&["--extract", "--to-stdout", "manifest.json"]).unwrap_or_default(),
+    )
+    .unwrap_or_default();
+    let is_there = |layer: &Value| names.lines().any(|name| layer == name);
+    if is_there(&manifest[0]["Config"])
+        && manifest[0]["Layers"].as_array().into_iter().flatten().all(is_there)
+    {
+        return Ok(());
+    }
+    Err(GuardError::Input(format!(
+        "Docker cannot export the image {name}, because it lacks the packed form of a layer; remove the images that share its layers, and pull it again"
+    )))
 }
 
 /// Stores the output of a program.
@@ -99,58 +177,198 @@ fn store_output(store: &Store, mut command: Command) -> Result<String, GuardErro
 }
 
 impl Capture {
-    /// With `copies_images`, no machine will need a registry.
+    /// It takes the images that the `started` containers have, and otherwise those that the names stand for. With
+    /// `copies_images`, no machine will need a registry.
     pub(super) async fn plan(
         docker: &Docker,
         (model, layout): &(Model, Layout),
         choices: &Choices,
+        started: Option<&Started>,
+        last: Option<&ProjectCopy>,
         copies_images: bool,
     ) -> Result<Self, GuardError> {
-        let mut images = BTreeMap::new();
-        for (service, _) in model.services() {
-            let name = model.image(service);
-            if let Some(image) = Image::find(docker, &name).await? {
-                let digest = if copies_images { None } else { public_digest(docker, &image).await };
-                images.insert(name, (image, digest));
-            }
-        }
         let directory = model.directory();
-        let secrets = ["secrets", "configs"].iter().filter_map(|kind| model.json[kind].as_object());
-        let secrets = secrets.flat_map(|all| all.values()).map(|one| unescape(&one["file"]));
-        let used = layout.local.iter().cloned().chain(secrets).chain(model.files.iter().cloned());
-        let (local, mut files): (Vec<_>, Vec<_>) =
-            used.filter(|path| path.starts_with(directory)).partition(|it| choices.is_local(it));
-        files.retain(|path| path.exists());
-        let largest = files.iter().max_by_key(|path| size_of(path));
-        let bytes: u64 = files.iter().map(|path| size_of(path)).sum();
-        if let Some(largest) = largest.filter(|_| bytes > FILES_BYTES_MAX) {
+        let within = |path: &Path| Some(path.strip_prefix(directory).ok()?.to_owned());
+        let read = layout
+            .local
+            .iter()
+            .cloned()
+            .chain(model.config.files())
+            .filter(|path| path.starts_with(directory));
+        let is_special =
+            |path: &Path| path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
+        let (local, read): (Vec<_>, Vec<_>) =
+            read.partition(|path| choices.is_local(path) || is_special(path));
+        let replicated =
+            layout.places().iter().filter_map(|place| within(place.original.as_ref()?)).collect();
+        let mut capture = Self {
+            model: model.clone(),
+            invocation: model.invocation.clone(),
+            files: BTreeSet::new(),
+            frozen: read
+                .iter()
+                .filter(|path| path.exists())
+                .filter_map(|path| within(path))
+                .collect(),
+            replicated,
+            local,
+            images: BTreeMap::new(),
+            has_other_images: false,
+            notes: Vec::new(),
+        };
+        capture.choose_files(choices)?;
+        capture.choose_images(docker, started, last, copies_images).await?;
+        Ok(capture)
+    }
+
+    fn choose_files(&mut self, choices: &Choices) -> Result<(), GuardError> {
+        let directory = self.model.directory();
+        let sizes: Vec<_> = self
+            .frozen
+            .iter()
+            .map(|within| (Extent::at(&directory.join(within)).bytes, directory.join(within)))
+            .collect();
+        if let Some((_, largest)) = sizes
+            .iter()
+            .max()
+            .filter(|_| sizes.iter().map(|it| it.0).sum::<u64>() > FILES_BYTES_MAX)
+        {
             return Err(GuardError::Input(format!(
                 "the project's read-only files have more than {}; give --replicate {1} or --local {1}",
                 size(FILES_BYTES_MAX),
                 largest.display()
             )));
         }
-        let is_small = |it: &fs::DirEntry| {
-            // The guard's override is a link.
-            (!it.path().is_symlink() || it.file_name() == ".env")
-                && it
-                    .path()
-                    .metadata()
-                    .is_ok_and(|it| it.is_file() && it.len() <= OWN_FILE_BYTES_MAX)
+        let link = self.model.invocation.files.first().and_then(|file| override_link(file));
+        let is_skipped = |path: &Path| {
+            choices.is_local(path)
+                || self.replicated.iter().any(|within| directory.join(within) == path)
+                || path.ends_with(".git")
+                || Some(path) == link.as_deref()
+                || path
+                    .file_name()
+                    .is_some_and(|name| name.to_string_lossy().contains(ASIDE_SUFFIX))
         };
-        let own = fs::read_dir(directory).into_iter().flatten().flatten().filter(is_small);
-        files.extend(own.map(|entry| entry.path()).filter(|path| !choices.is_local(path)));
-        let files = files
+        let is_small = |path: &PathBuf| {
+            (!path.is_symlink() || path.ends_with(".env"))
+                && path
+                    .metadata()
+                    .is_ok_and(|found| found.is_file() && found.len() <= OWN_FILE_BYTES_MAX)
+        };
+        let top = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut files: Vec<_> = top.filter(|path| !is_skipped(path)).filter(is_small).collect();
+        let Invocation { files: compose_files, env_files, .. } = &self.model.invocation;
+        files.extend(compose_files.iter().chain(env_files).cloned());
+        files.extend(
+            reader::read(&self.model.invocation).into_iter().flat_map(|reading| reading.files),
+        );
+        let mut room_bytes = SOURCES_BYTES_MAX;
+        for (name, service) in &self.model.config.services {
+            let Some(context) = service
+                .build
+                .as_ref()
+                .map(|build| build.context.path())
+                .filter(|it| it.is_absolute())
+            else {
+                continue;
+            };
+            let mut sources = Vec::new();
+            if context.starts_with(directory)
+                && list_sources(&context, &is_skipped, &mut room_bytes, &mut sources)
+            {
+                files.append(&mut sources);
+            } else {
+                self.notes.push(format!("the sources of {name} are too large or outside the project, so only this machine can build it"));
+            }
+        }
+        let outside =
+            files.iter().filter(|path| !path.starts_with(directory)).collect::<BTreeSet<_>>();
+        self.notes.extend(outside.iter().map(|path| {
+            format!(
+                "{} is outside the project, so an update needs it on its machine",
+                path.display()
+            )
+        }));
+        let inside = files
             .iter()
-            .filter_map(|path| Some(Path::new(".").join(path.strip_prefix(directory).ok()?)));
-        Ok(Self { model: model.clone(), files: files.collect(), local, images })
+            .filter(|path| path.exists())
+            .filter_map(|path| Some(path.strip_prefix(directory).ok()?.to_owned()));
+        self.files = inside
+            .filter(|path| !self.frozen.iter().any(|it| path.starts_with(it)))
+            .chain(self.frozen.clone())
+            .collect();
+        Ok(())
     }
 
-    /// Each image, with its size if it is copied through the mount.
+    async fn choose_images(
+        &mut self,
+        docker: &Docker,
+        started: Option<&Started>,
+        last: Option<&ProjectCopy>,
+        copies_images: bool,
+    ) -> Result<(), GuardError> {
+        for service in self.model.config.services.keys() {
+            let name = self.model.config.image(service);
+            let container = started.and_then(|started| started.container_of(service));
+            let is_used = |one: &&crate::compose::Container| one.is_running() || one.is_guarded();
+            let present = container.filter(is_used).map_or(&name, |one| &one.image);
+            let Some(image) = Image::find(docker, present).await? else { continue };
+            if self.images.contains_key(&name) && present == &name {
+                continue;
+            }
+            let mut pinned = None;
+            for earlier in last.iter().flat_map(|last| &last.images) {
+                if Image::find(docker, &earlier.reference)
+                    .await?
+                    .is_some_and(|its| its.id == image.id)
+                {
+                    pinned = Some(PinnedImage { name: name.clone(), ..earlier.clone() });
+                }
+            }
+            self.has_other_images |= pinned.is_none();
+            pinned = pinned.filter(|it| it.archive.is_some() || !copies_images);
+            if pinned.is_none() && !copies_images {
+                let digest = public_digest(docker, &image).await;
+                pinned = digest.map(|reference| PinnedImage {
+                    name: name.clone(),
+                    reference,
+                    archive: None,
+                });
+            }
+            self.images.insert(name, Chosen { image, pinned });
+        }
+        Ok(())
+    }
+
+    /// Keeps the options for later updates as the user has given them, so that a new override file is found.
+    pub(super) fn keep_invocation(&mut self, given: &Invocation) {
+        self.invocation =
+            Invocation { name: Some(self.model.config.name.clone()), ..given.clone() };
+    }
+
+    /// Each image, with its size if it has to be copied through the mount.
     pub fn images(&self) -> impl Iterator<Item = (&String, Option<u64>)> {
         self.images
             .iter()
-            .map(|(name, (image, digest))| (name, digest.is_none().then_some(image.size)))
+            .map(|(name, Chosen { image, pinned })| (name, pinned.is_none().then_some(image.size)))
+    }
+
+    /// Whether the last definition lacks one of the images.
+    pub fn has_other_images(&self) -> bool {
+        self.has_other_images
+    }
+
+    /// The paths that the containers only read, relative to the project's directory.
+    pub fn frozen(&self) -> &BTreeSet<PathBuf> {
+        &self.frozen
+    }
+
+    pub fn invocation(&self) -> &Invocation {
+        &self.model.invocation
+    }
+
+    pub(super) fn notes(&self) -> &[String] {
+        &self.notes
     }
 
     /// Whether this path of the project becomes a part of the definition.
@@ -158,11 +376,58 @@ impl Capture {
         path.starts_with(self.model.directory()) && !self.local.iter().any(|it| it == path)
     }
 
+    /// Rule 125.
+    pub(super) fn check_age(&self, data: &Path) -> Result<(), GuardError> {
+        let config = &self.model.config;
+        let image_of = |service: &String| {
+            Some((service.clone(), self.images.get(&config.image(service))?.image.clone()))
+        };
+        let all: Images = config.services.keys().filter_map(image_of).collect();
+        images::first_older(&all, data).map_or(Ok(()), |service| {
+            Err(GuardError::Input(format!(
+                "the image {} is older than the one that {service} has run, and may damage its data; get a newer one, or give --force",
+                config.image(service)
+            )))
+        })
+    }
+
+    /// A port that the user no longer publishes may be gone on purpose.
+    pub(super) fn forget_unpublished(
+        &self,
+        ports: &mut BTreeMap<String, BTreeSet<Port>>,
+        last: Option<&ProjectCopy>,
+    ) {
+        let Some(last) = last.and_then(|last| last.config().ok()) else { return };
+        for (service, ports) in ports {
+            let publishes = |config: &Config, port: &Port| {
+                let mut all = config.services.get(service).into_iter().flat_map(|one| &one.ports);
+                all.any(|one| (one.target, one.protocol) == (port.number, port.protocol))
+            };
+            ports.retain(|port| !publishes(&last, port) || publishes(&self.model.config, port));
+        }
+    }
+
+    /// Lets Compose read the file that the guards will run.
+    pub(super) async fn check_readable(&self, application: &str) -> Result<(), GuardError> {
+        let directory = guard_directory(application);
+        let name = "check.json";
+        let text =
+            serde_json::to_vec(&self.relocated(self.model.directory(), &[])).unwrap_or_default();
+        let written = fs::create_dir_all(&directory)
+            .and_then(|()| durable::write_with_mode(&directory, name, 0o600, &text));
+        written.map_err(failed("write to", &directory))?;
+        let read = Model::read(&Invocation::of(vec![directory.join(name)], Vec::new())).await;
+        // The directory stays if a guard has its files there.
+        let _ = fs::remove_file(directory.join(name)).and_then(|()| fs::remove_dir(&directory));
+        read.map(drop).map_err(|error| {
+            GuardError::Input(format!("the project has a setting that cannot be stored: {error}"))
+        })
+    }
+
     fn store_images(&self, store: &Store) -> Result<Vec<PinnedImage>, GuardError> {
-        let pin = |(name, (image, digest)): (&String, &(Image, Option<String>))| {
-            let name = name.clone();
-            if let Some(digest) = digest {
-                return Ok(PinnedImage { name, reference: digest.clone(), archive: None });
+        let pin = |(name, Chosen { image, pinned }): (&String, &Chosen)| {
+            if let Some(pinned) = pinned {
+                return Ok(pinned.clone());
             }
             let reference =
                 format!("localhost/litefs-py:{}", image.id.trim_start_matches("sha256:"));
@@ -170,42 +435,79 @@ impl Capture {
             tagged.map_err(GuardError::system("pack the project"))?;
             let mut save = tool::command("docker");
             save.args(["save", &reference]);
-            Ok(PinnedImage { name, reference, archive: Some(store_output(store, save)?) })
+            let archive = store_output(store, save)?;
+            check_layers(&store.path_of(&archive), name)?;
+            Ok(PinnedImage { name: name.clone(), reference, archive: Some(archive) })
         };
         self.images.iter().map(pin).collect()
     }
 
+    /// The path in a copy of the project in `directory`.
+    fn relocate(&self, path: &Path, directory: &Path) -> PathBuf {
+        let within = path.strip_prefix(self.model.directory()).ok().filter(|_| self.includes(path));
+        within.map_or_else(|| path.to_owned(), |within| directory.join(within))
+    }
+
     /// The model for a copy of the project in `directory`.
-    fn relocated(&self, directory: &Path, images: &[PinnedImage]) -> Value {
-        let relocate = |value: &mut Value, path: PathBuf| {
-            if let Some(within) =
-                path.strip_prefix(self.model.directory()).ok().filter(|_| self.includes(&path))
-            {
-                *value = escape(&directory.join(within)).into();
-            }
-        };
-        let mut model = self.model.json.clone();
-        for (name, original) in self.model.services() {
-            let service = &mut model["services"][name];
-            for (at, entry) in items(&original["volumes"]).enumerate() {
-                if let Some(source) = bind_source(entry) {
-                    relocate(&mut service["volumes"][at]["source"], source);
+    fn relocated(&self, directory: &Path, images: &[PinnedImage]) -> Config {
+        let mut config = self.model.config.clone();
+        for (name, service) in &mut config.services {
+            for entry in &mut service.volumes {
+                if let Some(source) = entry.bind_source() {
+                    entry.source = Some(Text::of_path(&self.relocate(&source, directory)));
                 }
             }
-            let image = self.model.image(name);
+            let image = self.model.config.image(name);
             let pinned = images.iter().find(|one| one.name == image);
-            service["image"] = pinned.map_or(image.clone(), |one| one.reference.clone()).into();
-            for key in ["build", "develop", "env_file", "profiles", "pull_policy"] {
-                service.as_object_mut().and_then(|keys| keys.remove(key));
-            }
+            service.image = Some(pinned.map_or(image, |one| one.reference.clone()));
         }
-        for kind in ["secrets", "configs"] {
-            let all = model.get_mut(kind).and_then(Value::as_object_mut).into_iter().flatten();
-            for file in all.filter_map(|(_, one)| one.get_mut("file")) {
-                relocate(file, unescape(file));
-            }
+        for file in config
+            .secrets
+            .values_mut()
+            .chain(config.configs.values_mut())
+            .filter_map(|one| one.file.as_mut())
+        {
+            *file = Text::of_path(&self.relocate(&file.path(), directory));
         }
-        model
+        config.make_portable();
+        config
+    }
+
+    fn store_files(&self, store: &Store) -> Result<String, GuardError> {
+        let mut tar = tool::command("tar");
+        tar.args([
+            "--create",
+            "--file=-",
+            "--dereference",
+            "--hard-dereference",
+            "--numeric-owner",
+            "--sort=name",
+            "--directory",
+        ]);
+        tar.arg(self.model.directory()).args(["--anchored", "--no-wildcards"]);
+        let link = self.model.invocation.files.first().and_then(|file| override_link(file));
+        let excluded = self
+            .replicated
+            .iter()
+            .map(PathBuf::as_path)
+            .chain(link.iter().filter_map(|it| Some(Path::new(it.file_name()?))));
+        tar.args(
+            excluded
+                .filter(|it| *it != Path::new(""))
+                .map(|it| format!("--exclude=./{}", it.display())),
+        );
+        let mut names = Vec::new();
+        for file in &self.files {
+            names.extend(
+                Path::new(".").join(file).as_os_str().as_encoded_bytes().iter().chain(&[0]),
+            );
+        }
+        tar.args(["--null", "--files-from=-"]);
+        let (reader, mut writer) = io::pipe().map_err(GuardError::system("pack the project"))?;
+        tar.stdin(reader);
+        // If tar ends early, its own error says why.
+        std::thread::spawn(move || writer.write_all(&names));
+        store_output(store, tar)
     }
 
     /// Writes the archives to the store, and completes the definition.
@@ -216,36 +518,22 @@ impl Capture {
         definition: &mut Definition,
     ) -> Result<(), GuardError> {
         let images = self.store_images(store)?;
-        let mut tar = tool::command("tar");
-        tar.args([
-            "--create",
-            "--file=-",
-            "--dereference",
-            "--numeric-owner",
-            "--sort=name",
-            "--directory",
-        ]);
-        tar.arg(self.model.directory());
-        let link = self.model.files.first().and_then(|file| override_link(file));
-        tar.args(
-            link.iter()
-                .filter_map(|it| it.file_name())
-                .map(|it| format!("--exclude=./{}", it.display())),
-        );
-        tar.arg("--").args(&self.files);
-        let archive = store_output(store, tar)?;
-        let model = self.relocated(&installation.project_directory(), &images);
-        let file = installation.compose_file().display().to_string();
-        definition.options.insert("compose".to_owned(), vec![file]);
-        if let Some(replicate) = definition.options.get_mut("replicate") {
-            for path in replicate {
-                if let Ok(within) = Path::new(path).strip_prefix(self.model.directory()) {
-                    *path = installation.project_directory().join(within).display().to_string();
-                }
-            }
-        }
-        definition.project =
-            Some(ProjectCopy { files: self.model.files.clone(), archive, model, images });
+        let archive = self.store_files(store)?;
+        let directory = installation.project_directory();
+        let model = serde_json::to_value(self.relocated(&directory, &images)).unwrap_or_default();
+        let options = &mut definition.options;
+        options.compose = vec![installation.compose_file()];
+        options.env_file.clear();
+        options.replicate =
+            options.replicate.iter().map(|path| self.relocate(path, &directory)).collect();
+        let files = self.model.invocation.files.clone();
+        definition.project = Some(ProjectCopy {
+            files,
+            archive,
+            model,
+            images,
+            invocation: Some(self.invocation.clone()),
+        });
         Ok(())
     }
 }

@@ -4,29 +4,26 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
-
 use super::capture::ProjectCopy;
-use super::copying::{Progress, copy_directory};
+use super::mirror::{Progress, copy_all};
 use super::{Definition, Installation, Store, failed, remove_tree};
-use crate::compose::{
-    Layout, Model, PROJECT_DIRECTORY, bind_source, compose, escape, items, override_link, push,
-};
+use crate::compose::config::{Config, Text, Volume};
+use crate::compose::{Invocation, Layout, Model, PROJECT_DIRECTORY, override_link};
 use crate::error::GuardError;
+use crate::owners;
 use crate::payload::Payload;
 use crate::places::Place;
 use crate::settings::Settings;
 use crate::systemd::Units;
 use crate::tool;
+use crate::tree::{join, remove_all};
+use crate::usual_paths::{UsualPaths, free_name_beside};
 
 /// While the copy is incomplete, the directory has this file, and a repetition may empty it.
 const MARKER: &str = "litefs-py-app-remove-is-incomplete";
 
 /// The volumes of a project go to this directory in it.
 const VOLUMES_DIRECTORY: &str = "replicated";
-
-/// The files that a machine had before the application was added get this suffix.
-const OLD_SUFFIX: &str = ".before-litefs-py";
 
 pub struct Handback {
     settings: Settings,
@@ -42,19 +39,17 @@ pub fn shell_word(path: &Path) -> String {
 }
 
 /// Removes the binds from an override that the model has anyway, so that the user's own file stays in charge of them.
-fn keep_differences(file: &mut Value, model: &Value) {
-    for (name, service) in file["services"].as_object_mut().into_iter().flatten() {
-        let is_same = |entry: &Value| {
-            let mut own = items(&model["services"][name]["volumes"]);
+fn keep_differences(file: &mut Config, model: &Config) {
+    for (name, service) in &mut file.services {
+        let is_same = |entry: &Volume| {
+            let mut own = model.services.get(name).into_iter().flat_map(|it| &it.volumes);
             own.any(|it| {
-                it["target"] == entry["target"]
-                    && bind_source(it).is_some()
-                    && bind_source(it) == bind_source(entry)
+                it.target == entry.target
+                    && it.bind_source().is_some()
+                    && it.bind_source() == entry.bind_source()
             })
         };
-        if let Some(entries) = service["volumes"].as_array_mut() {
-            entries.retain(|entry| !is_same(entry));
-        }
+        service.volumes.retain(|entry| !is_same(entry));
     }
 }
 
@@ -79,16 +74,10 @@ impl Handback {
         Err(GuardError::Input(format!("--copy-to {}: {why}; choose another", directory.display())))
     }
 
-    /// The directories of the machine that get the present data, each with the new name of the old one.
-    pub fn replaced(&self) -> Vec<(&Place, &PathBuf, PathBuf)> {
+    /// The places whose usual paths get the present data.
+    pub fn replaced(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
         let places = self.payload.places.iter().filter(|_| self.payload.project().is_none());
-        let old = |path: &Path| {
-            let first = format!("{}{OLD_SUFFIX}", path.display());
-            let later = (2..u32::MAX).map(|number| format!("{first}.{number}"));
-            let mut names = std::iter::once(first.clone()).chain(later).map(PathBuf::from);
-            names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
-        };
-        places.filter_map(|it| it.original.as_ref().map(|path| (it, path, old(path)))).collect()
+        places.filter_map(|place| Some((place, place.original.as_ref()?)))
     }
 
     /// Returns the command that starts the plain installation, if there is one.
@@ -116,19 +105,29 @@ impl Handback {
     }
 
     fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
-        copy_directory(&self.settings.data(), &self.directory, &self.settings.name, progress)?;
-        for (place, original, old) in self.replaced() {
+        let data = self.settings.data();
+        if let Some(observed) = self.payload.with_owners() {
+            owners::adopt(&data, observed, &[]).map_err(failed("change the owners in", &data))?;
+        }
+        copy_all(&self.settings.name, &data, &self.directory, progress)?;
+        if let Some(installation) = &self.payload.installation {
+            let released = UsualPaths::of(installation).and_then(|mut paths| paths.release(false));
+            released.map_err(GuardError::system("give the usual paths back"))?;
+        }
+        for (place, original) in self.replaced() {
             let copy = self.directory.join(&place.directory);
-            if original.exists() {
-                fs::rename(original, &old).map_err(failed("rename", original))?;
+            let is_empty =
+                original.metadata().is_ok_and(|found| found.is_file() && found.len() == 0);
+            if is_empty {
+                remove_all(original).map_err(failed("remove", original))?;
+            } else if original.exists() && fs::remove_dir(original).is_err() {
+                fs::rename(original, free_name_beside(original))
+                    .map_err(failed("rename", original))?;
             }
             if copy.exists() {
-                copy_directory(&copy, original, &place.label, progress)?;
-                let given = self
-                    .payload
-                    .units()
-                    .iter()
-                    .try_for_each(|units| units.give(original, original));
+                copy_all(&place.label, &copy, original, progress)?;
+                let units = self.payload.units().filter(|_| self.payload.with_owners().is_none());
+                let given = units.iter().try_for_each(|units| units.give(original, original));
                 given.map_err(failed("change the owner of", original))?;
             }
         }
@@ -146,15 +145,25 @@ impl Handback {
         let directory = &self.directory;
         project.unpack(store, directory)?;
         let target_of = |place: &Place| match place.directory.strip_prefix(PROJECT_DIRECTORY) {
-            Ok(within) => directory.join(within).components().collect(),
+            Ok(within) => join(directory, within),
             Err(_) => directory.join(VOLUMES_DIRECTORY).join(&place.directory),
         };
         for place in &self.payload.places {
             let target: PathBuf = target_of(place);
             let source = self.settings.data().join(&place.directory);
-            fs::create_dir_all(&target).map_err(failed("create", &target))?;
             if source.exists() {
-                copy_directory(&source, &target, &place.directory.to_string_lossy(), progress)?;
+                // The definition has some of the same files if the whole project is replicated.
+                for entry in fs::read_dir(&target)
+                    .into_iter()
+                    .flatten()
+                    .flatten()
+                    .filter(|it| it.file_name() != MARKER)
+                {
+                    remove_all(&entry.path()).map_err(failed("remove", &entry.path()))?;
+                }
+                copy_all(&place.directory.to_string_lossy(), &source, &target, progress)?;
+            } else {
+                fs::create_dir_all(&target).map_err(failed("create", &target))?;
             }
         }
         for image in &project.images {
@@ -163,19 +172,19 @@ impl Handback {
         }
         // The user's file may name any path absolutely, or relative to the directory where it was.
         let mut volumes = layout.override_file(target_of);
-        volumes["name"] = project.name().into();
+        project.name().clone_into(&mut volumes.name);
         let installed = Installation::new(&self.settings.name).project_directory();
-        for (name, service) in model.services() {
-            for entry in items(&service["volumes"]) {
-                let Some(source) = bind_source(entry).filter(|it| layout.local.contains(it)) else {
-                    continue;
-                };
-                let source =
-                    source.strip_prefix(&installed).map_or(source.clone(), |it| directory.join(it));
-                let mut entry = entry.clone();
-                entry["source"] = escape(&source).into();
-                push(&mut volumes["services"][name]["volumes"], entry);
-            }
+        for (name, entry) in model.config.mounts() {
+            let Some(source) = entry.bind_source().filter(|it| layout.local.contains(it)) else {
+                continue;
+            };
+            let source =
+                source.strip_prefix(&installed).map_or(source.clone(), |it| directory.join(it));
+            let entry = Volume { source: Some(Text::of_path(&source)), ..entry.clone() };
+            volumes.services.entry(name.clone()).or_default().volumes.push(entry);
+        }
+        for (name, hostname) in self.settings.observed.iter().flat_map(|it| &it.hostnames) {
+            volumes.services.entry(name.clone()).or_default().hostname = Some(hostname.clone());
         }
         self.write_compose_files(project, &installed, volumes)
     }
@@ -184,37 +193,51 @@ impl Handback {
         &self,
         project: &ProjectCopy,
         installed: &Path,
-        mut volumes: Value,
+        mut volumes: Config,
     ) -> Result<String, GuardError> {
         let directory = &self.directory;
         let write =
             |path: &Path, text: String| fs::write(path, text).map_err(failed("write", path));
-        let first_home = project.files.first().and_then(|file| file.parent()).unwrap_or(directory);
-        let moved = |file: &PathBuf| directory.join(file.strip_prefix(first_home).unwrap_or(file));
-        let mut files: Vec<_> = project.files.iter().map(moved).collect();
-        let mut automatic = if let [only] = &files[..] { override_link(only) } else { None };
-        if let Ok(printed) = tool::output(compose(&files).args(["config", "--format=json"])) {
+        let moved =
+            |file: &PathBuf| directory.join(file.strip_prefix(project.directory()).unwrap_or(file));
+        let given = project.invocation.clone().unwrap_or_default();
+        let mut invocation = Invocation {
+            files: project.files.iter().map(moved).collect(),
+            env_files: given.env_files.iter().map(moved).collect(),
+            profiles: given.profiles,
+            name: None,
+        };
+        let mut automatic =
+            if let [only] = &invocation.files[..] { override_link(only) } else { None };
+        if let Ok(printed) = tool::output(invocation.command().args(["config", "--format=json"])) {
             keep_differences(&mut volumes, &serde_json::from_str(&printed).unwrap_or_default());
         } else {
             // The user's files need others that the definition does not have.
-            let text =
-                format!("{:#}", project.model).replace(&escape(installed), &escape(directory));
-            (files, automatic) = (vec![directory.join("compose.resolved.yaml")], None);
-            write(&files[0], text)?;
+            let text = format!("{:#}", project.model)
+                .replace(Text::of_path(installed).escaped(), Text::of_path(directory).escaped());
+            let resolved = directory.join("compose.resolved.yaml");
+            write(&resolved, text)?;
+            invocation = Invocation::of(vec![resolved], Vec::new());
+            automatic = None;
         }
         let own = automatic.clone().unwrap_or_else(|| directory.join("compose.replicated.yaml"));
         // The copy of a project that is replicated as a whole has the guard's link here.
         let _ = fs::remove_file(&own);
-        write(&own, format!("{volumes:#}\n"))?;
-        files.push(own);
-        let named = files.iter().filter(|_| automatic.is_none());
-        let options = named.map(|file| {
-            format!(" --file {}", shell_word(file.strip_prefix(directory).unwrap_or(file)))
-        });
-        Ok(format!(
-            "cd {} && docker compose{} up --detach",
-            shell_word(directory),
-            options.collect::<Vec<_>>().concat()
-        ))
+        write(&own, serde_json::to_string_pretty(&volumes).unwrap_or_default() + "\n")?;
+        invocation.files.push(own);
+        let word = |file: &PathBuf| shell_word(file.strip_prefix(directory).unwrap_or(file));
+        let files = invocation
+            .files
+            .iter()
+            .filter(|_| automatic.is_none())
+            .map(|file| format!(" --file {}", word(file)));
+        let env_files =
+            invocation.env_files.iter().map(|file| format!(" --env-file {}", word(file)));
+        let profiles = invocation
+            .profiles
+            .iter()
+            .map(|profile| format!(" --profile {}", shell_word(profile.as_ref())));
+        let options: String = files.chain(env_files).chain(profiles).collect();
+        Ok(format!("cd {} && docker compose{options} up --detach", shell_word(directory)))
     }
 }

@@ -1,17 +1,23 @@
 //! A definition on one machine: a local copy of it, its images, and a systemd service for its guard.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use serde::Deserialize;
+
 use super::capture::{PinnedImage, ProjectCopy};
-use super::{Definition, Store, failed, remove_tree};
-use crate::compose::Project;
+use super::{Definition, Store, editable, failed, remove_tree};
+use crate::compose::config::Config;
+use crate::compose::{PROJECT_DIRECTORY, Project};
 use crate::error::GuardError;
 use crate::payload::guard_directory;
 use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use crate::tool::{self, docker};
+use crate::tree::walk;
+use crate::usual_paths::UsualPaths;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::durable;
 
@@ -23,6 +29,8 @@ const UNITS: &str = "/run/systemd/system";
 const DEFINITION_FILE: &str = "definition.json";
 /// It is written last, so it names only a complete installation.
 const APPROVAL_FILE: &str = "approval.json";
+/// The files of the user's own project that the user has changed, and the last update too.
+const CONFLICTS_FILE: &str = "conflicts.json";
 
 pub struct Installation {
     name: String,
@@ -31,19 +39,21 @@ pub struct Installation {
 }
 
 fn units_of(definition: &Definition) -> Option<Units> {
-    Units::new(
-        definition
-            .options
-            .get("unit")?
-            .iter()
-            .map(|name| Unit::named(name).ok())
-            .collect::<Option<_>>()?,
-    )
+    Units::new(definition.options.unit.clone())
 }
 
 impl ProjectCopy {
     pub fn model(&self) -> &serde_json::Value {
         &self.model
+    }
+
+    pub(super) fn config(&self) -> serde_json::Result<Config> {
+        Config::deserialize(&self.model)
+    }
+
+    /// The user's own directory.
+    pub fn directory(&self) -> &Path {
+        self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
     }
 
     pub(super) fn name(&self) -> &str {
@@ -69,8 +79,97 @@ impl Installation {
         Self { name: name.to_owned(), directory: root.join(name), has_service: false }
     }
 
-    pub(super) fn project_directory(&self) -> PathBuf {
+    /// The installations of this machine.
+    pub fn all() -> Vec<Self> {
+        let entries = fs::read_dir(ROOT).into_iter().flatten().flatten();
+        entries.filter_map(|entry| Some(Self::new(entry.file_name().to_str()?))).collect()
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Where an update keeps a copy of the data while it runs.
+    pub fn undo_directory(&self) -> PathBuf {
+        self.directory.with_file_name(".undo").join(&self.name)
+    }
+
+    pub fn project_directory(&self) -> PathBuf {
         self.directory.join("project")
+    }
+
+    pub fn conflicts(&self) -> BTreeSet<PathBuf> {
+        serde_json::from_slice(&fs::read(self.directory.join(CONFLICTS_FILE)).unwrap_or_default())
+            .unwrap_or_default()
+    }
+
+    /// Rule 123: makes the usual paths fail, unless the application is running here.
+    pub fn cover(&self) -> Result<(), GuardError> {
+        UsualPaths::of(&self.directory)
+            .and_then(|paths| paths.cover())
+            .map_err(failed("cover the paths of", self.name.as_ref()))
+    }
+
+    /// Uncovers the paths of a service, because its package's scripts expect them.
+    pub fn lift_covers(&self) {
+        if let (Ok(paths), Ok(Some(_))) =
+            (UsualPaths::of(&self.directory), self.definition().map(|it| units_of(&it)))
+        {
+            paths.lift_covers();
+        }
+    }
+
+    /// Gives this machine the user's own directory of the project, if it lacks that. Version 0.3 left it on one machine.
+    pub fn offer_project(&self) -> Result<(), GuardError> {
+        let Some(project) =
+            self.definition()?.project.filter(|project| !project.directory().exists())
+        else {
+            return Ok(());
+        };
+        let offered = editable::refresh(
+            project.directory(),
+            Path::new(""),
+            &self.project_directory(),
+            &BTreeSet::new(),
+        );
+        offered.map(drop).map_err(failed("write to", project.directory()))
+    }
+
+    fn install_project(&self, definition: &Definition, store: &Store) -> Result<(), GuardError> {
+        let (copy, new) = (self.project_directory(), self.directory.join("project.new"));
+        remove_tree(&new)?;
+        let Some(project) = &definition.project else { return remove_tree(&copy) };
+        project.unpack(store, &new)?;
+        let is_replicated =
+            definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
+        if definition.observed.is_some() && !is_replicated {
+            // The guard runs its own copy, so the application does not depend on this.
+            let refreshed = editable::refresh(project.directory(), &copy, &new, &self.conflicts());
+            let conflicts = refreshed.unwrap_or_else(|error| {
+                tracing::warn!(
+                    "cannot update the project in {}: {error}",
+                    project.directory().display()
+                );
+                [PathBuf::from(".")].into()
+            });
+            let stored = serde_json::to_vec(&conflicts).map_err(io::Error::from);
+            stored
+                .and_then(|bytes| fs::write(self.directory.join(CONFLICTS_FILE), bytes))
+                .map_err(failed("write to", &self.directory))?;
+        }
+        remove_tree(&copy)?;
+        let install = || {
+            fs::rename(&new, &copy)?;
+            fs::write(self.compose_file(), project.model.to_string())?;
+            // A sync of the whole file system would wait for all other programs, while the application is down.
+            for (within, _) in
+                walk(&copy)?.iter().filter(|(_, found)| found.is_file() || found.is_dir())
+            {
+                fs::File::open(copy.join(within))?.sync_all()?;
+            }
+            Ok(())
+        };
+        install().map_err(failed("write to", &self.directory))
     }
 
     pub(super) fn compose_file(&self) -> PathBuf {
@@ -107,6 +206,11 @@ impl Installation {
             Self::uninstall(&old, new.as_ref())
                 .map_err(GuardError::system("remove the application"))?;
         }
+        if new.as_ref().is_none_or(|new| new.observed.is_none()) {
+            let released =
+                UsualPaths::of(&self.directory).and_then(|mut paths| paths.release(true));
+            released.map_err(GuardError::system("give the usual paths back"))?;
+        }
         let Some(new) = new else {
             if self.has_service {
                 // It is missing if no guard has run since the boot.
@@ -116,8 +220,7 @@ impl Installation {
             return remove_tree(&self.directory);
         };
         let write = |name: &str, bytes: serde_json::Result<Vec<u8>>| {
-            let written = durable::write_with_mode(&self.directory, name, 0o600, &bytes?);
-            written.and_then(|()| Ok(rustix::fs::syncfs(fs::File::open(&self.directory)?)?))
+            durable::write_with_mode(&self.directory, name, 0o600, &bytes?)
         };
         let cannot_write = failed("write to", &self.directory);
         DirBuilder::new()
@@ -126,22 +229,17 @@ impl Installation {
             .create(&self.directory)
             .map_err(&cannot_write)?;
         write(APPROVAL_FILE, Ok(Vec::new())).map_err(&cannot_write)?;
-        remove_tree(&self.project_directory())?;
-        if let Some(project) = &new.project {
-            project.unpack(store, &self.project_directory())?;
-            fs::write(self.compose_file(), project.model.to_string()).map_err(&cannot_write)?;
-        }
-        write(DEFINITION_FILE, serde_json::to_vec(&new)).map_err(&cannot_write)?;
+        self.install_project(&new, store)?;
+        write(DEFINITION_FILE, new.encode()).map_err(&cannot_write)?;
         write(APPROVAL_FILE, serde_json::to_vec(approval)).map_err(cannot_write)
     }
 
     /// Removes what the guards of `old` have left, and `new` has no use for.
     fn uninstall(old: &Definition, new: Option<&Definition>) -> io::Result<()> {
-        if let Some(units) =
-            units_of(old).filter(|old| new.and_then(units_of).as_ref() != Some(old))
-        {
-            units.uninstall()?;
-        }
+        let kept = new.map_or(&[][..], |new| &new.options.unit);
+        Units::uninstall(
+            &old.options.unit.iter().filter(|unit| !kept.contains(unit)).collect::<Vec<_>>(),
+        )?;
         let Some(project) = &old.project else { return Ok(()) };
         let next = new.and_then(|new| new.project.as_ref());
         if next.is_none_or(|next| next.name() != project.name()) {
@@ -150,8 +248,23 @@ impl Installation {
                 project.files.first().map_or(Path::new(""), |it| it),
             )?;
         }
-        let is_kept = |image: &PinnedImage| next.is_some_and(|next| next.images.contains(image));
-        for image in project.images.iter().filter(|it| it.archive.is_some() && !is_kept(it)) {
+        let is_kept = |image: &PinnedImage| {
+            next.is_some_and(|next| next.images.iter().any(|it| it.reference == image.reference))
+        };
+        for image in project.images.iter().filter(|it| !is_kept(it)) {
+            let id_of = |name| docker(&["image", "inspect", "--format={{.Id}}", name]).ok();
+            let successor =
+                next.iter().flat_map(|next| &next.images).find(|it| it.name == image.name);
+            // The name would otherwise keep standing for the replaced image. It comes back with the new one.
+            if successor.is_some()
+                && id_of(&image.name) == id_of(&image.reference)
+                && !image.name.contains('@')
+            {
+                let _ = docker(&["image", "rm", "--force", "--no-prune", &image.name]);
+            }
+            if image.archive.is_none() {
+                continue;
+            }
             // It fails while a container has the image, which then stays until `docker image prune --all`.
             let _ = docker(&["image", "rm", &image.reference]);
         }
@@ -181,20 +294,26 @@ impl Installation {
 
     /// Pulls or loads the images that this machine lacks.
     pub fn fetch_images(&self, store: &Store) -> Result<(), GuardError> {
-        let images = self.definition()?.project.into_iter().flat_map(|project| project.images);
-        for PinnedImage { name, reference, archive } in images {
-            if docker(&["image", "inspect", "--format={{.Id}}", &reference]).is_ok() {
-                continue;
+        let definition = self.definition()?;
+        let has = |name: &str| docker(&["image", "inspect", "--format={{.Id}}", name]).is_ok();
+        for PinnedImage { name, reference, archive } in
+            definition.project.iter().flat_map(|project| &project.images)
+        {
+            if !has(reference) {
+                tracing::info!("fetching the image {name} of {}", self.name);
+                let mut command = tool::command("docker");
+                match archive {
+                    Some(id) => {
+                        command.args(["load", "--quiet"]).stdin(store.open(id, &self.directory)?)
+                    }
+                    None => command.args(["pull", "--quiet", reference]),
+                };
+                tool::output(&mut command).map_err(failed("fetch the image", name.as_ref()))?;
             }
-            tracing::info!("fetching the image {name} of {}", self.name);
-            let mut command = tool::command("docker");
-            match archive {
-                Some(id) => {
-                    command.args(["load", "--quiet"]).stdin(store.open(&id, &self.directory)?)
-                }
-                None => command.args(["pull", "--quiet", &reference]),
-            };
-            tool::output(&mut command).map_err(failed("fetch the image", name.as_ref()))?;
+            if definition.observed.is_some() && !has(name) {
+                // The user's own commands go by this name. It fails for one with a digest, which needs no tag.
+                let _ = docker(&["tag", reference, name]);
+            }
         }
         Ok(())
     }

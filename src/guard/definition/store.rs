@@ -63,6 +63,10 @@ impl Store {
         Self { directory: mount.join(DIRECTORY).join(application) }
     }
 
+    pub(super) fn path_of(&self, id: &str) -> PathBuf {
+        self.directory.join(id)
+    }
+
     /// Returns the id.
     pub(super) fn put(&self, content: &mut impl Read) -> Result<String, GuardError> {
         let put = |content| {
@@ -108,7 +112,8 @@ impl Store {
 
     /// Fails for a definition that is too large.
     pub fn encode(&self, definition: &Definition) -> Result<Vec<u8>, GuardError> {
-        let bytes = serde_json::to_vec(definition)
+        let bytes = definition
+            .encode()
             .map_err(|error| failed("write to", &self.directory)(error.into()))?;
         check_size(bytes.len() as u64)?;
         Ok(bytes)
@@ -165,10 +170,10 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::definition::Options;
+    use crate::options::Options;
 
     fn definition(program: &str) -> Definition {
-        Definition::new("n1", Options::new(), vec![program.to_owned()])
+        Definition::new("n1", Options::default(), vec![program.to_owned()])
     }
 
     /// Rule 80.

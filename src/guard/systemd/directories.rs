@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use super::unit::Properties;
 use super::units::{Units, numbers_of};
-use crate::binds::PRIVATE_STATE;
 use crate::error::GuardError;
 use crate::places::{Choices, Place, belongs_to_the_machine, normalize, undecided};
 use crate::tool;
+use crate::usual_paths::PRIVATE_STATE;
 
 const PROPERTIES: &str =
     "StateDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
@@ -95,10 +95,6 @@ pub fn derive_places(
     paths.sort();
     paths.dedup();
     undecided(&units.main.0, &paths)?;
-    if state.is_empty() && choices.replicate.is_empty() {
-        let why = "it does not say where it keeps its data; name that directory with --replicate";
-        return Err(units.main.failure(why.to_owned()));
-    }
     Ok(state.iter().map(|path| Place::of_host(path)).collect())
 }
 

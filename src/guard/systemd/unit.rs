@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
+use crate::cgroup;
 use crate::clock::since_boot;
 use crate::error::GuardError;
 use crate::tool;
@@ -100,6 +101,25 @@ impl Unit {
         Path::new(directory).join(format!("{}.d", self.0)).join(DROP_IN)
     }
 
+    /// The name without its instance and its suffix.
+    pub fn stem(&self) -> &str {
+        let name = self.0.rsplit_once('.').map_or(&*self.0, |(name, _)| name);
+        name.split('@').next().unwrap_or(name)
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.show("ActiveState").is_ok_and(|shown| shown.get("ActiveState") == "active")
+    }
+
+    pub fn processes(&self) -> Vec<u32> {
+        let shown = self.show("ControlGroup");
+        let group =
+            shown.ok().and_then(|it| Some(it.get("ControlGroup").strip_prefix('/')?.to_owned()));
+        group
+            .map(|group| cgroup::processes(&Path::new(cgroup::ROOT).join(group)))
+            .unwrap_or_default()
+    }
+
     pub fn is_service(&self) -> bool {
         self.0.rsplit('.').next() == Some("service")
     }
@@ -111,7 +131,7 @@ impl Unit {
         Ok(Properties(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
     }
 
-    pub(super) fn failure(&self, why: String) -> GuardError {
+    pub fn failure(&self, why: String) -> GuardError {
         GuardError::Unit { unit: self.0.clone(), why }
     }
 
@@ -176,13 +196,13 @@ impl Unit {
         let mut text = if self.is_service() {
             let (program, permit) = (quoted(&program), quoted(&permit));
             // Whoever installs a lasting drop-in also removes it.
-            let expiry = if is_lasting {
-                String::new()
+            let option = if is_lasting {
+                format!(" --application={application}")
             } else {
                 format!(" --until-forgotten={application}")
             };
             format!(
-                "[Unit]\nAfter=litefs-py.service\n\n[Service]\nExecCondition=+{program} run-permit {permit}{expiry}\n"
+                "[Unit]\nAfter=litefs-py.service\n\n[Service]\nExecCondition=+{program} run-permit {permit}{option}\n"
             )
         } else {
             format!("[Unit]\nConditionPathExists={}\n", permit.to_string_lossy().replace('%', "%%"))
@@ -207,6 +227,10 @@ impl Unit {
             return Ok(());
         }
         systemctl(&["daemon-reload"]).map(drop)
+    }
+
+    pub(super) fn has_drop_in(&self) -> bool {
+        self.drop_in(LASTING_DROP_INS).exists()
     }
 
     pub fn remove_drop_in(&self) {

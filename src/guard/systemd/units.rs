@@ -9,11 +9,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{state_directories, working_directory};
-use super::unit::{DROP_IN, Properties, Unit, systemctl};
-use crate::cgroup;
-use crate::health::Condition;
+use super::unit::{DROP_IN, Properties, Unit, systemctl, write_unit_file};
+use crate::health::{Condition, Inquiry, Stage};
+use crate::observation::{Observed, listening_ports};
+use crate::owners::renumber;
 use crate::places::HOST_DIRECTORY;
 use crate::tool;
+use litefs_py_base::procfs::own_program;
+
+const DPKG_HOOK: &str = "/etc/dpkg/dpkg.cfg.d/litefs-py";
 
 /// What the main service is doing.
 pub struct MainState {
@@ -23,6 +27,7 @@ pub struct MainState {
     /// How often systemd has restarted it after a crash.
     pub restarts: u32,
     pub has_crashed: bool,
+    pub is_inactive: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +44,17 @@ pub(super) fn numbers_of(user: &str) -> io::Result<(u32, u32)> {
         printed.parse().map_err(io::Error::other)
     };
     Ok((number("-u")?, number("-g")?))
+}
+
+/// A time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`).
+fn timespan(text: &str) -> Duration {
+    let part = |word: &str| {
+        let (number, unit) = word.split_at(word.find(|it: char| it.is_ascii_alphabetic())?);
+        let seconds =
+            [("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)].iter().find(|it| it.0 == unit)?.1;
+        Some(Duration::from_secs(number.parse::<u64>().ok()? * seconds))
+    };
+    if text == "infinity" { Duration::MAX } else { text.split(' ').filter_map(part).sum() }
 }
 
 impl Units {
@@ -62,9 +78,25 @@ impl Units {
         self.all().try_for_each(|unit| unit.load(DROP_IN))
     }
 
+    /// Has dpkg lift the covers of the usual paths while it works, because the scripts of packages change the owners of
+    /// those paths, and fail otherwise (`--pre-invoke` in dpkg(1), dpkg.cfg(5)).
+    pub fn install_dpkg_hook() -> io::Result<()> {
+        let hook = Path::new(DPKG_HOOK);
+        if !hook.parent().is_some_and(Path::is_dir) {
+            return Ok(());
+        }
+        let program = crate::definition::shell_word(&own_program()?);
+        let line = |option: &str, flag: &str| {
+            format!("{option}=true && {program} app cover{flag} 2>/dev/null || true\n")
+        };
+        write_unit_file(hook, &(line("pre-invoke", " --lift") + &line("post-invoke", "")))
+    }
+
     /// Removes the drop-ins. It first disables the units, which would otherwise start at boot with old data.
-    pub fn uninstall(&self) -> io::Result<()> {
-        for unit in self.all() {
+    pub fn uninstall(units: &[&Unit]) -> io::Result<()> {
+        // Without a drop-in, no guard has run here, and the unit is still the machine's own.
+        let units: Vec<_> = units.iter().filter(|unit| unit.has_drop_in()).collect();
+        for unit in &units {
             while let Some(starter) = unit.starter(&mut Vec::new())? {
                 systemctl(&["disable", "--", &starter.0])?;
                 if unit.starter(&mut Vec::new())?.as_ref() == Some(&starter) {
@@ -73,8 +105,10 @@ impl Units {
                 }
             }
         }
-        self.all().for_each(Unit::remove_drop_in);
-        systemctl(&["daemon-reload"]).map(drop)
+        for unit in &units {
+            unit.remove_drop_in();
+        }
+        if units.is_empty() { Ok(()) } else { systemctl(&["daemon-reload"]).map(drop) }
     }
 
     pub fn permit(&self, until: Duration) -> io::Result<()> {
@@ -102,9 +136,7 @@ impl Units {
     /// The command that undoes the disabling of [`Self::uninstall`], and starts the units.
     pub fn enabling_command(&self) -> io::Result<String> {
         let mut names: BTreeSet<_> = self.started()?.into_iter().map(str::to_owned).collect();
-        for unit in self.all() {
-            names.extend(unit.starter(&mut Vec::new())?.map(|starter| starter.0));
-        }
+        names.extend(self.starters()?);
         let words: Vec<_> = names.iter().map(|name| name.replace('\\', "\\\\")).collect();
         Ok(format!("systemctl enable --now {}", words.join(" ")))
     }
@@ -123,7 +155,88 @@ impl Units {
             pid: shown.get("MainPID").parse().unwrap_or(0),
             restarts: shown.get("NRestarts").parse().unwrap_or(0),
             has_crashed: is_restarting || state == "failed",
+            is_inactive: state == "inactive",
         })
+    }
+
+    /// An observed application also has to have the services and the ports that it had then.
+    pub fn condition(
+        &self,
+        observed: Option<&Observed>,
+        inquiry: Inquiry,
+    ) -> io::Result<Condition> {
+        let main = self.main_state()?;
+        let Some(observed) = observed else { return Ok(main.condition) };
+        if main.is_inactive && inquiry.stage != Stage::Starting {
+            return Ok(Condition::Stopped(format!("somebody has stopped {}", self.main.0)));
+        }
+        if main.condition != Condition::Up {
+            return Ok(main.condition);
+        }
+        let mut processes = Vec::new();
+        let mut condition = Condition::Up;
+        for unit in self.all().filter(|unit| unit.is_service()) {
+            let its = unit.processes();
+            if its.is_empty() && observed.lasting.contains(&unit.0) {
+                condition = Condition::Degraded(format!("{} is not running", unit.0));
+            }
+            processes.extend(its);
+        }
+        let expected = observed.ports_of("").copied().collect();
+        Ok(condition.or_worse(Condition::of_ports(
+            &self.main.0,
+            &expected,
+            &listening_ports(&processes),
+            inquiry,
+        )))
+    }
+
+    /// These units with those that are a part of them or start them. If the first one only stands for others, as Debian's
+    /// `postgresql.service` does, the main unit is the real server.
+    pub fn with_members(&self) -> io::Result<Self> {
+        let mut all: Vec<_> = self.all().cloned().collect();
+        let mut next = 0;
+        while let Some(unit) = all.get(next) {
+            next += 1;
+            let shown = unit.show("ConsistsOf,TriggeredBy,Wants,Requires")?;
+            let names = |property| shown.get(property).split_whitespace();
+            let is_wanted =
+                |name: &str| names("Wants").chain(names("Requires")).any(|it| it == name);
+            for member in names("ConsistsOf")
+                .chain(names("TriggeredBy"))
+                .filter_map(|name| Unit::named(name).ok())
+            {
+                if !all.contains(&member) && (is_wanted(&member.0) || member.is_active()) {
+                    all.push(member);
+                }
+            }
+        }
+        let is_server = |unit: &Unit| {
+            unit.is_service() && unit.show("Type").is_ok_and(|it| it.get("Type") != "oneshot")
+        };
+        let main = all.remove(all.iter().position(is_server).unwrap_or(0));
+        Ok(Self { main, others: all })
+    }
+
+    /// The longest time that the units get for a start or a stop. `property` is such as `TimeoutStartUSec`. The default of
+    /// all units does not count.
+    pub fn own_timeout(&self, property: &str) -> Option<Duration> {
+        let default =
+            systemctl(&["show", "--value", "--property", &format!("Default{property}")]).ok()?;
+        let servers = self
+            .all()
+            .filter(|unit| unit.is_service())
+            .filter_map(|unit| unit.show(&format!("Type,{property}")).ok());
+        let own = servers
+            .filter(|shown| shown.get("Type") != "oneshot" && shown.get(property) != default);
+        own.map(|shown| timespan(shown.get(property))).max()
+    }
+
+    /// The units that make these start at boot.
+    pub fn starters(&self) -> io::Result<BTreeSet<String>> {
+        let starters =
+            self.all().map(|unit| unit.starter(&mut Vec::new())).collect::<io::Result<Vec<_>>>()?;
+        Ok(starters.into_iter().flatten().map(|starter| starter.0).collect())
     }
 
     /// Kills all processes of the units, and waits until they have stopped.
@@ -138,10 +251,7 @@ impl Units {
     }
 
     pub fn processes(&self) -> Vec<u32> {
-        let groups = self.all().filter_map(|unit| unit.show("ControlGroup").ok());
-        let groups =
-            groups.filter_map(|one| Some(one.get("ControlGroup").strip_prefix('/')?.to_owned()));
-        groups.flat_map(|group| cgroup::processes(&Path::new(cgroup::ROOT).join(group))).collect()
+        self.all().flat_map(Unit::processes).collect()
     }
 
     /// The user and group that should own the files which the units see at `path`. Returns `None` if that is root, or
@@ -162,7 +272,8 @@ impl Units {
     }
 
     /// Gives `directory`, which the units see at `path`, to their user. Distributions number their system users in the
-    /// order of installation, so the number can differ between machines.
+    /// order of installation, so the number can differ between machines. This is for an application whose users were not
+    /// observed.
     pub fn give(&self, directory: &Path, path: &Path) -> io::Result<()> {
         let Some((uid, gid)) = self.owner_of(path)? else { return Ok(()) };
         let found = directory.metadata()?;
@@ -172,15 +283,10 @@ impl Units {
             let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);
             return if is_new { chown(directory, Some(uid), Some(gid)) } else { Ok(()) };
         }
-        let group = (found.uid() != uid && found.gid() != 0 && found.gid() != gid)
-            .then(|| (format!(":{}", found.gid()), format!(":{gid}")));
-        let owner = (found.uid() != uid).then(|| (found.uid().to_string(), uid.to_string()));
-        // chown(1) changes the directory itself last, so the next start finishes an interrupted change.
-        for (from, to) in group.into_iter().chain(owner) {
-            let mut command = tool::command("chown");
-            command.args(["--recursive", "--no-dereference", &format!("--from={from}"), &to, "--"]);
-            tool::output(command.arg(directory))?;
+        if found.uid() == uid {
+            return Ok(());
         }
-        Ok(())
+        let group = (found.gid() != 0 && found.gid() != gid).then_some((found.gid(), gid));
+        renumber(directory, &[], &[(found.uid(), uid)].into(), &group.into_iter().collect())
     }
 }

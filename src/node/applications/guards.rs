@@ -1,6 +1,6 @@
 //! The guards on this machine: their reports go to the leader, and the node prepares the directory for each new epoch.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +14,9 @@ use super::leader::Leader;
 use super::messages::{Answer, Request, keeps_changing, unavailable};
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
-use litefs_py_base::applications::{ApplicationError, GuardAnswer, GuardReport, InstanceReport};
+use litefs_py_base::applications::{
+    ApplicationError, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
+};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Guard, Report};
@@ -142,10 +144,23 @@ impl Guards {
                 let gap = |why| format!("{name}: it is not protected on {node}: {why}");
                 let obstacle = |why| format!("{name}: {node} is no standby: {why}");
                 found.extend(last.gaps.iter().map(gap).chain(last.obstacle.iter().map(obstacle)));
+                let trouble = last.findings.iter().flat_map(|findings| &findings.trouble);
+                found.extend(
+                    trouble.map(|why| format!("{name}: it is not fully working on {node}: {why}")),
+                );
             }
         }
         found.sort();
         found
+    }
+
+    /// By the names of the applications.
+    pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
+        let guards = self.by_name.lock();
+        let recent = guards.iter().filter(|(_, guard)| guard.heard.elapsed() < WARNING_AGE_MAX);
+        recent
+            .filter_map(|(name, guard)| Some((name.clone(), guard.last.findings.clone()?)))
+            .collect()
     }
 
     pub async fn report(&self, name: &str, from_guard: GuardReport) -> Result<GuardAnswer> {
@@ -242,6 +257,7 @@ impl Guards {
             has_disk_fault: disk_fault.is_some(),
             disk_steady_ms: u64::try_from(steady_for.as_millis()).unwrap_or(u64::MAX),
             fenced: None,
+            with: report.findings.iter().flat_map(|findings| findings.with.clone()).collect(),
         })
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -292,7 +292,13 @@ impl Leader {
                 base: application.index,
                 step: step.clone(),
             };
-            self.commit(term, change).await?;
+            let mut changes = vec![change];
+            if let Step::Move(planned) = step {
+                let followers =
+                    self.decide(|scheduler, _, all| scheduler.followers(all, name, planned));
+                changes.extend(followers?.2);
+            }
+            try_join_all(changes.into_iter().map(|change| self.commit(term, change))).await?;
             let all = self.applications();
             let Some(after) = all.get(name) else { return Ok(()) };
             // Another change may have come first. A quick move may be over already.

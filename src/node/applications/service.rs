@@ -1,5 +1,6 @@
 //! What the API and the other nodes can ask about applications.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use litefs_py_api::{self as api, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
-    GuardAnswer, GuardReport, LogRequest,
+    GuardAnswer, GuardFindings, GuardReport, LogRequest,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::BoxedFuture;
@@ -106,6 +107,11 @@ impl ApplicationService {
     /// What the guards on this machine warn of, as sentences.
     pub fn warnings(&self) -> Vec<String> {
         self.guards.get().map(Guards::warnings).unwrap_or_default()
+    }
+
+    /// What the guards on this machine have found out, by the names of their applications.
+    pub fn findings(&self) -> BTreeMap<String, GuardFindings> {
+        self.guards.get().map(Guards::findings).unwrap_or_default()
     }
 
     /// Answers another node.

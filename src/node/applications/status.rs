@@ -1,5 +1,7 @@
 //! Describes applications for the API.
 
+use std::collections::BTreeMap;
+
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_logic::cluster::applications::{Application, Applications};
@@ -26,5 +28,7 @@ pub fn describe(
         options: application.options.clone(),
         port,
         index: application.index,
+        proven_on: Vec::new(),
+        machines: BTreeMap::new(),
     }
 }

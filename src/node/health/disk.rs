@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::traffic::Traffic;
 use crate::parts::Parts;
 use litefs_py_base::engine::DiskCondition;
 use litefs_py_base::report::size;
@@ -23,6 +24,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The mount is stuck if one request waits this long for a worker.
 const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A sync that takes longer is a fault, even on a disk that is busy.
+const BUSY_SYNC_TIME_MAX: Duration = Duration::from_mins(2);
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node makes new files all the time, such as when it opens a database.
 const RESERVE_INODES: u64 = 32;
@@ -45,6 +50,8 @@ pub struct DiskWatch {
     /// The error or the lack of room that the last probe found.
     fault: Mutex<Option<String>>,
     is_mount_stuck: AtomicBool,
+    /// Other programs are transferring much data.
+    is_busy: AtomicBool,
     /// Whether this node was unfit when that was last checked, and since when.
     last_check: Mutex<(bool, Instant)>,
 }
@@ -63,12 +70,25 @@ impl DiskWatch {
             must_write: Arc::default(),
             fault: Mutex::default(),
             is_mount_stuck: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             last_check: Mutex::new((false, Instant::now())),
         }
     }
 
-    /// Programs use the disk through the mount, so a stuck mount counts as a fault of the disk.
+    /// Rule 122: a disk that is slow only because other programs keep it busy has no fault.
     pub fn condition(&self) -> DiskCondition {
+        let mut condition = self.measured();
+        let is_excused = condition.is_slow()
+            && self.is_busy.load(Ordering::Relaxed)
+            && Duration::from_millis(condition.sync_ms) < BUSY_SYNC_TIME_MAX;
+        if is_excused {
+            condition.fault.clone_from(&self.fault.lock());
+        }
+        condition
+    }
+
+    /// Programs use the disk through the mount, so a stuck mount counts as a fault of the disk.
+    fn measured(&self) -> DiskCondition {
         let latency = self.probe_timer.latency().max(self.raft.sync_timer().latency());
         let sync_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
         let slowness =
@@ -95,7 +115,7 @@ impl DiskWatch {
 
     /// The fault, if it is one that makes programs and threads wait.
     pub fn blocking_fault(&self) -> Option<String> {
-        let disk = self.condition();
+        let disk = self.measured();
         let blocks = disk.is_slow() || self.is_mount_stuck.load(Ordering::Relaxed);
         disk.fault.filter(|_| blocks)
     }
@@ -108,6 +128,15 @@ impl DiskWatch {
             let waiting = mount.waiting_request();
             self.is_mount_stuck.store(waiting.is_some() && waiting == last, Ordering::Relaxed);
             last = waiting;
+        }
+    }
+
+    /// Runs until the node stops. It is apart from [`Self::run`], which waits for the disk.
+    pub(super) async fn watch_traffic(self: Arc<Self>) {
+        let mut traffic = Traffic::of(&self.path);
+        loop {
+            self.is_busy.store(traffic.sample(), Ordering::Relaxed);
+            tokio::time::sleep(TRAFFIC_INTERVAL).await;
         }
     }
 

@@ -17,6 +17,7 @@ mod reader;
 mod reports;
 mod room;
 mod targets;
+mod traffic;
 mod view;
 
 pub use comparison::PositionsCall;

@@ -20,6 +20,7 @@ use crate::shared_state::ClusterSettings;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::shared_digests;
 use litefs_py_base::engine::{BlockStatus, Disk, Engine};
+use litefs_py_base::not_added;
 use litefs_py_base::upgrade::Turn;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::AllDatabases;
@@ -195,11 +196,18 @@ impl OwnHealth {
             None => BlockStatus::default(),
         };
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
+        let mut warnings = self.applications.warnings();
+        for (name, why) in not_added::read(&self.data_dir) {
+            if status.applications.iter().all(|known| known.name != name) {
+                warnings.push(format!("{name}: {} has not added it: {why}", status.name));
+            }
+        }
         Ok(Condition {
             not_ready,
             blocks,
             unpublished_files: status.unpublished_files.len(),
-            warnings: self.applications.warnings(),
+            guards: self.applications.findings(),
+            warnings,
             witness: status.witness,
             upgrade: Turn::read(&self.data_dir)
                 .map_err(NoCondition::failed)?

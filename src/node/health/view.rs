@@ -40,6 +40,7 @@ impl HealthView {
     pub fn start(parts: &Parts) -> Arc<Self> {
         let disk = Arc::new(DiskWatch::new(parts));
         parts.tasks.spawn(Arc::clone(&disk).run());
+        parts.tasks.spawn(Arc::clone(&disk).watch_traffic());
         Arc::new(Self {
             peers: parts.peers.clone(),
             raft: Arc::clone(&parts.raft),

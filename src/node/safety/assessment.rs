@@ -18,26 +18,33 @@ type Finding = (SafetyLevel, String);
 /// Completes a status that has only this node's own blocks, and no verdict.
 pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
     witness::count_copies(&mut status, conditions);
+    for application in &mut status.applications {
+        let findings = |node: &String| conditions.of(node).ok()?.guards.get(&application.name);
+        let nodes = status.members.iter().map(|member| &member.name);
+        application.machines =
+            nodes.filter_map(|node| Some((node.clone(), findings(node)?.clone()))).collect();
+        let proven = application.machines.iter().filter(|(_, findings)| findings.is_proven);
+        application.proven_on = proven.map(|(node, _)| node.clone()).collect();
+    }
     status.safety = assess(&status, conditions);
     status.blocks = count_copies(&status, conditions);
     status
 }
 
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
-    let applications =
-        status.applications.iter().filter_map(|one| application(one, status, conditions));
-    let warnings = conditions.all().flat_map(|one| &one.warnings);
-    let applications = applications.chain(warnings.map(|text| (AtRisk, text.clone())));
-    let mut problems = Vec::new();
-    for (area, findings) in [
-        (SafetyArea::Quorum, quorum(status, conditions)),
-        (SafetyArea::Files, files(status, conditions)),
-        (SafetyArea::Applications, applications.collect()),
-        (SafetyArea::Backup, backup(status, conditions)),
-    ] {
-        let findings = findings.into_iter();
-        problems.extend(findings.map(|(level, text)| SafetyProblem { area, level, text }));
-    }
+    let problems_of = |area, findings: Vec<Finding>| {
+        findings.into_iter().map(move |(level, text)| SafetyProblem {
+            area,
+            level,
+            text,
+            application: None,
+        })
+    };
+    let mut problems: Vec<_> = problems_of(SafetyArea::Quorum, quorum(status, conditions))
+        .chain(problems_of(SafetyArea::Files, files(status, conditions)))
+        .chain(applications(status, conditions))
+        .chain(problems_of(SafetyArea::Backup, backup(status, conditions)))
+        .collect();
     problems.sort_by_key(|problem| Reverse(problem.level));
     Safety { level: problems.first().map_or(Safe, |worst| worst.level), problems }
 }
@@ -113,6 +120,49 @@ fn files(status: &Status, conditions: &Conditions) -> Vec<Finding> {
         found.extend(condition.and_then(|one| Some((AtRisk, one.describe_unpublished(name)?))));
     }
     found
+}
+
+fn applications(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
+    let problem = |name: Option<&str>, (level, text): Finding| SafetyProblem {
+        area: SafetyArea::Applications,
+        level,
+        text,
+        application: name.map(str::to_owned),
+    };
+    let mut problems = Vec::new();
+    for one in &status.applications {
+        let findings =
+            application(one, status, conditions).into_iter().chain(separation(one, status));
+        problems.extend(findings.map(|finding| problem(Some(&one.name), finding)));
+    }
+    for text in conditions.all().flat_map(|one| &one.warnings) {
+        let name = text.split_once(": ").map(|(name, _)| name);
+        problems.push(problem(name, (AtRisk, text.clone())));
+    }
+    problems
+}
+
+/// Rule 121: a standby is of no use to a group unless it can run all of it.
+fn separation(application: &ApplicationStatus, status: &Status) -> Option<Finding> {
+    let name = &application.name;
+    let ties = application.ties();
+    let is_partner = |other: &&ApplicationStatus| {
+        ties.contains(&other.name) && other.state == ApplicationState::Running
+    };
+    status.applications.iter().filter(is_partner).find_map(|partner| {
+        let shares_standby =
+            application.standbys.iter().any(|node| partner.standbys.contains(node));
+        let why = if application.state != ApplicationState::Running {
+            return None;
+        } else if partner.node != application.node {
+            format!("{name}: it runs on another machine than {}", partner.name)
+        } else if shares_standby || application.standbys.is_empty() {
+            return None;
+        } else {
+            format!("{name}: no standby can run both it and {}", partner.name)
+        };
+        Some((AtRisk, why))
+    })
 }
 
 fn application(

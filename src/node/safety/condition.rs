@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::clocks::Clock;
+use litefs_py_base::applications::GuardFindings;
 use litefs_py_base::engine::{
     BlockStatus, DataDifference, DiskCondition, UpgradeStage, WitnessStatus,
 };
@@ -20,7 +21,10 @@ pub struct Condition {
     pub blocks: BlockStatus,
     /// The number of files whose newest content it has failed to publish.
     pub unpublished_files: usize,
-    /// What the guards on its machine warn of, as sentences.
+    /// What the guards on its machine have found out, by the names of their applications.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub guards: BTreeMap<String, GuardFindings>,
+    /// What its machine warns of. Each sentence begins with the name of an application and a colon.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// Its machine has claimed the turn to be upgraded.

@@ -15,13 +15,14 @@ use serde_saphyr::Spanned;
 
 use crate::application::{Application, Described, place_of};
 use crate::project::{Content, PROJECTS_BYTES_MAX};
-use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed, Witness};
+use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
 use litefs_py_backup::Target;
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{
     self, BackupTarget, Config, ConfigError, EngineKind, Problem, check_address, check_member,
 };
+use litefs_py_guard::definition::Claims;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
 use settings::{Settings, placeholder};
@@ -293,10 +294,16 @@ impl Reader {
         config: &Config,
         check: CheckApplication<'_>,
     ) -> BTreeMap<String, Application> {
-        let (mut applications, mut room_bytes) = (BTreeMap::new(), PROJECTS_BYTES_MAX);
+        let mut applications: BTreeMap<String, Application> = BTreeMap::new();
+        let mut room_bytes = PROJECTS_BYTES_MAX;
+        let wholes: BTreeMap<_, _> =
+            all.iter().map(|(name, described)| (name.clone(), place_of(described))).collect();
         for (name, described) in all {
-            let (whole, Described { mut application, places }) =
-                (place_of(&described), described.value);
+            let whole = place_of(&described);
+            let Described { mut application, places, mistakes } = described.value;
+            for (place, why) in mistakes {
+                self.report(Some(place), why);
+            }
             let at = |key: &str| places.get(key).copied().unwrap_or(whole);
             if config.engine != EngineKind::Embedded || config.mount.files == Some(false) {
                 self.report(Some(whole), "applications need the embedded engine and mount.files");
@@ -308,13 +315,20 @@ impl Reader {
                 let key = places.keys().find(names).filter(|_| is_valid_name(&name));
                 self.report(Some(key.map_or(whole, |key| at(key))), &why);
             }
-            let value = |key: &str| application.options.get(key).and_then(|values| values.first());
-            if let Some(node) =
-                value("prefer").filter(|it| !machines.iter().any(|one| one.name == **it))
+            if let Some(other) =
+                application.options.with.iter().find(|it| !wholes.contains_key(*it))
+            {
+                self.report(Some(at("with")), format!("there is no application {other:?}"));
+            }
+            if let Some(node) = application
+                .options
+                .prefer
+                .as_ref()
+                .filter(|it| !machines.iter().any(|one| one.name == **it))
             {
                 self.report(Some(at("prefer")), format!("there is no machine {node:?}"));
             }
-            if let Some((floating, _)) = value("address").and_then(|it| host(it).ok()) {
+            if let Some(floating) = application.options.address.map(|it| it.ip.to_string()) {
                 if let Some((_, owner)) = taken.iter().find(|(host, _)| *host == floating) {
                     self.report(
                         Some(at("address")),
@@ -326,10 +340,25 @@ impl Reader {
             let project = application.read_project(
                 |path| locate(&self.base, path),
                 &self.excluded,
+                &config.mount.path,
                 &mut room_bytes,
             );
             self.check(at("compose"), project);
+            for (other, its) in &applications {
+                if let Some(claim) = application.claims.collision(&its.claims, &Claims::default()) {
+                    self.report(Some(whole), format!("{other} has {claim}"));
+                }
+            }
             applications.insert(name, application);
+        }
+        let ordered = in_order_of_starting(&applications);
+        if let Some((name, whole)) =
+            wholes.iter().find(|(name, _)| ordered.iter().all(|(it, _)| it != name))
+        {
+            self.report(
+                Some(*whole),
+                format!("{name} cannot start, because applications name each other under with"),
+            );
         }
         applications
     }

@@ -112,6 +112,7 @@ impl World {
             has_disk_fault: false,
             disk_steady_ms: 0,
             fenced: None,
+            with: [].into(),
         };
         self.machines[node].answer = loop {
             match self.scheduler.hear(self.now, self.state.applications(), &report) {

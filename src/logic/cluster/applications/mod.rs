@@ -8,6 +8,7 @@ mod scheduler;
 mod table;
 #[cfg(test)]
 mod tests;
+mod ties;
 mod version;
 
 pub use scheduler::{Decision, Fenced, Report, Scheduler};

@@ -12,6 +12,7 @@ use super::table::{
     Application, ApplicationChange, Applications, Conflict, FAILURES_MAX, Goal, Grant, Guard, Move,
     Step,
 };
+use super::ties::{Partners, Ties};
 use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
 use litefs_py_base::{NodeId, TransactionId};
 
@@ -31,6 +32,9 @@ const STABLE_TIME: Duration = Duration::from_mins(1);
 /// Rule 78: an application leaves a machine that has had a fault for this long, for one that has had none for as long. So
 /// neither a short fault nor one that all machines share moves it.
 const FAULT_DELAY: Duration = Duration::from_secs(4);
+
+/// A group leaves a machine on which one of its applications has been unable to start for this long.
+const STRANDED_DELAY: Duration = Duration::from_secs(10);
 
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 
@@ -68,6 +72,9 @@ pub struct Report {
     #[serde(default)]
     pub disk_steady_ms: u64,
     pub fenced: Option<Fenced>,
+    /// The applications that have to run on the same machine.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub with: BTreeSet<String>,
 }
 
 impl Report {
@@ -115,6 +122,7 @@ pub struct Scheduler {
     phases: BTreeMap<String, Phase>,
     /// The epochs whose expiry has been proposed. They are never renewed again.
     expired: BTreeSet<u64>,
+    ties: Ties,
 }
 
 fn change(name: &str, application: &Application, step: Step) -> ApplicationChange {
@@ -136,6 +144,7 @@ impl Scheduler {
             heard: BTreeMap::new(),
             phases: BTreeMap::new(),
             expired: BTreeSet::new(),
+            ties: Ties::default(),
         }
     }
 
@@ -168,6 +177,10 @@ impl Scheduler {
         if matches!(report.instance, InstanceReport::Idle { last_epoch, .. } if last_epoch > application.index)
         {
             return Err(Conflict::History);
+        }
+        // A guard that leaves may have an outdated definition.
+        if !report.is_leaving {
+            self.ties.note(name, &report.with);
         }
         let grant = application.grant.filter(|grant| grant.node == report.node);
         // Rule 58: only an explicit release shortens the wait for the next grant.
@@ -265,10 +278,33 @@ impl Scheduler {
         let epochs: BTreeSet<u64> =
             all.all().filter_map(|(_, one)| Some(one.grant?.epoch)).collect();
         self.expired.retain(|epoch| epochs.contains(epoch));
-        let due = |(name, application): (&String, &Application)| {
-            Some(change(name, application, self.due_step(now, all, name, application)?))
-        };
-        all.all().filter_map(due).collect()
+        self.ties.forget_removed(all);
+        let mut changes = Vec::new();
+        let mut followers = Vec::new();
+        for (name, application) in all.all() {
+            let Some(step) = self.due_step(now, all, name, application) else { continue };
+            if let Step::Move(planned) = step {
+                followers.extend(self.followers(all, name, planned));
+            }
+            changes.push(change(name, application, step));
+        }
+        let mut changed = BTreeSet::new();
+        changes.append(&mut followers);
+        changes.retain(|change| match change {
+            ApplicationChange::Step { name, .. } => changed.insert(name.clone()),
+            ApplicationChange::Drain { .. } => true,
+        });
+        changes
+    }
+
+    /// Rule 121: the changes that take an application's partners along with its move.
+    pub fn followers(
+        &self,
+        all: &Applications,
+        name: &str,
+        planned: Move,
+    ) -> Vec<ApplicationChange> {
+        self.ties.partners(all, name).follow(planned)
     }
 
     fn due_step(
@@ -297,12 +333,19 @@ impl Scheduler {
         if grant.is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
             return Some(Step::ClearFailures);
         }
+        let partners = self.ties.partners(all, name);
+        if let Some(to) = self.reunion(now, all, (name, application), grant, &partners) {
+            return Some(Step::Move(Move { to, is_requested: false }));
+        }
         let to = self.choose(now, all, name, None).filter(|to| !self.has_fault(name, *to))?;
         let heard = |node| self.heard.get(&(name.to_owned(), node));
         let steady_for = |node| Some(now.saturating_sub(heard(node)?.available_since?));
         let available_for = steady_for(to)?;
-        let returns = application.guards.get(&to)?.is_preferred
+        let returns = application.prefers(to)
             && !grant.is_pinned
+            && !partners
+                .settled()
+                .any(|(_, partner, its)| its.is_pinned || partner.prefers(its.node))
             && available_for >= RETURN_DELAY;
         let has_better_machine = self.has_fault(name, grant.node)
             && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= FAULT_DELAY);
@@ -313,6 +356,62 @@ impl Scheduler {
         let is_wanted = !is_drained(to) && (returns || is_drained(grant.node));
         (is_wanted || has_better_machine || has_better_disk)
             .then_some(Step::Move(Move { to, is_requested: false }))
+    }
+
+    /// Rule 121: where an application has to move so that its whole group runs on one machine.
+    fn reunion(
+        &self,
+        now: Duration,
+        all: &Applications,
+        (name, application): (&str, &Application),
+        grant: Grant,
+        partners: &Partners<'_>,
+    ) -> Option<NodeId> {
+        // Two grants can be decided at the same time, and a tie can be new.
+        if let Some(older) = partners.oldest_grant().filter(|older| older.epoch < grant.epoch) {
+            let follows = older.node != grant.node
+                && self.can_run(now, name, application, older.node)
+                && self.unable_partner(now, partners, older.node).is_none();
+            return follows.then_some(older.node);
+        }
+        let is_stranded = |(other, partner): &&(&String, &Application)| {
+            let has_waited = self.phases.get(*other).is_some_and(|phase| {
+                phase.grant == partner.grant && now.saturating_sub(phase.since) >= STRANDED_DELAY
+            });
+            let works_here =
+                partner.grant.is_some_and(|its| its.node == grant.node && its.is_ready);
+            let fails_here = !works_here && partner.failures_on(grant.node) >= FAILURES_MAX;
+            fails_here || (has_waited && !self.can_run(now, other, partner, grant.node))
+        };
+        let (_, stranded) = partners.0.iter().find(is_stranded)?;
+        // Each machine is tried once, so an application that fails everywhere does not keep the others moving.
+        all.standbys(application).into_iter().find(|node| {
+            stranded.failures_on(*node) == 0
+                && !self.has_fault(name, *node)
+                && self.is_available(now, name, *node)
+                && self.unable_partner(now, partners, *node).is_none()
+                && partners
+                    .0
+                    .iter()
+                    .filter(is_stranded)
+                    .all(|(other, partner)| self.can_run(now, other, partner, *node))
+        })
+    }
+
+    fn can_run(&self, now: Duration, name: &str, application: &Application, node: NodeId) -> bool {
+        application.holder() == Some(node)
+            || (application.candidates().any(|it| it == node) && self.is_available(now, name, node))
+    }
+
+    /// A running partner that could not follow to this node.
+    fn unable_partner<'a>(
+        &self,
+        now: Duration,
+        partners: &Partners<'a>,
+        node: NodeId,
+    ) -> Option<&'a String> {
+        let mut running = partners.settled().filter(|(_, _, grant)| grant.is_ready);
+        running.find(|(name, partner, _)| !self.can_run(now, name, partner, node)).map(|it| it.0)
     }
 
     /// The step that moves an application at an operator's request. Returns `None` if it already runs there.
@@ -334,6 +433,9 @@ impl Scheduler {
         all.check_standby(application, to)?;
         if !self.is_available(now, name, to) {
             return Err(Conflict::NoGuard);
+        }
+        if let Some(partner) = self.unable_partner(now, &self.ties.partners(all, name), to) {
+            return Err(Conflict::Partner(partner.clone()));
         }
         Ok(Some(Move { to, is_requested: true }))
     }
@@ -362,22 +464,35 @@ impl Scheduler {
     ) -> Option<NodeId> {
         let application = all.get(name)?;
         let last_failed = application.last_failure.as_ref().map(|(node, _)| *node);
+        let partners = self.ties.partners(all, name);
+        let group = || partners.0.iter().map(|(_, partner)| *partner).chain([application]);
+        // Rule 121.
+        let home = partners.oldest_grant().filter(|_| application.grant.is_none());
+        let suits_partners = |node: &NodeId| match home {
+            Some(home) => home.node == *node,
+            None => self.unable_partner(now, &partners, *node).is_none(),
+        };
         let rank = |node: &NodeId| {
+            let unable =
+                partners.0.iter().filter(|(other, it)| !self.can_run(now, other, it, *node));
             let failures = application.failures_on(*node).min(FAILURES_MAX);
             (
+                unable.count(),
                 self.has_fault(name, *node),
                 // Rule 118.
                 all.drained().contains(node),
-                application.planned_move.is_none_or(|planned| planned.to != *node),
+                group().all(|one| one.planned_move.is_none_or(|planned| planned.to != *node)),
                 failures,
                 // Rule 61: the machines on which it keeps failing take turns.
                 (failures == FAILURES_MAX).then_some((Some(*node) <= last_failed, *node)),
-                application.guards.get(node).is_none_or(|guard| !guard.is_preferred),
+                !group().any(|one| one.prefers(*node)),
                 all.all().filter(|(_, other)| other.holder() == Some(*node)).count(),
-                asking != Some(*node),
+                // All applications of a group have to make the same choice.
+                partners.0.is_empty() && asking != Some(*node),
             )
         };
-        application.candidates().filter(|node| self.is_available(now, name, *node)).min_by_key(rank)
+        let available = application.candidates().filter(|node| self.is_available(now, name, *node));
+        available.filter(suits_partners).min_by_key(rank)
     }
 
     fn note(&mut self, now: Duration, report: &Report, is_available: bool) {

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::version::is_older;
 use crate::cluster::Refused;
-use litefs_py_base::applications::{ApplicationOptions, ApplicationState, is_within};
+use litefs_py_base::applications::{
+    APPLICATIONS_MAX, ApplicationOptions, ApplicationState, is_within,
+};
 use litefs_py_base::{NodeId, TransactionId};
-
-const APPLICATIONS_MAX: usize = 256;
 
 /// Rule 61: an application counts as failed after this many failures for each machine that has tried it.
 pub(super) const FAILURES_MAX: u32 = 2;
@@ -131,6 +131,10 @@ pub enum Conflict {
     Drained,
     #[error("that machine has an older version than {0}, which has already run; upgrade it")]
     Version(String),
+    #[error(
+        "it runs together with {0}, which that machine cannot run; litefs-py app list says why"
+    )]
+    Partner(String),
     #[error("its guards are still running; stop them first")]
     InUse,
     #[error("this guard has run under another history of the cluster; start it again")]
@@ -200,6 +204,10 @@ impl Application {
     /// While nobody has the grant, all nodes that are not fenced may write.
     pub fn may_write(&self, node: NodeId) -> bool {
         self.holder().is_none_or(|holder| holder == node) && !self.is_fenced(node)
+    }
+
+    pub(super) fn prefers(&self, node: NodeId) -> bool {
+        self.guards.get(&node).is_some_and(|guard| guard.is_preferred)
     }
 
     pub fn failures_on(&self, node: NodeId) -> u32 {

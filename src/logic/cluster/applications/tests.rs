@@ -2,6 +2,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+mod ties;
+
 use super::*;
 use crate::cluster::{Change, Command, Commit, Effect, Payload, Refusal, Refused, State};
 use litefs_py_base::applications::{ApplicationOptions, ApplicationState, InstanceReport};
@@ -39,6 +41,7 @@ fn idle(node: u64) -> Report {
         has_disk_fault: false,
         disk_steady_ms: 0,
         fenced: None,
+        with: [].into(),
     }
 }
 
@@ -89,7 +92,8 @@ impl Leader {
                 Decision::Change(change) => self.commit(change).unwrap(),
                 Decision::Fence => {
                     let first = self.next_id(report.node.0);
-                    report.fenced = Some(Fenced { index: self.web().index, first });
+                    let index = self.state.applications().get(&report.name).unwrap().index;
+                    report.fenced = Some(Fenced { index, first });
                 }
                 Decision::Renew(epoch) => return Ok(Some(epoch)),
                 Decision::Wait => return Ok(None),

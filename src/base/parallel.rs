@@ -2,11 +2,9 @@
 
 use parking_lot::Mutex;
 
-/// Each thread holds a block of up to 4 MiB in memory, and a copy of it.
-const THREADS: usize = 8;
-
 /// Returns the results in the order of the jobs. After an error, no further job begins.
 pub fn in_parallel<J: Sync, T: Send, E: Send>(
+    threads: usize,
     jobs: &[J],
     run: impl Fn(&J) -> Result<T, E> + Sync,
 ) -> Result<Vec<T>, E> {
@@ -21,7 +19,7 @@ pub fn in_parallel<J: Sync, T: Send, E: Send>(
         }
     };
     std::thread::scope(|scope| {
-        for _ in 1..THREADS.min(jobs.len()) {
+        for _ in 1..threads.min(jobs.len()) {
             // If a thread cannot start, the others do its share.
             let _ = std::thread::Builder::new().spawn_scoped(scope, work);
         }
@@ -36,6 +34,8 @@ pub fn in_parallel<J: Sync, T: Send, E: Send>(
 mod tests {
     use super::*;
 
+    const THREADS: usize = 8;
+
     #[test]
     fn jobs_run_at_once_and_their_results_keep_the_order() {
         let (jobs, all): (Vec<_>, _) =
@@ -44,7 +44,7 @@ mod tests {
             all.wait();
             Ok::<_, ()>(*job)
         };
-        assert_eq!(in_parallel(&jobs, run).unwrap(), jobs);
+        assert_eq!(in_parallel(THREADS, &jobs, run).unwrap(), jobs);
     }
 
     #[test]
@@ -54,7 +54,7 @@ mod tests {
             *begun.lock() += 1;
             Err::<(), _>("failed")
         };
-        assert_eq!(in_parallel(&[0; 100], fail), Err("failed"));
+        assert_eq!(in_parallel(THREADS, &[0; 100], fail), Err("failed"));
         assert!(*begun.lock() <= THREADS);
     }
 }

@@ -1,0 +1,149 @@
+//! Judges a project by its containers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::containers::Container;
+use super::project::Project;
+use super::started::Started;
+use crate::clock::since_boot;
+use crate::health::{Condition, Inquiry, STEADY_TIME, Stage, first_in_use};
+use crate::observation::{Observed, Port};
+use litefs_py_base::clock::unix_ms;
+use litefs_py_base::procfs::Stat;
+
+/// Nobody waits for the first verdict of a container's own health check if that runs less often.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_mins(1);
+
+/// A container that has been stopped is noticed within the pause between two health checks, and within this time.
+const STOP_AGE_MAX_MS: u64 = 300_000;
+
+fn awaits_verdict(container: &Container) -> bool {
+    container.pending_check().is_some_and(|interval| interval <= CHECK_INTERVAL_MAX)
+}
+
+fn has_just_restarted(container: &Container) -> bool {
+    let started = Stat::of(container.state.pid).and_then(|stat| stat.start_ticks());
+    let started = started
+        .map(|ticks| Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()));
+    container.restart_count > 0
+        && started.is_some_and(|at| since_boot().saturating_sub(at) < STEADY_TIME)
+}
+
+fn ended(container: &Container) -> String {
+    format!(
+        "{} is {} (exit code {})",
+        container.service(),
+        container.state.status,
+        container.state.exit_code
+    )
+}
+
+/// A project that was not observed has to pass all its own health checks.
+async fn of_unobserved(container: &Container, inquiry: Inquiry) -> Condition {
+    let service = container.service();
+    let ports = container.published();
+    let is_unready = match inquiry.stage {
+        Stage::Starting if ports.is_empty() => awaits_verdict(container),
+        Stage::Starting => first_in_use(&ports).await.is_none(),
+        Stage::Proving | Stage::Running => false,
+    };
+    if inquiry.is_probed {
+        Condition::Up
+    } else if container.is_unhealthy() {
+        Condition::Down(format!("{service} is unhealthy"))
+    } else if is_unready {
+        Condition::Down(format!("{service} does not answer yet"))
+    } else {
+        Condition::Up
+    }
+}
+
+/// Rule 122: a container's own health check may fail for a cause that all machines share, so it moves nothing.
+async fn of_observed(
+    container: &Container,
+    listening: &BTreeSet<Port>,
+    observed: &Observed,
+    inquiry: Inquiry,
+) -> Condition {
+    let service = container.service();
+    let is_checked = !observed.unhealthy.contains(service) && !inquiry.is_probed;
+    let by_ports = match observed.ports.get(service) {
+        Some(expected) => Condition::of_ports(service, expected, listening, inquiry),
+        // It was not running when the definition was made.
+        None if inquiry.stage == Stage::Starting && !container.is_unhealthy() => {
+            of_unobserved(container, inquiry).await
+        }
+        None => Condition::Up,
+    };
+    if !matches!(by_ports, Condition::Up) {
+        by_ports
+    } else if is_checked && container.is_unhealthy() {
+        Condition::Degraded(format!("the health check of {service} fails"))
+    } else if has_just_restarted(container) && inquiry.stage != Stage::Starting {
+        Condition::Degraded(format!("{service} has crashed, and Docker has restarted it"))
+    } else if is_checked && inquiry.stage == Stage::Proving && awaits_verdict(container) {
+        Condition::Unknown(format!("the health check of {service} has no verdict yet"))
+    } else {
+        Condition::Up
+    }
+}
+
+impl Project {
+    /// Whether somebody has stopped a container that is not running, as a backup does.
+    async fn was_stopped(&self, container: &Container) -> bool {
+        let filters = json!({"container": [container.id], "event": ["stop"]});
+        let now_ms = unix_ms();
+        container.state.status == "exited"
+            && (container.is_lasting()
+                || self
+                    .docker
+                    .has_event(&filters, now_ms.saturating_sub(STOP_AGE_MAX_MS), Some(now_ms))
+                    .await)
+    }
+
+    pub async fn condition(&self, observed: Option<&Observed>, inquiry: Inquiry) -> Condition {
+        let nothing = || Condition::Down("no container is running".to_owned());
+        let is_empty = self.processes().is_empty();
+        if is_empty && observed.is_none() {
+            return nothing();
+        }
+        let mut started = match Started::find(&self.docker, &self.name).await {
+            Ok(started) => started,
+            Err(_) if is_empty => return nothing(),
+            Err(error) => return Condition::Unknown(error.to_string()),
+        };
+        started.0.retain(Container::is_guarded);
+        let ports = if observed.is_some() { started.ports() } else { [].into() };
+        let mut worst = Condition::Up;
+        for service in self.images.keys() {
+            let is_lasting = self.lasting.contains(service)
+                || observed.is_some_and(|it| it.ports_of(service).next().is_some());
+            let its = || started.0.iter().filter(|one| one.serves(service));
+            if its().next().is_none() {
+                worst = worst.or_worse(Condition::Down(format!("{service} has no container")));
+            }
+            for one in its().filter(|one| is_lasting || !one.has_succeeded()) {
+                worst = worst.or_worse(match observed {
+                    Some(_) if one.state.status == "paused" || self.was_stopped(one).await => {
+                        Condition::Stopped(format!("somebody has stopped {service}"))
+                    }
+                    _ if !one.is_running() => Condition::Down(ended(one)),
+                    Some(observed) => {
+                        of_observed(
+                            one,
+                            ports.get(service).unwrap_or(&[].into()),
+                            observed,
+                            inquiry,
+                        )
+                        .await
+                    }
+                    None => of_unobserved(one, inquiry).await,
+                });
+            }
+        }
+        if is_empty { worst.or_worse(nothing()) } else { worst }
+    }
+}

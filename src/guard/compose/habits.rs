@@ -1,0 +1,130 @@
+//! Rule 125: watches the containers that somebody else makes for an observed project on its active machine, with
+//! `docker compose up` or an updater. Newer images become the cluster's, and older ones are refused.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::containers::Container;
+use super::images::{self, Image, Images};
+use super::project::Project;
+use super::started::Started;
+use crate::error::GuardError;
+use crate::settings::Settings;
+use crate::tool;
+use litefs_py_base::clock::unix_ms;
+use litefs_py_base::procfs::own_program;
+
+/// Compose has finished when no container has been created or started for this long.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+
+/// An engine that does not answer is asked no more often than this.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The service that runs `litefs-py app update` for an application. It outlives the guard, which the update replaces.
+pub fn update_unit(application: &str) -> String {
+    format!("litefs-py-update-{application}.service")
+}
+
+enum Finding {
+    /// The ids of the containers that should become the definition.
+    ToAdopt(BTreeSet<String>),
+    /// The instance has to be started again, for this reason.
+    Refused(String),
+}
+
+async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding, GuardError> {
+    let pinned = images::find_all(&project.docker, &project.images).await?;
+    let mut foreign = Started::find(&project.docker, &project.name).await?.0;
+    foreign.retain(|one| {
+        pinned
+            .get(one.service())
+            .is_some_and(|image| image.id != one.image || !project.has_made(one))
+    });
+    // The original containers wait here until the guard's own replace them.
+    foreign.retain(|one| one.state.status != "exited");
+    let mut other_images = Images::new();
+    for container in foreign.iter().filter(|one| pinned[one.service()].id != one.image) {
+        let image = Image::find(&project.docker, &container.image).await?;
+        other_images.extend(image.map(|image| (container.service().to_owned(), image)));
+    }
+    if other_images.is_empty() {
+        if let Some(unguarded) = foreign.iter().find(|one| !one.is_guarded() && one.is_running()) {
+            return Ok(Finding::Refused(format!(
+                "Compose has started {} without the guard",
+                unguarded.service()
+            )));
+        }
+        foreign.retain(Container::is_guarded);
+    } else {
+        let data = settings.data();
+        let record = move || match images::first_older(&other_images, &data) {
+            Some(service) => Ok(Some(service.clone())),
+            None => images::record(&other_images, &data).map(|()| None),
+        };
+        let older = spawn_blocking(record).await.unwrap_or_else(|error| Err(error.into()));
+        if let Some(service) = older.map_err(GuardError::system("record the images"))? {
+            for container in foreign.iter().filter(|one| one.serves(&service)) {
+                project.docker.delete(&format!("/containers/{}?force=1", container.id)).await?;
+            }
+            return Ok(Finding::Refused(format!(
+                "somebody has tried to start an older image of {service}"
+            )));
+        }
+    }
+    Ok(Finding::ToAdopt(foreign.into_iter().map(|one| one.id).collect()))
+}
+
+async fn start_update(settings: &Settings) -> std::io::Result<()> {
+    let Some(installation) = &settings.installation else { return Ok(()) };
+    let name = &settings.name;
+    let mut command = tool::command("systemd-run");
+    command.args([
+        "--quiet",
+        "--collect",
+        "--setenv=PATH",
+        &format!("--unit={}", update_unit(name)),
+    ]);
+    command.arg(format!("--property=SyslogIdentifier={name}")).arg(own_program()?);
+    command
+        .args(["app", "update", name, "--yes", "--as-started", "--config"])
+        .arg(&installation.config);
+    tool::output_async(command).await.map(drop)
+}
+
+/// Returns only if the instance has to be started again, with the reason.
+pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
+    let project_label = format!("com.docker.compose.project={}", project.name);
+    let filters =
+        json!({"type": ["container"], "event": ["create", "start"], "label": [project_label]});
+    let mut adopted = BTreeSet::new();
+    loop {
+        let (since_ms, began) = (unix_ms(), Instant::now());
+        let waiting = match inspect(project, settings).await {
+            Ok(Finding::Refused(why)) => return why,
+            Ok(Finding::ToAdopt(ids)) => ids,
+            Err(error) => {
+                tracing::debug!(%error, "cannot look at the containers");
+                sleep_until(began + RETRY_DELAY).await;
+                continue;
+            }
+        };
+        // Compose creates a container before it stops the old one, so its image is recorded before it starts.
+        let event = project.docker.has_event(&filters, since_ms, None);
+        if waiting.is_subset(&adopted) {
+            if !event.await {
+                sleep_until(began + RETRY_DELAY).await;
+            }
+        } else if timeout_at(began + QUIET_TIME, event).await.is_err() {
+            tracing::info!("somebody has replaced containers, so the definition is updated");
+            match start_update(settings).await {
+                Ok(()) => adopted = waiting,
+                Err(error) => tracing::warn!("cannot start litefs-py app update: {error}"),
+            }
+        }
+    }
+}

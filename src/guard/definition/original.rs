@@ -1,0 +1,145 @@
+//! An application as it ran before `app add`: how to stop it, what its successor has to be, and how to bring it back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+use crate::compose::images::Image;
+use crate::compose::{Docker, Invocation, Started};
+use crate::error::GuardError;
+use crate::observation::Process;
+use crate::payload::{Payload, guard_directory};
+use crate::systemd::{Units, systemctl};
+use crate::tool;
+use litefs_py_base::durable;
+
+pub(super) enum Original {
+    /// The user stops a command.
+    Command,
+    Units {
+        units: Units,
+        active: Vec<String>,
+        /// They are disabled when the application is removed.
+        starters: BTreeSet<String>,
+        uid: Option<u32>,
+    },
+    Project {
+        docker: Docker,
+        invocation: Invocation,
+        started: Started,
+        /// A Compose file that makes the same containers again.
+        override_file: Vec<u8>,
+    },
+}
+
+fn main_uid(units: &Units) -> Option<u32> {
+    let uid = Process::of(units.main_state().ok()?.pid)?.uid;
+    // systemd may give a dynamic user another number.
+    crate::owners::Accounts::users().numbered(uid).map(|_| uid)
+}
+
+impl Original {
+    pub async fn of(payload: &Payload, started: &Started) -> Result<Self, GuardError> {
+        if let Some(units) = payload.units() {
+            let active =
+                units.all().filter(|unit| unit.is_active()).map(|unit| unit.0.clone()).collect();
+            let starters = units.starters().map_err(GuardError::system("ask systemd"))?;
+            return Ok(Self::Units {
+                units: units.clone(),
+                active,
+                starters,
+                uid: main_uid(units),
+            });
+        }
+        let (Some(project), Some((model, layout))) = (payload.project(), payload.plan.as_deref())
+        else {
+            return Ok(Self::Command);
+        };
+        let mut replaced_images = BTreeSet::new();
+        for container in &started.0 {
+            let named =
+                Image::find(&project.docker, &model.config.image(container.service())).await?;
+            if named.is_none_or(|image| image.id != container.image) {
+                replaced_images.insert(container.service().to_owned());
+            }
+        }
+        let override_file =
+            serde_json::to_vec(&started.override_file(model, layout, &replaced_images))
+                .unwrap_or_default();
+        Ok(Self::Project {
+            docker: project.docker.clone(),
+            invocation: model.invocation.clone(),
+            started: started.clone(),
+            override_file,
+        })
+    }
+
+    pub fn was_running(&self) -> bool {
+        match self {
+            Self::Command => false,
+            Self::Units { units, active, .. } => active.contains(&units.main.0),
+            Self::Project { started, .. } => started.running().next().is_some(),
+        }
+    }
+
+    pub fn stop(&self) -> io::Result<()> {
+        match self {
+            Self::Command => Ok(()),
+            Self::Units { units, .. } => units.systemctl(&["stop"]),
+            Self::Project { invocation, .. } => {
+                tool::output(invocation.command().arg("stop")).map(drop)
+            }
+        }
+    }
+
+    /// With `was_replaced`, a guard has run in its place meanwhile.
+    pub fn resume(&self, application: &str, was_replaced: bool) -> io::Result<()> {
+        match self {
+            Self::Command => Ok(()),
+            Self::Units { active, starters, .. } => {
+                for starter in starters.iter().filter(|_| was_replaced) {
+                    systemctl(&["enable", "--", starter])?;
+                }
+                active.iter().try_for_each(|unit| systemctl(&["start", "--", unit]).map(drop))
+            }
+            Self::Project { started, .. } if started.running().next().is_none() => Ok(()),
+            Self::Project { invocation, started, override_file, .. } => {
+                let services: BTreeSet<_> =
+                    started.running().map(crate::compose::Container::service).collect();
+                if !was_replaced {
+                    return tool::output(invocation.command().arg("start").args(services))
+                        .map(drop);
+                }
+                let directory = guard_directory(application);
+                std::fs::create_dir_all(&directory)?;
+                let file = Path::new("original.json");
+                durable::write(&directory.join(file), override_file)?;
+                let mut again = invocation.clone();
+                again.files.push(directory.join(file));
+                let up = ["up", "--detach", "--pull=never", "--no-build", "--force-recreate"];
+                let outcome = tool::output(again.command().args(up).args(services));
+                std::fs::remove_dir_all(directory).and(outcome.map(drop))
+            }
+        }
+    }
+
+    /// How the instance that runs on this machine now differs from it.
+    pub async fn first_change(
+        &self,
+        hostnames: &BTreeMap<String, String>,
+    ) -> Result<Option<String>, GuardError> {
+        Ok(match self {
+            Self::Command => None,
+            Self::Units { units, uid, .. } => {
+                let changed = uid.zip(main_uid(units)).filter(|(before, now)| before != now);
+                changed
+                    .map(|(before, now)| format!("it runs as the user {now} instead of {before}"))
+            }
+            Self::Project { docker, started, .. } => match started.running().next() {
+                Some(one) => started
+                    .first_change(&Started::find(docker, one.label("project")).await?, hostnames),
+                None => None,
+            },
+        })
+    }
+}

@@ -1,0 +1,145 @@
+//! Brings the places of an application to the mount: most of them while it still runs, and the rest once it has stopped.
+//!
+//! A marker in the application's directory says that a copy is incomplete, so a repetition copies again, and any other
+//! directory is never overwritten.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::failed;
+use super::mirror::{Mirror, Progress};
+use crate::error::GuardError;
+use crate::observation::{FileId, find_user_of};
+use crate::places::Place;
+use crate::tree::{remove_all, unless_removed};
+use litefs_py_base::durable;
+
+const MARKER: &str = "litefs-py-app-add-is-incomplete";
+
+/// An update has no marker, so a place gets its name only when it is complete.
+pub(super) const PARTIAL_DIRECTORY: &str = "partial-copy";
+
+/// Passes are repeated while the application runs, until one is this short. One that writes faster than the cluster takes
+/// it never gets there.
+const LAST_PASS_TIME: Duration = Duration::from_secs(1);
+const EARLY_PASSES_MAX: usize = 5;
+
+pub struct Transfer {
+    data: PathBuf,
+    /// Each with the place that it becomes.
+    mirrors: Vec<(Mirror, PathBuf)>,
+}
+
+/// The node on which a copy into this directory has begun, if no start has followed it.
+pub(super) fn begun_on(data: &Path) -> Option<String> {
+    fs::read_to_string(data.join(MARKER)).ok()
+}
+
+/// Fails if this directory has a copy that no approval has followed. The original may have run since.
+pub fn check_complete(data: &Path) -> Result<(), GuardError> {
+    begun_on(data).map_or(Ok(()), |node| {
+        Err(GuardError::Input(format!(
+            "{} has an unfinished copy; repeat litefs-py app add on {}, or remove that directory",
+            data.display(),
+            node.escape_debug()
+        )))
+    })
+}
+
+/// Removes the marker, before the first start of the application on the mount.
+pub(crate) fn finish(data: &Path) -> io::Result<()> {
+    unless_removed(fs::remove_file(data.join(MARKER))).map(drop)
+}
+
+/// A copy of files that are being written could be damaged, and the writer would go on with the original.
+pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
+    let writer = find_user_of(except, |file, is_written| is_written && files.contains(&file));
+    writer.map_or(Ok(()), |writer| {
+        Err(GuardError::Input(format!("{writer} for writing; stop it first")))
+    })
+}
+
+/// Repeats the passes of these mirrors until little is left.
+pub(super) fn catch_up<'a>(
+    mirrors: impl IntoIterator<Item = &'a mut Mirror>,
+    progress: Progress<'_>,
+) -> Result<(), GuardError> {
+    let mut mirrors: Vec<_> = mirrors.into_iter().collect();
+    for _ in 0..EARLY_PASSES_MAX {
+        let began = Instant::now();
+        mirrors.iter_mut().try_for_each(|mirror| mirror.pass(progress).map(drop))?;
+        if began.elapsed() < LAST_PASS_TIME {
+            break;
+        }
+    }
+    Ok(())
+}
+
+impl Transfer {
+    /// Copies the places while the application may still run. `marker` is this node's name for a new application.
+    pub(super) fn begin(
+        data: &Path,
+        places: &[&Place],
+        marker: Option<&str>,
+        progress: Progress<'_>,
+    ) -> Result<Self, GuardError> {
+        if let Some(node) = marker {
+            durable::write(&data.join(MARKER), node.as_bytes())
+                .map_err(failed("write to", data))?;
+        }
+        let partial = data.join(PARTIAL_DIRECTORY);
+        let mut mirrors = Vec::new();
+        if !places.is_empty() {
+            remove_all(&partial)
+                .and_then(|()| fs::create_dir(&partial))
+                .map_err(failed("create", &partial))?;
+        }
+        for (number, place) in places.iter().enumerate() {
+            let Some(original) = &place.original else { continue };
+            let target = data.join(&place.directory);
+            remove_all(&target).map_err(failed("remove", &target))?;
+            mirrors.push((
+                Mirror::new(&place.label, original, &partial.join(number.to_string())),
+                target,
+            ));
+        }
+        catch_up(mirrors.iter_mut().map(|(mirror, _)| mirror), progress)?;
+        Ok(Self { data: data.to_owned(), mirrors })
+    }
+
+    /// The users and the groups that own the files.
+    pub(super) fn owners(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.mirrors
+            .iter()
+            .flat_map(|(mirror, _)| mirror.entries())
+            .map(|found| (found.uid(), found.gid()))
+    }
+
+    /// Copies what has changed, and gives the places their names. The application has to be stopped.
+    pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
+        self.mirrors.iter_mut().try_for_each(|(mirror, _)| mirror.pass(progress).map(drop))?;
+        check_unwritten(
+            &self.mirrors.iter().flat_map(|(mirror, _)| mirror.entries()).map(FileId::of).collect(),
+            &[],
+        )?;
+        for (mirror, target) in &self.mirrors {
+            let moved = target.parent().iter().try_for_each(fs::create_dir_all);
+            moved
+                .and_then(|()| fs::rename(mirror.copy(), target))
+                .map_err(failed("create", target))?;
+        }
+        let partial = self.data.join(PARTIAL_DIRECTORY);
+        remove_all(&partial).map_err(failed("remove", &partial))
+    }
+
+    /// Removes the copies.
+    pub fn discard(&self) -> Result<(), GuardError> {
+        let copies = self.mirrors.iter().map(|(_, target)| target.clone());
+        let mut all = copies.chain([PARTIAL_DIRECTORY, MARKER].map(|name| self.data.join(name)));
+        all.try_for_each(|path| remove_all(&path).map_err(failed("remove", &path)))
+    }
+}

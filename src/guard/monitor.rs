@@ -1,0 +1,188 @@
+//! Watches one instance: when it is ready, when it has proven to be steady, and when it has to be given up.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::health::{Check, Condition, Inquiry, Probe, STEADY_TIME, Stage};
+use super::heartbeat::{Heartbeat, one_line};
+use super::payload::Payload;
+use super::settings::Settings;
+use super::{instance, proof};
+
+/// During the start, the health is checked at an interval that grows between these two.
+const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// A degraded instance gets this long to become whole, and then serves as it is.
+const DEGRADED_START_TIME: Duration = Duration::from_secs(30);
+
+/// An instance that somebody has stopped is left alone for this long, which is enough for most backups.
+const STOP_TIME_MAX: Duration = Duration::from_mins(15);
+
+/// An instance is looked at this often until it is steady, but only for the time of a start.
+const PROOF_INTERVAL: Duration = Duration::from_millis(500);
+
+pub struct Monitor<'a> {
+    pub settings: &'a Arc<Settings>,
+    pub payload: &'a Payload,
+    pub heartbeat: &'a Heartbeat,
+    pub epoch: u64,
+}
+
+impl Monitor<'_> {
+    /// Returns why the instance has to be given up. It tells `set_ready` whenever that changes.
+    pub async fn run(&self, mut set_ready: impl FnMut(bool)) -> String {
+        let mut limit = self.settings.start_timeout;
+        loop {
+            if let Err(why) = self.until_ready(limit).await {
+                return why;
+            }
+            self.set_trouble(None);
+            set_ready(true);
+            tracing::info!(epoch = self.epoch, "the application is ready");
+            let interrupted = tokio::select! {
+                interrupted = self.until_interrupted() => interrupted,
+                never = self.prove() => match never {},
+            };
+            self.heartbeat.note(|findings| findings.steady_epoch = None);
+            match interrupted {
+                Ok(time_to_return) => limit = time_to_return,
+                Err(why) => return why,
+            }
+            set_ready(false);
+        }
+    }
+
+    fn inquiry(&self, stage: Stage) -> Inquiry {
+        Inquiry { stage, is_probed: !matches!(self.settings.health.probe, Probe::Port) }
+    }
+
+    /// Asks systemd or Docker about the instance, and then runs the health check.
+    async fn check(&self, stage: Stage) -> Condition {
+        let Settings { health, to, options, .. } = &**self.settings;
+        let condition = match self.payload.condition(self.inquiry(stage)).await {
+            Condition::Unknown(_) if stage != Stage::Starting => Condition::Up,
+            serving @ (Condition::Up | Condition::Degraded(_)) => serving,
+            other => return other,
+        };
+        let environment = &instance::environment(self.settings, self.epoch);
+        let check = Check { health, to, proxy_protocol: options.proxy_protocol, environment };
+        check.run().await.map_or_else(|error| Condition::Down(error.to_string()), |()| condition)
+    }
+
+    async fn until_ready(&self, limit: Duration) -> Result<(), String> {
+        let began = Instant::now();
+        let activation = Duration::from_secs(
+            self.payload.observed.as_ref().map_or(0, |it| it.activation_seconds),
+        );
+        // The limit counts from the end of the time that systemd allows a unit.
+        let mut activated = began;
+        let mut degraded_since = None;
+        loop {
+            let why = match self.check(Stage::Starting).await {
+                Condition::Up => return Ok(()),
+                Condition::Degraded(why) => {
+                    if degraded_since.get_or_insert_with(Instant::now).elapsed()
+                        >= DEGRADED_START_TIME
+                        || activated.elapsed() > limit
+                    {
+                        return Ok(());
+                    }
+                    why
+                }
+                Condition::Restarting(why) if began.elapsed() < activation => {
+                    activated = Instant::now();
+                    why
+                }
+                Condition::Restarting(why)
+                | Condition::Down(why)
+                | Condition::Stopped(why)
+                | Condition::Unknown(why) => why,
+            };
+            if activated.elapsed() > limit {
+                return Err(format!("it was not ready within {limit:?} ({why})"));
+            }
+            sleep((began.elapsed() / 20).clamp(START_CHECK_INTERVAL, START_CHECK_INTERVAL_MAX))
+                .await;
+        }
+    }
+
+    /// Returns when somebody restarts or stops the instance, with the time that it gets to be ready again. Fails when it
+    /// is unhealthy.
+    async fn until_interrupted(&self) -> Result<Duration, String> {
+        let health = &self.settings.health;
+        let mut failures = 0;
+        loop {
+            sleep(health.interval).await;
+            match self.check(Stage::Running).await {
+                Condition::Up | Condition::Unknown(_) => {
+                    failures = 0;
+                    self.set_trouble(None);
+                }
+                Condition::Degraded(why) => {
+                    failures = 0;
+                    self.set_trouble(Some(&why));
+                }
+                Condition::Restarting(_) => return Ok(self.settings.start_timeout),
+                Condition::Stopped(why) => {
+                    self.set_trouble(Some(&why));
+                    return Ok(STOP_TIME_MAX.max(self.settings.start_timeout));
+                }
+                Condition::Down(error) if failures + 1 >= health.failures_max => {
+                    return Err(format!("its health check fails ({error})"));
+                }
+                Condition::Down(error) => {
+                    failures += 1;
+                    self.set_trouble(Some(&error));
+                    tracing::warn!(%error, failures, "a health check has failed");
+                }
+            }
+        }
+    }
+
+    /// Reports when the instance has been fully working for [`STEADY_TIME`].
+    async fn prove(&self) -> Infallible {
+        let began = Instant::now();
+        let mut up_since = began;
+        loop {
+            sleep(if began.elapsed() < self.settings.start_timeout {
+                PROOF_INTERVAL
+            } else {
+                self.settings.health.interval
+            })
+            .await;
+            match self.payload.condition(self.inquiry(Stage::Proving)).await {
+                // The user's own check runs once, because it may be expensive.
+                Condition::Up if up_since.elapsed() >= STEADY_TIME => {
+                    match self.check(Stage::Proving).await {
+                        Condition::Up => break,
+                        _ => up_since = Instant::now(),
+                    }
+                }
+                Condition::Up | Condition::Unknown(_) => {}
+                Condition::Degraded(why)
+                | Condition::Restarting(why)
+                | Condition::Down(why)
+                | Condition::Stopped(why) => {
+                    up_since = Instant::now();
+                    self.set_trouble(Some(&why));
+                }
+            }
+        }
+        self.heartbeat.note(|findings| {
+            findings.steady_epoch = Some(self.epoch);
+            findings.is_proven = true;
+            findings.trouble = None;
+        });
+        let settings = Arc::clone(self.settings);
+        tokio::task::spawn_blocking(move || proof::store(&settings));
+        std::future::pending().await
+    }
+
+    fn set_trouble(&self, why: Option<&str>) {
+        self.heartbeat.note(|findings| findings.trouble = why.map(one_line));
+    }
+}

@@ -1,0 +1,176 @@
+//! Rule 124: a machine is a standby only while it has all that the application needs. The checks are cheap, because the
+//! guard repeats them.
+
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::compose::Docker;
+use super::error::GuardError;
+use super::observation::{Port, ports_of_machine};
+use super::owners::Accounts;
+use super::payload::is_installed;
+use litefs_py_mesh::http::percent_encode_path;
+
+/// What makes Docker offer the cards of NVIDIA (`daemon/nvidia_linux.go` in moby, and its directories for CDI).
+const GPU_HOOK: &str = "nvidia-container-runtime-hook";
+const CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Need {
+    Path(PathBuf),
+    /// A directory that is not empty, as the mount point of a missing share would be.
+    Content(PathBuf),
+    User(String),
+    /// An address of the machine's own.
+    Address(IpAddr),
+    Interface(String),
+    Gpu,
+    /// Nothing else listens there.
+    FreePort(Port),
+    /// No container of another project has this name.
+    FreeName {
+        container: String,
+        project: String,
+    },
+    Runtime(String),
+    Volume(String),
+    /// With `creation`, the body of the request that creates it, a machine that lacks it repairs that.
+    Network {
+        name: String,
+        creation: Option<Value>,
+    },
+}
+
+impl std::fmt::Display for Need {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Path(path) => write!(f, "{}", path.display()),
+            Self::Content(path) => write!(f, "the files in {}", path.display()),
+            Self::User(name) => write!(f, "the user {name}"),
+            Self::Address(ip) => write!(f, "the address {ip}"),
+            Self::Interface(name) => write!(f, "the interface {name}"),
+            Self::Gpu => write!(f, "a GPU that Docker can use"),
+            Self::FreePort(port) => write!(f, "the free port {port}"),
+            Self::FreeName { container, .. } => write!(f, "the free container name {container}"),
+            Self::Runtime(name) => write!(f, "the container runtime {name}"),
+            Self::Volume(name) => write!(f, "the volume {name}"),
+            Self::Network { name, .. } => write!(f, "the network {name}"),
+        }
+    }
+}
+
+fn has_entries(directory: &Path) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+impl Need {
+    /// Whether an instance on this machine is itself in the way.
+    pub fn is_used_by_instance(&self) -> bool {
+        matches!(self, Self::FreePort(_))
+    }
+
+    /// Whether a blank machine with Docker has it, or gets it by itself.
+    pub fn is_provided(&self) -> bool {
+        matches!(
+            self,
+            Self::FreePort(_) | Self::FreeName { .. } | Self::Network { creation: Some(_), .. }
+        )
+    }
+
+    /// Returns `None` if only Docker knows. Blocks.
+    fn is_met_by_machine(&self) -> Option<bool> {
+        Some(match self {
+            Self::Path(path) => path.exists(),
+            Self::Content(path) => has_entries(path),
+            Self::User(name) => Accounts::users().named(name).is_some(),
+            Self::Address(ip) => UdpSocket::bind((*ip, 0)).is_ok(),
+            Self::Interface(name) => Path::new("/sys/class/net").join(name).exists(),
+            Self::Gpu => {
+                is_installed(GPU_HOOK.as_ref())
+                    || CDI_DIRECTORIES.iter().any(|it| has_entries(it.as_ref()))
+            }
+            Self::FreePort(port) => !ports_of_machine().iter().any(|used| used.overlaps(port)),
+            Self::FreeName { .. } | Self::Runtime(_) | Self::Volume(_) | Self::Network { .. } => {
+                return None;
+            }
+        })
+    }
+
+    async fn is_met_by_engine(&self, docker: &Docker) -> Result<bool, GuardError> {
+        let find = async |kind: &str, name: &str, suffix: &str| {
+            docker.get::<Value>(&format!("/{kind}/{}{suffix}", percent_encode_path(name))).await
+        };
+        Ok(match self {
+            Self::FreeName { container, project } => {
+                let holder = find("containers", container, "/json").await?;
+                // Docker also finds a container whose id begins with the name.
+                let holder = holder.filter(|it| it["Name"] == format!("/{container}"));
+                holder.is_none_or(|it| {
+                    it["Config"]["Labels"]["com.docker.compose.project"] == *project
+                })
+            }
+            Self::Runtime(name) => docker.info().await?.runtimes.contains_key(name),
+            Self::Volume(name) => find("volumes", name, "").await?.is_some(),
+            Self::Network { name, creation } => {
+                let exists =
+                    async || Ok::<_, GuardError>(find("networks", name, "").await?.is_some());
+                if let Some(body) = creation.as_ref()
+                    && !exists().await?
+                    && let Err(error) = docker.post("/networks/create", body).await
+                    // The guard of another application may have come first.
+                    && !exists().await?
+                {
+                    return Err(GuardError::Obstacle(format!("it cannot create {self}: {error}")));
+                }
+                exists().await?
+            }
+            _ => true,
+        })
+    }
+
+    fn obstacle(&self) -> GuardError {
+        GuardError::Obstacle(match self {
+            Self::Path(_) => format!("it lacks {self}; create or mount it"),
+            Self::Content(path) => format!("its {} is empty; mount or fill it", path.display()),
+            Self::FreePort(port) => format!("another program has its port {port}"),
+            Self::FreeName { container, .. } => {
+                format!("another container there has the name {container}")
+            }
+            _ => format!("it lacks {self}"),
+        })
+    }
+}
+
+/// Adds what was observed. That knows how to create a network, whereas the files only name it.
+pub fn merge(needs: &mut Vec<Need>, observed: &[Need]) {
+    let is_created = |name: &String| {
+        observed.iter().any(|it| matches!(it, Need::Network { name: its, .. } if its == name))
+    };
+    needs.retain(|need| {
+        !observed.contains(need) && !matches!(need, Need::Network { name, .. } if is_created(name))
+    });
+    needs.extend(observed.iter().cloned());
+}
+
+/// Fails with the first need that this machine does not meet and cannot repair.
+pub async fn check(needs: Vec<Need>, docker: Option<&Docker>) -> Result<(), GuardError> {
+    let look =
+        move || needs.into_iter().map(|need| (need.is_met_by_machine(), need)).collect::<Vec<_>>();
+    let looked = tokio::task::spawn_blocking(look).await;
+    for (is_met, need) in
+        looked.map_err(|error| GuardError::system("check this machine")(error.into()))?
+    {
+        let is_met = match (is_met, docker) {
+            (None, Some(docker)) => need.is_met_by_engine(docker).await?,
+            (is_met, _) => is_met == Some(true),
+        };
+        if !is_met {
+            return Err(need.obstacle());
+        }
+    }
+    Ok(())
+}

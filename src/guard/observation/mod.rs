@@ -1,0 +1,58 @@
+//! What can be seen of a running application in `/proc`: its [`ports`], and its [`process`]es with their files.
+//!
+//! `app add` stores what it has seen as [`Observed`], and the guards hold every instance to that. All calls block.
+
+mod ports;
+mod process;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::needs::Need;
+pub use ports::{Port, Protocol, listening_ports, ports_of_machine};
+pub use process::{FileId, Process, find_user_of, written_files};
+
+/// The part of a definition that does not follow from its options.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Observed {
+    /// The ports on which each service of a project has listened. Those of units are all under the empty name.
+    pub ports: BTreeMap<String, BTreeSet<Port>>,
+    /// The services of a project whose own health check was failing already.
+    pub unhealthy: BTreeSet<String>,
+    /// The units that had processes.
+    pub lasting: BTreeSet<String>,
+    /// How long systemd lets the units start, if they say so.
+    pub activation_seconds: u64,
+    /// The replicated paths that are single files.
+    pub files: BTreeSet<PathBuf>,
+    /// The users and groups whose files keep their names on each machine.
+    pub users: BTreeSet<String>,
+    pub groups: BTreeSet<String>,
+    /// What each machine needs to have, beyond what the units or the Compose files say.
+    pub needs: Vec<Need>,
+    /// The Debian packages that the units' programs come from.
+    pub packages: BTreeSet<String>,
+    /// The files and directories with the units' settings, and the files that were in them.
+    pub settings_roots: BTreeSet<PathBuf>,
+    pub settings_files: BTreeSet<PathBuf>,
+    /// The host name that each service of a project keeps.
+    pub hostnames: BTreeMap<String, String>,
+    /// The paths of a project that its containers only read, relative to its directory. Each machine has a copy.
+    pub frozen: BTreeSet<PathBuf>,
+    /// The applications that it is tied to because they share a network.
+    pub ties: BTreeSet<String>,
+}
+
+impl Observed {
+    pub fn ports_of(&self, service: &str) -> impl Iterator<Item = &Port> {
+        self.ports.get(service).into_iter().flatten()
+    }
+}
+
+/// Names for a sentence, such as `a, b`.
+pub fn list<T: std::fmt::Display>(all: impl IntoIterator<Item = T>) -> String {
+    all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(", ")
+}

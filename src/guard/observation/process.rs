@@ -1,0 +1,125 @@
+//! One process, and the files that it uses (proc(5)). Nothing here asks a FUSE mount, which may be stuck.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+
+use litefs_py_base::procfs::{pids, program_of};
+
+/// A file has another path in each container, but the same numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    pub fn of(metadata: &fs::Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino() }
+    }
+
+    /// It follows links, including those in `/proc`. A file that has been removed has none.
+    pub fn at(path: &Path) -> Option<Self> {
+        let found =
+            statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::NLINK).ok()?;
+        let device = makedev(found.stx_dev_major, found.stx_dev_minor);
+        (found.stx_nlink > 0).then_some(Self { device, inode: found.stx_ino })
+    }
+
+    pub fn is_on_device_of(self, other: Self) -> bool {
+        self.device == other.device
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Process {
+    pub uid: u32,
+    pub gid: u32,
+    pub program: PathBuf,
+    pub working_directory: PathBuf,
+    /// The absolute paths in its arguments and its environment.
+    pub named_paths: Vec<PathBuf>,
+    pub written: Vec<PathBuf>,
+}
+
+/// The files that a process has open, each as a link in `/proc`, with whether it can write to them.
+fn open_files(pid: u32) -> impl Iterator<Item = (PathBuf, bool)> {
+    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    // The mode of the link tells how the file was opened (`proc_pid_fd(5)`).
+    let open = links.filter_map(|link| {
+        Some((link.path(), link.metadata().ok()?.permissions().mode() & 0o200 != 0))
+    });
+    // A shared mapping needs no descriptor (`proc_pid_maps(5)`, `proc_pid_map_files(5)`).
+    let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+    let mapped = |line: &str| {
+        let (range, rest) = line.split_once(' ')?;
+        let (start, end) = range.split_once('-').filter(|_| rest.starts_with("rw-s"))?;
+        let [start, end] = [start, end].map(|address| address.trim_start_matches('0'));
+        Some((format!("/proc/{pid}/map_files/{start}-{end}").into(), true))
+    };
+    open.chain(String::from_utf8_lossy(&maps).lines().filter_map(mapped).collect::<Vec<_>>())
+}
+
+/// The files that a process can write, each as its link in `/proc` and as the path that the process sees.
+pub fn written_files(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    open_files(pid).filter(|(_, is_written)| *is_written).filter_map(|(link, _)| {
+        let path = fs::read_link(&link).ok().filter(|path| path.is_absolute())?;
+        Some((link, path))
+    })
+}
+
+/// Describes a process, other than this one and those in `except`, that has a file open for which `is_wanted` holds. That
+/// gets the file, and whether the process can write to it.
+pub fn find_user_of(except: &[u32], is_wanted: impl Fn(FileId, bool) -> bool) -> Option<String> {
+    let others = pids().filter(|pid| *pid != std::process::id() && !except.contains(pid));
+    others.into_iter().find_map(|pid| {
+        open_files(pid).find_map(|(link, is_written)| {
+            let path = fs::read_link(&link).ok().filter(|path| path.is_absolute())?;
+            let program = || program_of(pid).unwrap_or_default();
+            is_wanted(FileId::at(&link)?, is_written)
+                .then(|| format!("{} (process {pid}) has {} open", program(), path.display()))
+        })
+    })
+}
+
+/// A word such as `/srv/a` or `--data=/srv/a`.
+fn path_in(word: &[u8]) -> Option<PathBuf> {
+    let value = word.rsplit(|byte| *byte == b'=').next()?;
+    value.starts_with(b"/").then(|| OsStr::from_bytes(value).into())
+}
+
+impl Process {
+    /// Returns `None` if it has ended.
+    pub fn of(pid: u32) -> Option<Self> {
+        let directory = PathBuf::from(format!("/proc/{pid}"));
+        let status = fs::read(directory.join("status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        // The fourth number is the one that the file system goes by (`proc_pid_status(5)`).
+        let number = |name: &str| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.split_whitespace().nth(3)?.parse().ok())
+        };
+        let words =
+            ["cmdline", "environ"].map(|file| fs::read(directory.join(file)).unwrap_or_default());
+        let program = fs::read_link(directory.join("exe")).ok()?;
+        let replaced = program.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+        let existing = written_files(pid).filter(|(link, _)| FileId::at(link).is_some());
+        Some(Self {
+            uid: number("Uid:")?,
+            gid: number("Gid:")?,
+            program: replaced.map_or_else(|| program.clone(), PathBuf::from),
+            working_directory: fs::read_link(directory.join("cwd")).ok()?,
+            named_paths: words
+                .iter()
+                .flat_map(|all| all.split(|byte| *byte == 0))
+                .filter_map(path_in)
+                .collect(),
+            written: existing.map(|(_, path)| path).collect(),
+        })
+    }
+}

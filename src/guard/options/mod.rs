@@ -1,0 +1,267 @@
+//! The options of a guard. `litefs-py run`, `litefs-py app add`, a seed and a stored definition all have this one type.
+
+mod to_settings;
+mod values;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::ops::Not;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::address::AddressSpec;
+use super::error::GuardError;
+use super::systemd::Unit;
+pub(crate) use to_settings::resolve;
+use values::{Endpoint, Value, many, one, switch};
+
+/// The stored form of [`Options`]: the texts of each option that was given, by its long name. A switch has none.
+pub type OptionTexts = BTreeMap<String, Vec<String>>;
+
+#[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Options {
+    /// The application's directory on the mount. Only the machine that runs the application can write there.
+    /// By default, it has the application's name.
+    #[arg(long, value_name = "DIRECTORY")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub data: Option<PathBuf>,
+    /// Run this Docker Compose project instead of a command. Repeat it for further Compose files.
+    #[arg(long, value_name = "FILE", group = "payload")]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub compose: Vec<PathBuf>,
+    /// Give Compose this file of variables instead of .env. By default, `app add` takes those of the running project.
+    #[arg(long, value_name = "FILE")]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub env_file: Vec<PathBuf>,
+    /// Run this systemd service instead of a command. Repeat it for the services, timers and sockets that belong to it.
+    /// Without --data, the directories in which they keep their data are replicated.
+    #[arg(long, value_name = "NAME.service", group = "payload", value_parser = Unit::named)]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub unit: Vec<Unit>,
+    /// Keep this directory, file or Compose volume on the mount, and show it where the application expects it.
+    #[arg(long, value_name = "PATH")]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub replicate: Vec<PathBuf>,
+    /// Show the application's whole directory at this path, for a service or a command.
+    #[arg(long, value_name = "PATH", requires = "data", conflicts_with = "compose")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub data_at: Option<PathBuf>,
+    /// Leave this path or Compose volume on each machine. A failover does not take it along.
+    #[arg(long, value_name = "PATH")]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub local: Vec<PathBuf>,
+    /// Accept clients here, such as :3000, and forward them to wherever the application runs. For several ports, repeat
+    /// --listen and --to, in the same order on all machines.
+    #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::parse)]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub listen: Vec<Endpoint>,
+    /// Where the application listens on this machine, such as 127.0.0.1:3001.
+    #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::parse)]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub to: Vec<Endpoint>,
+    /// Tell the application each client's address, with version 1 of the PROXY protocol.
+    #[arg(long)]
+    #[serde(with = "switch", skip_serializing_if = "Not::not")]
+    pub proxy_protocol: bool,
+    /// A floating IPv4 or IPv6 address that follows the application, such as 192.168.1.50/24.
+    #[arg(long, value_name = "ADDRESS")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub address: Option<AddressSpec>,
+    /// The interface for --address. By default, it is the one in that network.
+    #[arg(long, value_name = "NAME")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+    /// The application is healthy while this HTTP or HTTPS URL answers with 2xx, 3xx or 429. It may have a user and a
+    /// password. By default, the first --to has to accept connections.
+    // It is parsed later, because clap would print a bad value with its password.
+    #[arg(long, value_name = "URL")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub health: Option<String>,
+    /// The application is healthy while this shell command exits with 0.
+    #[arg(long, value_name = "COMMAND", conflicts_with = "health")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub health_command: Option<OsString>,
+    /// The pause between two health checks. The default is 10s.
+    #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub health_interval: Option<Duration>,
+    /// How long a health check may take. The default is 30s.
+    #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub health_timeout: Option<Duration>,
+    /// After this many failed health checks in a row, the application is stopped and moves. The default is 3.
+    #[arg(long, value_name = "COUNT", value_parser = u32::parse)]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub health_failures: Option<u32>,
+    /// Run the application on this node whenever it is available.
+    #[arg(long, value_name = "NODE")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub prefer: Option<String>,
+    /// Always run on the same machine as this application, and start after it. Repeat it for several.
+    #[arg(long, value_name = "NAME")]
+    #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
+    pub with: Vec<String>,
+    /// Do not tie an added project to the others that share a Docker network with it.
+    #[arg(long)]
+    #[serde(with = "switch", skip_serializing_if = "Not::not")]
+    pub apart: bool,
+    /// The application's version on this machine. A machine with an older version than the last one does not take over.
+    #[arg(long, value_name = "VERSION")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub app_version: Option<String>,
+    /// Without a quorum, keep the application running, although it cannot write. By default, it is killed.
+    #[arg(long)]
+    #[serde(with = "switch", skip_serializing_if = "Not::not")]
+    pub keep_running: bool,
+    /// How long the application may run without an answer from the cluster. A failover takes a little longer than this.
+    /// The default is 4s.
+    #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Duration>,
+    /// How long the application may take to become healthy. The default is 2m, or what an added service's unit allows.
+    #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub start_timeout: Option<Duration>,
+    /// How long the application may take to exit after SIGTERM, before it is killed. The default is 10s, or what an added
+    /// service's unit allows.
+    #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub stop_timeout: Option<Duration>,
+}
+
+/// How many values an option takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arity {
+    Switch,
+    One,
+    Many,
+}
+
+impl Options {
+    /// Only `litefs-py run` takes these.
+    pub const OF_RUN: [&str; 2] = ["data-at", "app-version"];
+
+    /// The long names of all options.
+    pub fn arities() -> BTreeMap<String, Arity> {
+        let command = <Self as clap::Args>::augment_args(clap::Command::new("run"));
+        let describe = |argument: &clap::Arg| {
+            let arity = match argument.get_action() {
+                clap::ArgAction::SetTrue => Arity::Switch,
+                clap::ArgAction::Append => Arity::Many,
+                _ => Arity::One,
+            };
+            Some((argument.get_long()?.to_owned(), arity))
+        };
+        command.get_arguments().filter_map(describe).collect()
+    }
+
+    pub fn texts(&self) -> Result<OptionTexts, GuardError> {
+        let texts = serde_json::to_value(self).and_then(serde_json::from_value);
+        texts.map_err(|error| GuardError::Usage(error.to_string()))
+    }
+
+    pub fn of_texts(texts: &OptionTexts) -> Result<Self, GuardError> {
+        let options = serde_json::to_value(texts).and_then(serde_json::from_value);
+        options.map_err(|error| GuardError::Usage(error.to_string()))
+    }
+
+    /// The options as words of a command line.
+    pub fn words(&self) -> Vec<String> {
+        let words = |(name, values): (String, Vec<String>)| match &values[..] {
+            [] => vec![format!("--{name}")],
+            values => values.iter().map(|value| format!("--{name}={value}")).collect(),
+        };
+        self.texts().unwrap_or_default().into_iter().flat_map(words).collect()
+    }
+
+    /// These options without those that `unset` names, and with those of `changes` in the place of their own. An earlier
+    /// choice about a path stays, unless there is a new one about the same path.
+    pub fn changed(&self, unset: &[String], changes: &Self) -> Result<Self, GuardError> {
+        let mut texts = self.texts()?;
+        for name in unset {
+            let unknown =
+                || GuardError::Usage(format!("--unset {name}: the application has no such option"));
+            texts.remove(name.trim_start_matches('-')).ok_or_else(unknown)?;
+        }
+        let kept = Self::of_texts(&texts)?;
+        texts.extend(changes.texts()?);
+        let is_named =
+            |path: &&PathBuf| changes.replicate.contains(path) || changes.local.contains(path);
+        let combined = |earlier: &[PathBuf], named: &[PathBuf]| {
+            earlier.iter().filter(|path| !is_named(path)).chain(named).cloned().collect()
+        };
+        Ok(Self {
+            replicate: combined(&kept.replicate, &changes.replicate),
+            local: combined(&kept.local, &changes.local),
+            ..Self::of_texts(&texts)?
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, FromArgMatches};
+
+    use super::*;
+
+    fn typed(words: &[&str]) -> Options {
+        let command = Options::augment_args(clap::Command::new("run").no_binary_name(true));
+        Options::from_arg_matches(&command.try_get_matches_from(words).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn only_what_was_typed_is_stored() {
+        let mut options = typed(&[
+            "--keep-running",
+            "--local=media",
+            "--local=/a/../b",
+            "--compose=/p/c.yml",
+            "--data=shop",
+        ]);
+        options.make_absolute("/litefs".as_ref());
+        assert_eq!(
+            options.words(),
+            [
+                "--compose=/p/c.yml",
+                "--data=/litefs/shop",
+                "--keep-running",
+                "--local=media",
+                "--local=/b"
+            ]
+        );
+    }
+
+    #[test]
+    fn each_option_is_stored_under_its_long_name() {
+        for (name, arity) in Options::arities() {
+            let text = match name.as_str() {
+                "address" => "10.0.0.9/24",
+                "listen" | "to" => "[::1]:80",
+                "health-failures" => "7",
+                "unit" => "a.timer",
+                _ => "7s",
+            };
+            let word = if arity == Arity::Switch {
+                format!("--{name}")
+            } else {
+                format!("--{name}={text}")
+            };
+            let values = if arity == Arity::Switch { Vec::new() } else { vec![text.to_owned()] };
+            assert_eq!(Options::of_texts(&[(name, values)].into()).unwrap().words(), [word]);
+        }
+    }
+
+    #[test]
+    fn a_new_path_is_added_to_the_earlier_ones() {
+        let last = typed(&["--replicate=/a", "--replicate=/b", "--prefer=n1", "--to=:81"]);
+        let new = last
+            .changed(&["prefer".into()], &typed(&["--replicate=/c", "--local=/b", "--listen=80"]));
+        assert_eq!(
+            new.unwrap().words(),
+            ["--listen=:80", "--local=/b", "--replicate=/a", "--replicate=/c", "--to=:81"]
+        );
+    }
+}

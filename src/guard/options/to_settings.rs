@@ -1,0 +1,238 @@
+//! Turns options into the settings of a guard on this machine.
+
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use super::Options;
+use crate::compose::Invocation;
+use crate::error::GuardError;
+use crate::health::{Health, HealthUrl, Probe};
+use crate::instance::is_mounted;
+use crate::places::{Choices, normalize};
+use crate::settings::{Settings, Workload};
+use crate::systemd::Units;
+use litefs_py_base::applications::{ApplicationOptions, check_guard, is_valid_name};
+use litefs_py_base::config::Config;
+
+// The help of the options states these too.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(10);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
+const HEALTH_FAILURES: u32 = 3;
+const LEASE: Duration = Duration::from_secs(4);
+const START_TIMEOUT: Duration = Duration::from_mins(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Resolves symbolic links as far as the path exists.
+pub(crate) fn resolve(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let (existing, real) =
+        path.ancestors().find_map(|part| Some((part, part.canonicalize().ok()?)))?;
+    let rest = path.strip_prefix(existing).ok()?;
+    let is_plain = rest.components().all(|part| matches!(part, Component::Normal(_)));
+    is_plain.then(|| real.components().chain(rest.components()).collect())
+}
+
+/// The mount, and the application's directory relative to it.
+fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError> {
+    let refuse = |why: String| GuardError::Usage(format!("--data {}: {why}", data.display()));
+    let mount = resolve(&config.mount.path).filter(|mount| is_mounted(mount));
+    let shown = config.mount.path.display();
+    let mount = mount.ok_or_else(|| {
+        refuse(format!("{shown} is not mounted here; run this on the node's own machine"))
+    })?;
+    let real = resolve(data).unwrap_or_default();
+    let directory = real.strip_prefix(&mount).ok().filter(|within| *within != Path::new(""));
+    let directory =
+        directory.ok_or_else(|| refuse(format!("choose a directory below the mount, {shown}")))?;
+    if real.ancestors().any(|part| part.exists() && !part.is_dir()) {
+        return Err(refuse(
+            "this is not a directory; give the directory that holds the application's files".into(),
+        ));
+    }
+    let directory =
+        directory.to_str().ok_or_else(|| refuse("the name is not UTF-8; choose another".into()))?;
+    Ok((mount.clone(), directory.to_owned()))
+}
+
+impl Options {
+    /// Makes the paths independent of the working directory.
+    pub fn make_absolute(&mut self, mount: &Path) {
+        let has_volumes = !self.compose.is_empty();
+        for choice in self.replicate.iter_mut().chain(&mut self.local) {
+            // With --compose, a word without a slash is the name of a volume.
+            let is_name = !choice.to_string_lossy().contains('/')
+                && !choice.starts_with(".")
+                && !choice.starts_with("..");
+            if !(has_volumes && is_name) {
+                *choice = normalize(choice);
+            }
+        }
+        for file in self.compose.iter_mut().chain(&mut self.env_file).chain(&mut self.data_at) {
+            *file = normalize(file);
+        }
+        if let Some(data) = self.data.as_mut().filter(|data| data.is_relative()) {
+            // Unless it leads into the mount from the working directory, it is a path within the mount.
+            let both = resolve(data).zip(resolve(mount));
+            let leads_there = both.is_some_and(|(path, mount)| path.starts_with(mount));
+            *data = if leads_there { normalize(data) } else { mount.join(&data) };
+        }
+    }
+
+    /// The options for a project whose relative paths are in `root`. A word without a slash is the name of a volume.
+    #[must_use]
+    pub fn within(&self, root: &Path) -> Self {
+        let mut options = self.clone();
+        let choices = options
+            .replicate
+            .iter_mut()
+            .chain(&mut options.local)
+            .filter(|it| it.to_string_lossy().contains('/'));
+        for path in options.compose.iter_mut().chain(&mut options.env_file).chain(choices) {
+            *path = normalize(&root.join(&path));
+        }
+        options
+    }
+
+    pub fn settings(
+        &self,
+        name: &str,
+        command: &[OsString],
+        config: &Config,
+    ) -> Result<Settings, GuardError> {
+        let mut absolute = self.clone();
+        absolute.make_absolute(&config.mount.path);
+        let (mount, directory) = locate(&absolute.data(name, config), config)?;
+        absolute.settings_at(name, command, config, mount, directory)
+    }
+
+    /// Finds the mistakes that do not depend on a machine.
+    pub fn check(&self, name: &str, config: &Config) -> Result<(), GuardError> {
+        let mount = &config.mount.path;
+        let data = mount.join(self.data(name, config));
+        let outside =
+            |_| GuardError::Usage(format!("--data has to be below the mount, {}", mount.display()));
+        let directory = data.strip_prefix(mount).map_err(outside)?.display().to_string();
+        self.settings_at(name, &[], config, mount.clone(), directory).map(drop)
+    }
+
+    fn data(&self, name: &str, config: &Config) -> PathBuf {
+        // The name is checked later, and has its own message.
+        let named = || config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
+        self.data.clone().unwrap_or_else(named)
+    }
+
+    /// Checks what has to hold between the options. An update names only some of them, so clap cannot do that.
+    fn check_combination(&self, name: &str) -> Result<(), &'static str> {
+        let rules = [
+            (
+                !self.listen.is_empty() && self.listen.len() != self.to.len(),
+                "give one --to for each --listen",
+            ),
+            (self.proxy_protocol && self.to.is_empty(), "--proxy-protocol needs --to"),
+            (self.interface.is_some() && self.address.is_none(), "--interface needs --address"),
+            (
+                self.health.is_some() && self.health_command.is_some(),
+                "give either --health or --health-command",
+            ),
+            (!self.env_file.is_empty() && self.compose.is_empty(), "--env-file needs --compose"),
+            (
+                self.with.iter().any(|other| other == name || !is_valid_name(other)),
+                "--with takes the name of another application",
+            ),
+            (
+                [self.health_interval, self.health_timeout].contains(&Some(Duration::ZERO)),
+                "--health-interval and --health-timeout have to be longer than 0s",
+            ),
+        ];
+        rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, why)| Err(why))
+    }
+
+    fn workload(&self, command: &[OsString]) -> Result<Workload, &'static str> {
+        if !self.compose.is_empty() {
+            let invocation = Invocation::of(self.compose.clone(), self.env_file.clone());
+            return Ok(Workload::Compose { invocation, original_file: None });
+        }
+        if self.unit.is_empty() {
+            return Ok(Workload::Command(command.to_vec()));
+        }
+        let units = Units::new(self.unit.clone()).ok_or("the first --unit has to be a service")?;
+        Ok(Workload::Units { units, is_derived: self.data.is_none() })
+    }
+
+    /// The addresses of `--listen` and of `--to`.
+    fn addresses(&self) -> Result<(Vec<SocketAddr>, Vec<SocketAddr>), &'static str> {
+        let listen = self.listen.iter().map(|one| one.resolve(Ipv6Addr::UNSPECIFIED.into()));
+        let listen = listen.collect::<Result<Vec<_>, _>>()?;
+        let to = self.to.iter().map(|one| one.resolve(Ipv4Addr::LOCALHOST.into()));
+        let to = to.collect::<Result<Vec<_>, _>>()?;
+        let is_same = |listen: &SocketAddr, to: &SocketAddr| {
+            listen.port() == to.port() && (listen.ip().is_unspecified() || listen.ip() == to.ip())
+        };
+        if listen.iter().any(|listen| to.iter().any(|to| is_same(listen, to))) {
+            return Err(
+                "--listen and --to are the same port; let the application listen on another one",
+            );
+        }
+        Ok((listen, to))
+    }
+
+    fn settings_at(
+        &self,
+        name: &str,
+        command: &[OsString],
+        config: &Config,
+        mount: PathBuf,
+        directory: String,
+    ) -> Result<Settings, GuardError> {
+        let usage = |why: &str| GuardError::Usage(format!("cannot run {name:?}: {why}"));
+        let options = ApplicationOptions {
+            directory,
+            address: self.address.map(|address| address.ip.to_string()),
+            preferred: self.prefer.clone(),
+            lease_ms: u64::try_from(self.lease.unwrap_or(LEASE).as_millis()).unwrap_or(u64::MAX),
+            proxy_protocol: self.proxy_protocol,
+            keep_running: self.keep_running,
+        };
+        check_guard(name, &options, self.app_version.as_deref()).map_err(usage)?;
+        self.check_combination(name).map_err(usage)?;
+        let probe = match self.health.as_deref().map(str::parse::<HealthUrl>) {
+            Some(url) => Probe::Url(url.map_err(|error| usage(&error.to_string()))?),
+            None => self.health_command.clone().map_or(Probe::Port, Probe::Command),
+        };
+        let (listen, to) = self.addresses().map_err(usage)?;
+        Ok(Settings {
+            name: name.to_owned(),
+            cluster: config.cluster.clone(),
+            node: config.node.name.clone(),
+            mount,
+            options,
+            version: self.app_version.clone(),
+            workload: self.workload(command).map_err(usage)?,
+            choices: Choices {
+                replicate: self.replicate.clone(),
+                local: self.local.clone(),
+                whole: self.data_at.clone(),
+                files: [].into(),
+            },
+            with: self.with.clone(),
+            is_defined: false,
+            observed: None,
+            installation: None,
+            shares_machine: false,
+            listen,
+            to,
+            address: self.address,
+            interface: self.interface.clone(),
+            health: Health {
+                probe,
+                interval: self.health_interval.unwrap_or(HEALTH_INTERVAL),
+                timeout: self.health_timeout.unwrap_or(HEALTH_TIMEOUT),
+                failures_max: self.health_failures.unwrap_or(HEALTH_FAILURES),
+            },
+            start_timeout: self.start_timeout.unwrap_or(START_TIMEOUT),
+            stop_timeout: self.stop_timeout.unwrap_or(STOP_TIMEOUT),
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! The values of options, and their texts on the command line and in a stored definition.
+
+use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+
+use crate::address::AddressSpec;
+use crate::systemd::Unit;
+use litefs_py_base::config::{parse_duration, show_duration};
+
+const ENDPOINT_ADVICE: &str = "write it as :3000 or 127.0.0.1:3000";
+
+pub trait Value: Sized {
+    fn parse(text: &str) -> Result<Self, String>;
+
+    /// Returns `None` if it is not UTF-8.
+    fn text(&self) -> Option<String>;
+}
+
+/// `PORT`, `:PORT` or `HOST:PORT`. Each machine resolves the host for itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    host: String,
+    pub port: u16,
+}
+
+impl Endpoint {
+    /// Returns `None` unless it is one particular address.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.host.trim_matches(['[', ']']).parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
+    }
+
+    pub(super) fn resolve(&self, default_host: IpAddr) -> Result<SocketAddr, &'static str> {
+        if self.host.is_empty() {
+            return Ok(SocketAddr::new(default_host, self.port));
+        }
+        let found = format!("{}:{}", self.host, self.port).to_socket_addrs();
+        // An application that listens on "localhost" nearly always has 127.0.0.1.
+        found.ok().and_then(|found| found.min_by_key(SocketAddr::is_ipv6)).ok_or(ENDPOINT_ADVICE)
+    }
+}
+
+impl Value for Endpoint {
+    fn parse(text: &str) -> Result<Self, String> {
+        let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
+        let port = port.parse().ok().filter(|port| *port != 0).ok_or(ENDPOINT_ADVICE)?;
+        Ok(Self { host: host.to_owned(), port })
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(format!("{}:{}", self.host, self.port))
+    }
+}
+
+impl Value for String {
+    fn parse(text: &str) -> Result<Self, String> {
+        Ok(text.to_owned())
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(self.clone())
+    }
+}
+
+impl Value for OsString {
+    fn parse(text: &str) -> Result<Self, String> {
+        Ok(text.into())
+    }
+
+    fn text(&self) -> Option<String> {
+        self.to_str().map(str::to_owned)
+    }
+}
+
+impl Value for PathBuf {
+    fn parse(text: &str) -> Result<Self, String> {
+        Ok(text.into())
+    }
+
+    fn text(&self) -> Option<String> {
+        self.to_str().map(str::to_owned)
+    }
+}
+
+impl Value for Duration {
+    fn parse(text: &str) -> Result<Self, String> {
+        parse_duration(text).map_err(|error| error.to_string())
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(show_duration(*self))
+    }
+}
+
+impl Value for u32 {
+    fn parse(text: &str) -> Result<Self, String> {
+        let count = text.parse().ok().filter(|count| *count > 0);
+        count.ok_or_else(|| "write a whole number above 0".to_owned())
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(self.to_string())
+    }
+}
+
+impl Value for Unit {
+    fn parse(text: &str) -> Result<Self, String> {
+        Ok(Self::named(text)?)
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(self.0.clone())
+    }
+}
+
+impl Value for AddressSpec {
+    fn parse(text: &str) -> Result<Self, String> {
+        text.parse::<Self>().map_err(|error| error.to_string())
+    }
+
+    fn text(&self) -> Option<String> {
+        Some(self.to_string())
+    }
+}
+
+/// For `#[serde(with)]`: an option that can be repeated is a list of texts.
+pub(super) mod many {
+    use super::{Deserialize, Deserializer, Serialize, Serializer, Value, de, ser};
+
+    pub fn serialize<T: Value, S: Serializer>(values: &[T], to: S) -> Result<S::Ok, S::Error> {
+        let texts: Option<Vec<_>> = values.iter().map(Value::text).collect();
+        texts.ok_or_else(|| ser::Error::custom("a value is not UTF-8"))?.serialize(to)
+    }
+
+    pub fn deserialize<'de, T: Value, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+        let texts = Vec::<String>::deserialize(from)?;
+        texts.iter().map(|text| T::parse(text).map_err(de::Error::custom)).collect()
+    }
+}
+
+/// For `#[serde(with)]`: any other option is a list of one text.
+pub(super) mod one {
+    use super::{Deserializer, Serializer, Value, many};
+
+    #[expect(clippy::ref_option, reason = "the signature is serde's")]
+    pub fn serialize<T: Value, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+        many::serialize(value.as_slice(), to)
+    }
+
+    pub fn deserialize<'de, T: Value, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        Ok(many::deserialize(from)?.pop())
+    }
+}
+
+/// For `#[serde(with)]`: a switch that is on is an empty list, and one that is off is left out.
+pub(super) mod switch {
+    use super::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
+    pub fn serialize<S: Serializer>(_: &bool, to: S) -> Result<S::Ok, S::Error> {
+        Vec::<String>::new().serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+        Vec::<String>::deserialize(from).map(|_| true)
+    }
+}

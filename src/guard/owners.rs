@@ -1,0 +1,247 @@
+//! Gives an application's files to the users of the same names on this machine. Distributions number their system users in
+//! the order of installation, so the numbers differ between machines. All calls block.
+//!
+//! A record in the application's directory has the numbers that stand for each name. During a change, a name has two, so
+//! any machine can finish a change that was interrupted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::observation::Observed;
+use super::tree::{MOUNT_THREADS, walk};
+use litefs_py_base::durable;
+use litefs_py_base::parallel::in_parallel;
+
+pub const RECORD_FILE: &str = "owners.json";
+
+/// Two users whose numbers are exchanged need a third number meanwhile. Neither Debian nor systemd hands these out
+/// (systemd's `docs/UIDS-GIDS.md`).
+const SPARE_NUMBERS: RangeInclusive<u32> = 60_800..=61_100;
+
+/// systemd gives these to dynamic users, and changes the owners of their files itself.
+const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
+const NOBODY: u32 = 65_534;
+
+/// The users or the groups of this machine (passwd(5), group(5)). Those of a directory service have the same numbers
+/// everywhere, so they are not needed.
+pub struct Accounts(Vec<Account>);
+
+pub struct Account {
+    pub name: String,
+    pub number: u32,
+    pub home: PathBuf,
+}
+
+impl Accounts {
+    pub fn users() -> Self {
+        Self::read("/etc/passwd")
+    }
+
+    pub fn groups() -> Self {
+        Self::read("/etc/group")
+    }
+
+    fn read(file: &str) -> Self {
+        let parse = |line: &str| {
+            let fields: Vec<_> = line.split(':').collect();
+            let home = fields.get(5).copied().unwrap_or_default().into();
+            Some(Account {
+                name: (*fields.first()?).to_owned(),
+                number: fields.get(2)?.parse().ok()?,
+                home,
+            })
+        };
+        Self(
+            String::from_utf8_lossy(&fs::read(file).unwrap_or_default())
+                .lines()
+                .filter_map(parse)
+                .collect(),
+        )
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Account> {
+        self.0.iter().find(|account| account.name == name)
+    }
+
+    /// Returns `None` for a number that means the same on every machine.
+    pub fn numbered(&self, number: u32) -> Option<&Account> {
+        let is_fixed = number == 0 || number == NOBODY || DYNAMIC_NUMBERS.contains(&number);
+        self.0.iter().find(|account| account.number == number).filter(|_| !is_fixed)
+    }
+
+    pub fn names_of(&self, numbers: impl IntoIterator<Item = u32>) -> BTreeSet<String> {
+        numbers.into_iter().filter_map(|number| Some(self.numbered(number)?.name.clone())).collect()
+    }
+
+    fn numbers_of(&self, names: &BTreeSet<String>) -> BTreeMap<String, u32> {
+        names.iter().filter_map(|name| Some((name.clone(), self.named(name)?.number))).collect()
+    }
+}
+
+/// The numbers that the files of each user, or of each group, may have.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Numbers(BTreeMap<String, BTreeSet<u32>>);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Record {
+    users: Numbers,
+    groups: Numbers,
+}
+
+/// The new number for each old one.
+pub type Renumbering = BTreeMap<u32, u32>;
+
+impl Numbers {
+    /// The names whose files can get another number next, without being mixed up with those of another name.
+    fn next_step(&self, wanted: &BTreeMap<String, u32>) -> BTreeMap<String, u32> {
+        let holder_of = |name: &String, number: &u32| {
+            let mut others = self
+                .0
+                .iter()
+                .filter(|(other, _)| *other != name && wanted.get(*other) != Some(number));
+            others.find(|(_, numbers)| numbers.contains(number)).map(|(other, _)| other)
+        };
+        let is_pending = |(name, number): &(&String, &u32)| {
+            self.0.get(*name).is_some_and(|numbers| numbers.iter().ne([*number]))
+        };
+        let pending = || wanted.iter().filter(is_pending);
+        let free = pending().filter(|(name, number)| holder_of(name, number).is_none());
+        let free: BTreeMap<_, _> = free.map(|(name, number)| (name.clone(), *number)).collect();
+        if !free.is_empty() {
+            return free;
+        }
+        let is_taken =
+            |number: &u32| self.0.values().flatten().chain(wanted.values()).any(|it| it == number);
+        let in_the_way = pending().find_map(|(name, number)| holder_of(name, number));
+        in_the_way
+            .cloned()
+            .zip(SPARE_NUMBERS.into_iter().find(|number| !is_taken(number)))
+            .into_iter()
+            .collect()
+    }
+
+    fn begin(&mut self, step: &BTreeMap<String, u32>) -> Renumbering {
+        let mut renumbering = Renumbering::new();
+        for (name, new) in step {
+            let numbers = self.0.entry(name.clone()).or_default();
+            renumbering.extend(numbers.iter().filter(|old| *old != new).map(|old| (*old, *new)));
+            numbers.insert(*new);
+        }
+        renumbering
+    }
+
+    fn finish(&mut self, step: BTreeMap<String, u32>) {
+        self.0.extend(step.into_iter().map(|(name, number)| (name, [number].into())));
+    }
+
+    /// The files of a name that the record lacks were made on this machine.
+    fn complete(&mut self, wanted: &BTreeMap<String, u32>) {
+        for (name, number) in wanted {
+            self.0.entry(name.clone()).or_insert_with(|| [*number].into());
+        }
+    }
+}
+
+/// Changes the owners at and below a path. The path itself comes last, so its owner tells whether all is done.
+pub fn renumber(
+    top: &Path,
+    skipped: &[&Path],
+    users: &Renumbering,
+    groups: &Renumbering,
+) -> io::Result<()> {
+    let change = |(within, found): &(PathBuf, fs::Metadata)| {
+        let (uid, gid) = (users.get(&found.uid()).copied(), groups.get(&found.gid()).copied());
+        if uid.or(gid).is_some() {
+            lchown(super::tree::join(top, within), uid, gid)
+        } else {
+            Ok(())
+        }
+    };
+    let mut entries = walk(top)?;
+    entries.retain(|(within, _)| !skipped.iter().any(|it| within.starts_with(it)));
+    let Some((first, below)) = entries.split_first() else { return Ok(()) };
+    in_parallel(MOUNT_THREADS, below, change)?;
+    change(first)
+}
+
+/// Makes the files in an application's directory belong to this machine's users and groups of the observed names. Those
+/// below `skipped` do so already.
+pub fn adopt(data: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
+    let users = &Accounts::users().numbers_of(&observed.users);
+    let groups = &Accounts::groups().numbers_of(&observed.groups);
+    let path = data.join(RECORD_FILE);
+    let stored: Record = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Record::default(),
+        bytes => serde_json::from_slice(&bytes?)?,
+    };
+    let store = |record: &Record| durable::write(&path, &serde_json::to_vec_pretty(record)?);
+    let mut record = stored.clone();
+    let mut is_changed = false;
+    loop {
+        let (user_step, group_step) =
+            (record.users.next_step(users), record.groups.next_step(groups));
+        if user_step.is_empty() && group_step.is_empty() {
+            break;
+        }
+        let (new_users, new_groups) =
+            (record.users.begin(&user_step), record.groups.begin(&group_step));
+        store(&record)?;
+        renumber(data, skipped, &new_users, &new_groups)?;
+        record.users.finish(user_step);
+        record.groups.finish(group_step);
+        is_changed = true;
+    }
+    record.users.complete(users);
+    record.groups.complete(groups);
+    if is_changed || record != stored { store(&record) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Three users have each other's numbers on two machines. The change is interrupted at each possible moment, and
+    /// finished for either machine.
+    #[test]
+    fn each_file_keeps_its_user_through_an_interrupted_change() {
+        let machine = |numbers: [u32; 3]| {
+            ["a", "b", "c"].map(String::from).into_iter().zip(numbers).collect::<BTreeMap<_, _>>()
+        };
+        let (first, second) = (machine([101, 102, 103]), machine([102, 103, 101]));
+        // Returns whether it has finished with at most this many changes of files.
+        let run = |record: &mut Numbers,
+                   files: &mut [u32],
+                   wanted: &BTreeMap<String, u32>,
+                   mut changes: usize| loop {
+            let step = record.next_step(wanted);
+            if step.is_empty() {
+                return true;
+            }
+            let renumbering = record.begin(&step);
+            for file in files.iter_mut().filter(|file| renumbering.contains_key(file)) {
+                let Some(fewer) = changes.checked_sub(1) else { return false };
+                (*file, changes) = (renumbering[file], fewer);
+            }
+            record.finish(step);
+        };
+        for changes in 0..10 {
+            for last in [&first, &second] {
+                let (mut record, mut files) =
+                    (Numbers::default(), [101, 102, 103, 101, 102, 103, 0]);
+                record.complete(&first);
+                run(&mut record, &mut files, &second, changes);
+                assert!(run(&mut record, &mut files, last, 100));
+                assert_eq!(
+                    files,
+                    [last["a"], last["b"], last["c"], last["a"], last["b"], last["c"], 0]
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Proposes where running units keep their data and their settings, from what their processes do.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::gaps::is_database;
+use crate::observation::Process;
+use crate::owners::Accounts;
+use crate::places::{Choices, belongs_to_the_machine, is_of_the_system};
+use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
+
+/// Each directory in one of these belongs to one application (`file-hierarchy(7)`).
+const DATA_ROOTS: [&str; 6] =
+    [PRIVATE_STATE, "/var/lib", "/var/spool", "/var/cache/private", "/var/cache", "/etc"];
+
+/// Where a program that runs as a person keeps its data, before its own name.
+const IN_HOME: [&str; 3] = [".", ".local/share/", ".config/"];
+
+/// Several unrelated services run as these.
+const SHARED_USERS: [&str; 5] = ["www-data", "daemon", "mail", "nginx", "apache"];
+
+/// A file with one of these extensions is no data by itself.
+const OF_A_RUN: [&str; 5] = ["log", "pid", "lock", "sock", "out"];
+
+/// The first number of a person's account (`login.defs(5)`).
+const UID_MIN: u32 = 1000;
+
+pub struct Evidence<'a> {
+    pub processes: &'a [Process],
+    /// The names of the units, without instances and suffixes.
+    pub names: BTreeSet<String>,
+    /// The users of the processes, and those that the units name.
+    pub uids: BTreeSet<u32>,
+}
+
+/// The directory right below a data root that has this path.
+fn below_root(path: &Path) -> Option<PathBuf> {
+    let root = DATA_ROOTS.iter().find(|root| path.starts_with(root))?;
+    let own = Path::new(root).join(path.strip_prefix(root).ok()?.iter().next()?);
+    own.is_dir().then_some(own)
+}
+
+fn is_home(path: &Path) -> bool {
+    path == Path::new("/root") || path.parent() == Some(Path::new("/home"))
+}
+
+impl Evidence<'_> {
+    fn owns(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|found| found.is_dir() && self.uids.contains(&found.uid()))
+    }
+
+    fn owns_something_in(&self, directory: &Path) -> bool {
+        let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        self.owns(directory) || entries.any(|entry| self.owns(&entry.path()))
+    }
+
+    /// The directory to replicate for a path with data. Returns `None` if it is not the application's own.
+    fn directory_of(&self, path: &Path) -> Option<PathBuf> {
+        let own = below_root(path).or_else(|| {
+            let first = if path.is_dir() { path } else { path.parent()? };
+            // A directory that has the program would replicate that too, and its upgrades would skip the standbys.
+            let has_program = |directory: &Path| {
+                self.processes.iter().any(|it| it.program.starts_with(directory))
+            };
+            let is_private = |it: &&Path| {
+                self.owns(it)
+                    && it.metadata().is_ok_and(|found| (1..UID_MIN).contains(&found.uid()))
+                    && !has_program(it)
+            };
+            Some(first.ancestors().take_while(is_private).last().unwrap_or(first).to_owned())
+        })?;
+        let is_shared = is_home(&own)
+            || is_of_the_system(&own)
+            || own.iter().count() < 3
+            || own.starts_with("/usr");
+        (!is_shared).then_some(own)
+    }
+
+    /// The files with data that the processes are writing.
+    pub fn written(&self) -> BTreeSet<&PathBuf> {
+        let is_data = |path: &&PathBuf| {
+            let is_of_a_run =
+                path.extension().is_some_and(|it| OF_A_RUN.iter().any(|known| it == *known));
+            let is_cached_database = path.starts_with("/var/cache") && is_database(path);
+            path.is_file() && !is_of_a_run && (is_cached_database || !belongs_to_the_machine(path))
+        };
+        self.processes.iter().flat_map(|process| &process.written).filter(is_data).collect()
+    }
+
+    /// The directories that the application seems to write at other times, because they belong to its user.
+    fn owned(&self) -> Vec<PathBuf> {
+        let users = Accounts::users();
+        let accounts: Vec<_> = self.uids.iter().filter_map(|uid| users.numbered(*uid)).collect();
+        let mut found = Vec::new();
+        for name in &self.names {
+            found.push(Path::new("/var/lib").join(name));
+            let homes = accounts.iter().map(|account| &account.home);
+            found.extend(
+                homes.flat_map(|home| IN_HOME.map(|prefix| home.join(format!("{prefix}{name}")))),
+            );
+        }
+        found.retain(|path| !path.is_symlink() && self.owns_something_in(path));
+        for account in accounts
+            .iter()
+            .filter(|it| it.number < UID_MIN && !SHARED_USERS.contains(&it.name.as_str()))
+        {
+            let is_its_own = |path: &PathBuf| {
+                path.symlink_metadata()
+                    .is_ok_and(|found| found.is_dir() && found.uid() == account.number)
+                    && !path.to_string_lossy().contains(ASIDE_SUFFIX)
+            };
+            let state =
+                fs::read_dir("/var/lib").into_iter().flatten().flatten().map(|entry| entry.path());
+            found.extend(state.filter(is_its_own));
+            let named = self
+                .processes
+                .iter()
+                .flat_map(|it| it.named_paths.iter().chain([&it.working_directory]));
+            found.extend(
+                named
+                    .filter(|path| !path.starts_with("/etc"))
+                    .filter(|path| is_its_own(path))
+                    .cloned(),
+            );
+        }
+        found.retain(|path| !belongs_to_the_machine(path));
+        found
+    }
+
+    /// The directories to replicate, beyond those that the user has decided about.
+    pub fn propose(&self, choices: &Choices, mount: &Path) -> BTreeSet<PathBuf> {
+        let is_open = |path: &Path| {
+            !choices.is_local(path) && !choices.is_replicated(path) && !path.starts_with(mount)
+        };
+        let written = self.written().into_iter().filter(|path| is_open(path));
+        let mut proposed: BTreeSet<_> =
+            written.filter_map(|path| self.directory_of(path)).collect();
+        // The user may have chosen one of several instances in such a directory.
+        let is_undivided = |path: &PathBuf| {
+            !choices.replicate.iter().chain(&choices.local).any(|it| it.starts_with(path))
+        };
+        let owned = self.owned().into_iter().filter_map(|path| self.directory_of(&path));
+        proposed.extend(owned.filter(|path| is_open(path) && is_undivided(path)));
+        proposed
+    }
+
+    /// What the application has in `/etc`. `data` has its replicated directories, whose names often recur there.
+    pub fn settings_roots(&self, data: &[PathBuf]) -> BTreeSet<PathBuf> {
+        let names = self
+            .names
+            .iter()
+            .map(std::ffi::OsStr::new)
+            .chain(data.iter().filter_map(|path| path.file_name()));
+        let by_name =
+            names.flat_map(|name| ["/etc", "/etc/default"].map(|root| Path::new(root).join(name)));
+        let named = self.processes.iter().flat_map(|process| &process.named_paths);
+        let named = named.filter(|path| {
+            path.starts_with("/etc") && !path.starts_with("/etc/ssl") && path.is_file()
+        });
+        let named = named.map(|path| below_root(path).unwrap_or_else(|| path.clone()));
+        by_name.chain(named).filter(|path| path.exists()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_directory_of_the_application_is_proposed() {
+        let evidence = Evidence { processes: &[], names: [].into(), uids: [].into() };
+        assert_eq!(
+            evidence.directory_of("/srv/wiki/data/a.db".as_ref()),
+            Some("/srv/wiki/data".into())
+        );
+        for shared in [
+            "/srv/a.db",
+            "/home/ada/a.db",
+            "/root/a.db",
+            "/var/lib/a.db",
+            "/etc/a.db",
+            "/usr/share/wiki/a.db",
+        ] {
+            assert_eq!(evidence.directory_of(shared.as_ref()), None, "{shared}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The packages and the settings of a service, which each machine has for itself. The active machine records its own in the
+//! application's directory, and the others compare theirs with that. All calls block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::error::GuardError;
+use crate::observation::{Observed, list};
+use crate::tool;
+use crate::tree::{join, walk};
+use litefs_py_base::{durable, hex};
+
+/// A restore takes it back together with the data.
+pub const RECORD_FILE: &str = "software.json";
+
+/// A larger file is data, and not settings.
+const SETTINGS_BYTES_MAX: u64 = 1 << 20;
+
+/// What editors and dpkg leave beside a file.
+const LEFTOVER_ENDINGS: [&str; 9] =
+    ["~", ".swp", ".bak", ".orig", ".old", "-old", "-dist", "-new", "-bak"];
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Software {
+    /// The version of each package, without Debian's revision, which changes no format of the data.
+    packages: BTreeMap<String, String>,
+    /// The hash of each file.
+    settings: BTreeMap<PathBuf, String>,
+}
+
+/// The Debian packages that have these files. There are none on other distributions.
+pub fn packages_of(files: &[PathBuf]) -> BTreeSet<String> {
+    // Older packages list their files below /lib and /sbin, which are links.
+    let without_usr =
+        files.iter().filter_map(|file| Some(Path::new("/").join(file.strip_prefix("/usr").ok()?)));
+    let mut search = tool::command("dpkg-query");
+    // It fails if one of them belongs to no package, but still prints the others.
+    let printed = search.args(["--search", "--"]).args(files).args(without_usr).output();
+    let printed = printed.map(|output| output.stdout).unwrap_or_default();
+    let package = |line: &str| Some(line.split_once(": /")?.0.split(':').next()?.to_owned());
+    String::from_utf8_lossy(&printed)
+        .lines()
+        .filter_map(package)
+        .filter(|name| !name.contains(' '))
+        .collect()
+}
+
+fn versions(packages: &BTreeSet<String>) -> BTreeMap<String, String> {
+    if packages.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut query = tool::command("dpkg-query");
+    query.args(["--show", "--showformat=${Package} ${Version}\\n", "--"]).args(packages);
+    let printed = query.output().map(|output| output.stdout).unwrap_or_default();
+    let upstream = |line: &str| {
+        let (package, version) = line.split_once(' ').filter(|(_, version)| !version.is_empty())?;
+        Some((package.to_owned(), version.rsplit_once('-').map_or(version, |it| it.0).to_owned()))
+    };
+    String::from_utf8_lossy(&printed).lines().filter_map(upstream).collect()
+}
+
+fn is_older(version: &str, than: &str) -> bool {
+    let compare = ["--compare-versions", "--", version, "lt", than];
+    version != than && tool::output(tool::command("dpkg").args(compare)).is_ok()
+}
+
+/// The files of settings at and below these paths, except those below `ignored`.
+pub fn settings_files(roots: &BTreeSet<PathBuf>, ignored: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let below = |root: &PathBuf| {
+        let entries = walk(root).unwrap_or_default().into_iter();
+        entries.map(|(within, _)| join(root, &within)).collect::<Vec<_>>()
+    };
+    let is_setting = |path: &PathBuf| {
+        path.metadata().is_ok_and(|found| found.is_file() && found.len() <= SETTINGS_BYTES_MAX)
+            && !LEFTOVER_ENDINGS.iter().any(|ending| path.to_string_lossy().ends_with(ending))
+            && !ignored.iter().any(|it| path.starts_with(it))
+            && path.to_str().is_some()
+    };
+    roots.iter().flat_map(below).filter(is_setting).collect()
+}
+
+impl Software {
+    /// `ignored` has the paths that are replicated, or that the user has left to each machine.
+    pub fn of_machine(observed: &Observed, ignored: &[PathBuf]) -> Self {
+        let hashed = |path: PathBuf| {
+            let hash = hex(&Sha256::digest(fs::read(&path).ok()?));
+            Some((path, hash))
+        };
+        let files = settings_files(&observed.settings_roots, ignored);
+        Self {
+            packages: versions(&observed.packages),
+            settings: files.into_iter().filter_map(hashed).collect(),
+        }
+    }
+
+    pub fn recorded(data: &Path) -> Self {
+        serde_json::from_slice(&fs::read(data.join(RECORD_FILE)).unwrap_or_default())
+            .unwrap_or_default()
+    }
+
+    pub fn record(&self, data: &Path) -> io::Result<()> {
+        if *self == Self::recorded(data) {
+            return Ok(());
+        }
+        durable::write(&data.join(RECORD_FILE), &serde_json::to_vec_pretty(self)?)
+    }
+
+    /// Rule 125: an older version may damage data that a newer one has migrated.
+    pub fn check_versions(&self, last: &Self, data: &Path) -> Result<(), GuardError> {
+        for (package, own) in &self.packages {
+            if let Some(newer) = last.packages.get(package).filter(|newer| is_older(own, newer)) {
+                return Err(GuardError::Obstacle(format!(
+                    "its {package} {own} is older than {newer}, which has run; upgrade it, or remove {} to go back",
+                    data.join(RECORD_FILE).display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if this machine lacks a file that the application has had since it was observed. Otherwise returns a note if
+    /// its settings differ from those that ran last.
+    pub fn check_settings(
+        &self,
+        last: &Self,
+        observed: &Observed,
+    ) -> Result<Option<String>, GuardError> {
+        let is_lacking = |path: &&PathBuf| {
+            observed.settings_files.contains(*path) && !self.settings.contains_key(*path)
+        };
+        if let Some(path) = last.settings.keys().find(is_lacking) {
+            return Err(GuardError::Obstacle(format!(
+                "it lacks the settings in {}; copy that file, or give it to litefs-py app update as --local",
+                path.display()
+            )));
+        }
+        let different =
+            last.settings.iter().filter(|(path, hash)| self.settings.get(*path) != Some(hash));
+        let names = list(different.map(|(path, _)| path.display()));
+        Ok((!names.is_empty())
+            .then(|| format!("these settings differ from those that ran last: {names}")))
+    }
+}

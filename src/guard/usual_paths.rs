@@ -1,0 +1,345 @@
+//! Rule 123: an application's usual paths show its live data while its instance runs here, and fail otherwise.
+//!
+//! The data is bound there on the host, so a service keeps its whole sandbox, and other programs see it too. For an
+//! observed application, the machine's own files are first *set aside*, and a *cover* is mounted beneath the bind.
+//!
+//! A cover is a read-only file system with one entry, whose name says why the data is not here. That entry is a FUSE mount
+//! of another user, which the kernel lets nobody look at, not even root (`fuse_allow_current_process`, `fs/fuse/dir.c`). It
+//! needs no process, and makes tar and rsync fail instead of saving an empty directory. All calls block.
+
+use std::ffi::CString;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
+use serde::{Deserialize, Serialize};
+
+use super::options::resolve;
+use super::places::Place;
+use super::tree::{join, unless_removed};
+use litefs_py_base::durable;
+use litefs_py_base::procfs::{Mount, mounts};
+
+/// systemd keeps the directories of dynamic users here, and only root may enter it (`systemd.exec(5)`).
+pub const PRIVATE_STATE: &str = "/var/lib/private";
+
+/// What a machine had at a path before the application was added gets this suffix.
+pub const ASIDE_SUFFIX: &str = ".before-litefs-py";
+
+/// The data of a Docker volume is shown here, and the volume's own directory is a link to that. Docker refuses to remove
+/// such a volume, whereas it would delete all files behind a bind (`Remove` in moby's `volume/local/local.go`).
+const VOLUMES: &str = "/var/lib/litefs-py-volumes";
+
+/// This read-only bind beside the link is for backups of Docker's whole directory.
+const BESIDE_VOLUME: &str = "replicated";
+
+const STATE_FILE: &str = "usual-paths.json";
+const COVER_SOURCE: &str = "litefs-py-elsewhere";
+const COVER_ENTRY: &str = "this-machine-does-not-run-the-application";
+const NOBODY: u32 = 65_534;
+
+/// A path of this machine that belongs to an application.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Taken {
+    /// The place, relative to the application's directory.
+    directory: PathBuf,
+    /// The path as the application names it, and without its symbolic links.
+    original: PathBuf,
+    path: PathBuf,
+    is_file: bool,
+    /// The name of the Docker volume whose directory it is.
+    volume: Option<String>,
+    /// Where its own files go. There is no such path if it had none, or if it is a mount point.
+    aside: Option<PathBuf>,
+    is_complete: bool,
+}
+
+/// The usual paths of one application on this machine. A file in its installation lists them.
+pub struct UsualPaths {
+    installation: PathBuf,
+    taken: Vec<Taken>,
+}
+
+fn topmost(point: &Path) -> Option<Mount> {
+    mounts().ok()?.into_iter().rfind(|one| one.point == point)
+}
+
+fn is_cover(mount: &Mount) -> bool {
+    mount.source == COVER_SOURCE
+}
+
+fn is_bind(mount: &Mount) -> bool {
+    mount.kind.starts_with("fuse") && mount.source.contains("litefs") && !is_cover(mount)
+}
+
+/// It never waits for the mount, which may be gone or stuck.
+fn unmount_all(point: &Path, is_ours: impl Fn(&Mount) -> bool) {
+    while topmost(point).is_some_and(|it| is_ours(&it))
+        && unmount(point, UnmountFlags::DETACH).is_ok()
+    {}
+}
+
+fn mount_inaccessible(point: &Path, kind: u32) -> io::Result<()> {
+    let device = File::options().read(true).write(true).open("/dev/fuse")?;
+    let options =
+        format!("fd={},rootmode={kind:o},user_id={NOBODY},group_id={NOBODY}", device.as_raw_fd());
+    Ok(mount(COVER_SOURCE, point, "fuse", MountFlags::RDONLY, CString::new(options)?.as_c_str())?)
+}
+
+fn mount_cover(point: &Path, is_file: bool) -> io::Result<()> {
+    if topmost(point).is_some_and(|it| is_cover(&it) || is_bind(&it)) {
+        return Ok(());
+    }
+    create_mount_point(point, is_file)?;
+    if is_file {
+        return mount_inaccessible(point, libc::S_IFREG);
+    }
+    mount(COVER_SOURCE, point, "ramfs", MountFlags::empty(), c"mode=755")?;
+    fs::create_dir(point.join(COVER_ENTRY))?;
+    mount_inaccessible(&point.join(COVER_ENTRY), libc::S_IFDIR)?;
+    Ok(mount_remount(point, MountFlags::RDONLY, "")?)
+}
+
+fn create_mount_point(point: &Path, is_file: bool) -> io::Result<()> {
+    // What is above the data may be all that keeps other users from it.
+    let is_private = [PRIVATE_STATE, VOLUMES, "/root"].iter().any(|it| point.starts_with(it));
+    let mut directories = DirBuilder::new();
+    directories.recursive(true).mode(if is_private { 0o700 } else { 0o755 });
+    if !is_file {
+        return directories.create(point);
+    }
+    point.parent().iter().try_for_each(|parent| directories.create(parent))?;
+    File::options().append(true).create(true).open(point).map(drop)
+}
+
+fn bind_at(source: &Path, point: &Path, is_file: bool) -> io::Result<()> {
+    if topmost(point).is_none() {
+        create_mount_point(point, is_file)?;
+    }
+    mount_bind(source, point).map_err(|error| {
+        io::Error::other(format!("cannot mount it at {}: {error}", point.display()))
+    })
+}
+
+/// Shows a place at its usual path, and hides what the machine has there. This is all that happens to the paths of an
+/// application that was not observed.
+pub fn bind(place: &Place, data: &Path) -> io::Result<()> {
+    let Some(point) = place.original.as_deref().and_then(resolve) else { return Ok(()) };
+    bind_at(&join(data, &place.directory), &point, place.is_file)
+}
+
+pub fn unbind(place: &Place) {
+    if let Some(point) = place.original.as_deref().and_then(resolve) {
+        unmount_all(&point, is_bind);
+    }
+}
+
+fn has_content(path: &Path) -> bool {
+    match fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(_) => path.metadata().is_ok_and(|found| found.len() > 0),
+    }
+}
+
+/// A name beside `path` that nothing has yet.
+pub fn free_name_beside(path: &Path) -> PathBuf {
+    let mut first = path.as_os_str().to_owned();
+    first.push(ASIDE_SUFFIX);
+    let first = PathBuf::from(first);
+    let later = (2..u32::MAX).map(|number| first.with_added_extension(number.to_string()));
+    let mut names = std::iter::once(first.clone()).chain(later);
+    names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
+}
+
+/// Where the files at a usual path would be set aside. Returns `None` if they stay beneath the cover, or if there are none.
+fn aside_of(path: &Path) -> Option<PathBuf> {
+    let path = resolve(path)?;
+    (has_content(&path) && topmost(&path).is_none()).then(|| free_name_beside(&path))
+}
+
+impl Taken {
+    fn is(&self, place: &Place) -> bool {
+        self.directory == place.directory && place.original.as_ref() == Some(&self.original)
+    }
+
+    /// Where the data is shown, each with whether that is read-only.
+    fn points(&self) -> Vec<(PathBuf, bool)> {
+        match &self.volume {
+            Some(name) => vec![
+                (Path::new(VOLUMES).join(name), false),
+                (self.path.with_file_name(BESIDE_VOLUME), true),
+            ],
+            None => vec![(self.path.clone(), false)],
+        }
+    }
+
+    /// It can be repeated after an interruption.
+    fn set_aside(&mut self) -> io::Result<()> {
+        if let Some(aside) = self.aside.as_ref().filter(|aside| !aside.exists()) {
+            match fs::rename(&self.path, aside) {
+                // An overlay cannot rename a directory of its lower layer (`Documentation/filesystems/overlayfs.rst`).
+                Err(error)
+                    if error.kind() == io::ErrorKind::CrossesDevices && self.volume.is_none() =>
+                {
+                    self.aside = None
+                }
+                renamed => renamed.and_then(|()| durable::sync_parent(aside))?,
+            }
+        }
+        if let (None, Some(original)) =
+            (&self.volume, self.aside.as_ref().and_then(|it| it.metadata().ok()))
+        {
+            // A package's scripts look at it while the cover is lifted.
+            create_mount_point(&self.path, self.is_file)?;
+            chown(&self.path, Some(original.uid()), Some(original.gid()))?;
+            fs::set_permissions(&self.path, original.permissions())?;
+        }
+        Ok(())
+    }
+
+    fn cover(&self) -> io::Result<()> {
+        for (point, _) in self.points() {
+            mount_cover(&point, self.is_file)?;
+        }
+        if let Some(name) = self.volume.as_ref().filter(|_| !self.path.is_symlink()) {
+            unless_removed(fs::remove_dir(&self.path))?;
+            symlink(Path::new(VOLUMES).join(name), &self.path)?;
+        }
+        Ok(())
+    }
+
+    fn uncover(&self) -> io::Result<()> {
+        for (point, _) in self.points() {
+            unmount_all(&point, |it| is_bind(it) || is_cover(it));
+            if self.volume.is_some() {
+                unless_removed(fs::remove_dir(point))?;
+            }
+        }
+        if self.volume.is_some() && self.path.is_symlink() {
+            fs::remove_file(&self.path)?;
+            fs::create_dir(&self.path)?;
+        }
+        Ok(())
+    }
+
+    fn put_back(&self) -> io::Result<()> {
+        let Some(aside) = self.aside.as_ref().filter(|aside| aside.exists()) else { return Ok(()) };
+        if has_content(&self.path) {
+            fs::rename(&self.path, free_name_beside(&self.path))?;
+        }
+        durable::take(aside, &self.path)
+    }
+}
+
+impl UsualPaths {
+    pub fn of(installation: &Path) -> io::Result<Self> {
+        let bytes = unless_removed(fs::read(installation.join(STATE_FILE)))?;
+        let taken = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose()?;
+        Ok(Self { installation: installation.to_owned(), taken: taken.unwrap_or_default() })
+    }
+
+    fn store(&self) -> io::Result<()> {
+        durable::write_with_mode(
+            &self.installation,
+            STATE_FILE,
+            0o600,
+            &serde_json::to_vec(&self.taken)?,
+        )
+    }
+
+    /// Where this machine's own files of a place are now, unless they are beneath the cover.
+    pub fn aside(&self, place: &Place) -> Option<&PathBuf> {
+        self.taken.iter().find(|one| one.directory == place.directory)?.aside.as_ref()
+    }
+
+    /// Makes these places, and no others, belong to the application. Nothing may be running on their files.
+    pub fn take(&mut self, places: &[Place]) -> io::Result<()> {
+        self.release_where(|one| !places.iter().any(|place| one.is(place)), true)?;
+        for place in places {
+            let Some(original) = &place.original else { continue };
+            if !self.taken.iter().any(|one| one.is(place)) {
+                self.taken.push(Taken {
+                    directory: place.directory.clone(),
+                    original: original.clone(),
+                    path: resolve(original).unwrap_or_else(|| original.clone()),
+                    is_file: place.is_file,
+                    volume: place.volume.clone(),
+                    aside: aside_of(original),
+                    is_complete: false,
+                });
+                self.store()?;
+            }
+        }
+        while let Some(begun) = self.taken.iter_mut().find(|one| !one.is_complete) {
+            begun.set_aside()?;
+            begun.is_complete = true;
+            self.store()?;
+        }
+        self.cover()
+    }
+
+    /// Gives all paths back to the machine, with its own files if `puts_back`.
+    pub fn release(&mut self, puts_back: bool) -> io::Result<()> {
+        self.release_where(|_| true, puts_back)
+    }
+
+    fn release_where(
+        &mut self,
+        is_released: impl Fn(&Taken) -> bool,
+        puts_back: bool,
+    ) -> io::Result<()> {
+        while let Some(at) = self.taken.iter().position(&is_released) {
+            let released = self.taken.remove(at);
+            released.uncover()?;
+            if puts_back {
+                released.put_back()?;
+            }
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    pub fn cover(&self) -> io::Result<()> {
+        let failed = |one: &Taken, error| {
+            io::Error::other(format!("cannot cover {}: {error}", one.path.display()))
+        };
+        let mut complete = self.taken.iter().filter(|one| one.is_complete);
+        complete.try_for_each(|one| one.cover().map_err(|error| failed(one, error)))
+    }
+
+    /// Shows the empty paths beneath the covers, until the next [`Self::cover`].
+    pub fn lift_covers(&self) {
+        for one in &self.taken {
+            unmount_all(&one.path, is_cover);
+        }
+    }
+
+    pub fn bind(&self, data: &Path) -> io::Result<()> {
+        for one in &self.taken {
+            for (point, is_read_only) in one.points() {
+                bind_at(&join(data, &one.directory), &point, one.is_file)?;
+                if is_read_only {
+                    mount_remount(
+                        &point,
+                        MountFlags::BIND
+                            | MountFlags::RDONLY
+                            | MountFlags::NOSUID
+                            | MountFlags::NODEV,
+                        "",
+                    )?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn unbind(&self) -> io::Result<()> {
+        for (point, _) in self.taken.iter().flat_map(Taken::points) {
+            unmount_all(&point, is_bind);
+        }
+        self.cover()
+    }
+}
