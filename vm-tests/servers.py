@@ -74,7 +74,7 @@ def live(*servers):
             t.assertIn("has to listen on", told)
             t.assertIn(f"{name} is running on n1, with standbys on n2, n3", told)
             t.assertIn(f"litefs-py app test {name}", told)
-            t.assertEqual(application(n2, name)["proven_on"], ["n1"])
+            t.assertEqual(application(n1, name)["proven_on"], ["n1"])
             server.knows(n1, "plain")
             server.learns(n1, "added")
             for directory in server.directories:
@@ -84,7 +84,7 @@ def live(*servers):
 
         with subtest(f"{name} works on each machine, whatever the number of its user"):
             said(n2, f"litefs-py app test {name}", timeout=240)
-            retry(lambda _, name=name: len(application(n2, name)["proven_on"]) == 3, 10)
+            retry(lambda _, name=name: len(application(n2, name).get("proven_on", [])) == 3, 10)
             n1.succeed(f"litefs-py app move {name} --to n3", timeout=70)
             server.learns(n3, "moved")
             for directory in server.directories:

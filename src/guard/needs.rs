@@ -135,7 +135,9 @@ impl Need {
     fn obstacle(&self) -> GuardError {
         GuardError::Obstacle(match self {
             Self::Path(_) => format!("it lacks {self}; create or mount it"),
-            Self::Content(path) => format!("its {} is empty; mount or fill it", path.display()),
+            Self::Content(path) => {
+                format!("it lacks {}, or that is empty; mount or fill it", path.display())
+            }
             Self::FreePort(port) => format!("another program has its port {port}"),
             Self::FreeName { container, .. } => {
                 format!("another container there has the name {container}")
@@ -145,14 +147,14 @@ impl Need {
     }
 }
 
-/// Adds what was observed. That knows how to create a network, whereas the files only name it.
+/// Adds what was observed. That knows more about a network or a directory than the files, which only name it.
 pub fn merge(needs: &mut Vec<Need>, observed: &[Need]) {
-    let is_created = |name: &String| {
-        observed.iter().any(|it| matches!(it, Need::Network { name: its, .. } if its == name))
+    let is_replaced = |need: &Need, by: &Need| match (need, by) {
+        (Need::Network { name, .. }, Need::Network { name: its, .. }) => name == its,
+        (Need::Path(path), Need::Content(its)) => path == its,
+        _ => need == by,
     };
-    needs.retain(|need| {
-        !observed.contains(need) && !matches!(need, Need::Network { name, .. } if is_created(name))
-    });
+    needs.retain(|need| !observed.iter().any(|by| is_replaced(need, by)));
     needs.extend(observed.iter().cloned());
 }
 

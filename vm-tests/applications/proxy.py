@@ -159,7 +159,7 @@ with subtest("backups get the live data, or fail"):
 with subtest("the test of one moves all"):
     said(n3, "litefs-py app test proxy", timeout=240)
     t.assertEqual(together(), n1)
-    retry(lambda _: all(len(application(n3, name)["proven_on"]) == 3 for name in NAMES), 10)
+    retry(lambda _: all(len(application(n3, name).get("proven_on", [])) == 3 for name in NAMES), 10)
 
 with subtest("an update builds, on a machine that never had the project"):
     n2.succeed("sed -i s/first/second/ /srv/shop/source/server.py")

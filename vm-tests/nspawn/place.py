@@ -12,7 +12,7 @@ INSIDE = "LITEFS_PY_VM_TESTS_INSIDE"
 # Tries what `prepare` and the machines need, in namespaces that leave nothing behind.
 PROBE = f"""set -e
 [ -e {CGROUPS}/cgroup.controllers ] || {{ umount -R {CGROUPS}; mount -t cgroup2 none {CGROUPS}; }}
-mkdir {CGROUPS}/litefs-py-probe-$$; rmdir {CGROUPS}/litefs-py-probe-$$
+rmdir $(mktemp -d -p {CGROUPS} litefs-py-probe-XXXXXXXX)
 mount -t tmpfs none /mnt
 ip link add probe type bridge
 """

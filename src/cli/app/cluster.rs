@@ -227,8 +227,8 @@ impl<'a> Cluster<'a> {
         let mut failed_at = None;
         let is_on_trial = |status: &Status, one: &ApplicationStatus| {
             one.version == Some(approval.revision.to_string())
-                && one.guards.iter().all(|node| node == origin)
-                && one.machines.get(origin).is_some_and(|findings| !findings.is_proven)
+                && one.guards == [origin.clone()]
+                && !one.proven_on.contains(origin)
                 && status.members.iter().any(|member| member.name == *origin && member.reachable)
         };
         self.wait("the first start", PROOF_HEAD_START, |status, one| {

@@ -124,7 +124,9 @@ impl Project {
             match &moved.origin {
                 Origin::Directory(source) => {
                     if let Ok(within) = source.strip_prefix(copy) {
-                        place.original = Some(crate::tree::join(usual, within));
+                        let original = crate::tree::join(usual, within);
+                        place.is_file |= settings.choices.files.contains(&original);
+                        place.original = Some(original);
                     }
                 }
                 Origin::Volume(_) if place.original.is_some() => {}
