@@ -347,8 +347,12 @@ impl Payload {
         settings.listen.first().or(direct).map(std::net::SocketAddr::port).or(published)
     }
 
-    pub fn stop_timeout(&self, settings: &Settings) -> Duration {
-        settings.stop_timeout.max(self.project().map_or(Duration::ZERO, |it| it.stop_timeout))
+    /// A service that is stopped during its start may hang, so it gets its unit's time only if it `was_ready`.
+    pub fn stop_timeout(&self, settings: &Settings, was_ready: bool) -> Duration {
+        let of_units =
+            self.observed.as_ref().filter(|_| was_ready).map_or(0, |it| it.deactivation_seconds);
+        let own = self.project().map_or(Duration::from_secs(of_units), |it| it.stop_timeout);
+        settings.stop_timeout.max(own)
     }
 
     /// What systemd, Docker and the kernel say about the instance.

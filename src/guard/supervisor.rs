@@ -185,14 +185,14 @@ impl Supervisor<'_> {
             Ok(Outcome::Exited) => return Ok((instance.outcome().await, ready_for)),
             Ok(Outcome::Replaced(why)) => {
                 self.heartbeat.refusal.send_replace(Some(why.clone()));
-                self.stop(&instance).await;
+                self.stop(&instance, ready_for.is_some()).await;
                 return Ok((why, ready_for));
             }
             Ok(Outcome::Unhealthy(why)) => End::Failed(why),
             Err(end) => end,
         };
         if !matches!(end, End::Lost) {
-            self.stop(&instance).await;
+            self.stop(&instance, ready_for.is_some()).await;
         }
         Err(end)
     }
@@ -244,7 +244,7 @@ impl Supervisor<'_> {
     }
 
     /// Lets the instance stop by itself, for as long as the grant and the stop timeout allow.
-    async fn stop(&self, instance: &Instance) {
+    async fn stop(&self, instance: &Instance, was_ready: bool) {
         tracing::info!(epoch = self.epoch, "stopping the application");
         // The address goes first. A client then repeats its SYN until the next machine has it, instead of being reset.
         if self.address.is_some() {
@@ -255,7 +255,7 @@ impl Supervisor<'_> {
         self.set_ready(false);
         sleep(DRAIN_TIME).await;
         instance.terminate();
-        let deadline = Instant::now() + self.payload.stop_timeout(&self.settings);
+        let deadline = Instant::now() + self.payload.stop_timeout(&self.settings, was_ready);
         while Instant::now() < deadline && !self.is_lost() {
             instance.run_until(self.deadline());
             if timeout(CHECK_INTERVAL, instance.exited()).await.is_ok() {

@@ -71,8 +71,9 @@ with subtest("bad input gets one line, and changes nothing"):
     )
     t.assertIn("UNSET is not set", n1.fail("litefs-py app add bad --compose /root/bad 2>&1"))
     n1.succeed("cd /root/bad; docker compose --project-name other up --detach 2>&1")
-    refused(n1, "litefs-py app add bad --compose /root/bad --yes", "COMPOSE_PROJECT_NAME=other")
-    n1.succeed("docker rm --force other-web-1")
+    n1.succeed("cd /root/bad; docker compose --project-name third up --detach 2>&1")
+    refused(n1, "litefs-py app add bad --compose /root/bad --yes", "the projects other, third")
+    n1.succeed("docker rm --force other-web-1 third-web-1")
     volumes = "volumes: ['/usr:/usr:ro', '${DATA:-./data}:/data']"
     put(n1, "/root/bad/compose.yaml", service % f"command: sleep 1000, {volumes}")
     n1.succeed("cd /root/bad; DATA=./other docker compose up --detach 2>&1")
@@ -81,17 +82,17 @@ with subtest("bad input gets one line, and changes nothing"):
     t.assertEqual(n1.succeed("ls -A /litefs | grep -v -e app.db -e .lag -e .primary || true"), "")
     n1.fail("systemctl is-enabled litefs-py-apps")
 
-with subtest("a copy that fails starts the original again"):
+with subtest("what cannot be copied is refused before the stop"):
     n1.succeed(f"mknod '{HOME}/data/device' c 1 3")
-    t.assertIn("runs again", n1.fail(f"({IN_HOME} {ADD} --local /srv/media) 2>&1"))
+    refused(n1, f"env --chdir '{HOME}' {ADD} --local /srv/media", "cannot store the device")
     t.assertEqual(count(n2, "n1:8080")[0], 2)
     n1.succeed(f"rm '{HOME}/data/device'")
 
 with subtest("an interrupted copy is repeated"):
-    n1.succeed(f"{IN_HOME} mkdir data/many; cd data/many; seq 300 | split -l 1")
+    n1.succeed(f"{IN_HOME} mkdir data/many; cd data/many; seq 3000 | split -a 3 -l 1")
     n1.execute(
         f"{IN_HOME} rm -r /litefs/shop/partial-copy; setsid {ADD} --local /srv/media 2>&1 & "
-        "until ls /litefs/shop/partial-copy/many/x* >/dev/null 2>&1; do sleep 0.01; done; kill -- -$!"
+        "until ls /litefs/shop/partial-copy/*/many/x* >/dev/null 2>&1; do sleep 0.01; done; kill -- -$!"
     )
     t.assertEqual(application(n1, "shop"), {})
     refused(n1, "litefs-py run shop --replicate /srv/media -- sleep 60", "unfinished copy")
@@ -99,10 +100,10 @@ with subtest("an interrupted copy is repeated"):
     serve(n2)
     told = said(n1, f"{IN_HOME} script -qec '{ADD} --local /srv/media' /dev/null")
     t.assertRegex(told, r"\[#+\.*\] .* of ")
-    t.assertIn("each machine pulls", told)
+    t.assertIn("each machine fetches", told)
     t.assertIn("n3 is no standby; to make it one", told)
     t.assertEqual(count(n3)[:2], (3, "n1"))
-    t.assertEqual(n1.succeed("ls /litefs/shop/project/data/many | wc -l").strip(), "300")
+    t.assertEqual(n1.succeed("ls /litefs/shop/project/data/many | wc -l").strip(), "3000")
     n3.succeed("test ! -e /var/lib/litefs-py-apps")
 
 with subtest("a machine that lacks a local directory is no standby"):
@@ -125,8 +126,7 @@ with subtest("it is tested on each standby, and its log follows it"):
 with subtest("an update reaches a machine that was off, and is undone by what it prints"):
     publish(2)
     n2.shutdown()
-    refused(n3, "litefs-py app update shop --yes", "files are on n1")
-    told = said(n1, "litefs-py app update shop --pull --yes", timeout=240)
+    told = said(n3, "litefs-py app update shop --pull --yes", timeout=240)
     undo = next(line for line in told.splitlines() if "restore" in line)
     number, _, _, version = count(n3)
     t.assertEqual((number, version), (4, "2"))

@@ -265,16 +265,14 @@ n2.succeed("systemctl start vaultwarden")
 serve(n2)
 
 with subtest("a writable directory that is not the service's state needs a decision"):
-    add = "litefs-py app add paperless --unit paperless-web --yes"
-    refused(n1, add, "--replicate /var/lib/paperless")
+    put_unit(n1, "media.service", "[Service]\nReadWritePaths=/srv\nExecStart=sleep infinity")
+    refused(n1, "litefs-py app add media --unit media --yes", "--replicate /srv")
 
 with subtest("they are added with their data"):
     # All at once, because each command waits for n3 to become a standby.
     commands = ""
     for name, (units, _) in SHAPES.items():
         options = " ".join(f"--unit {unit}" for unit in units)
-        if name == "paperless":
-            options += " --replicate /var/lib/paperless"
         commands += f"{name} {options} {LEASE} --yes\n"
     put(n1, "/root/commands", commands)
     said(n1, "xargs -a /root/commands -L 1 -P 8 litefs-py app add", timeout=200)
@@ -302,8 +300,8 @@ with subtest("their companions have moved with them"):
     n3.wait_for_file(on_mount("gitea", "/var/lib/gitea/dump/n2"), timeout=30)
     n1.fail("systemctl is-active gitea-dump.timer")
     for _, (directory, *_) in SHAPES.values():
-        n1.fail(f"findmnt {directory}")
-        n2.succeed(f"findmnt {directory}")
+        is_covered(n1, directory)
+        n2.succeed(f"findmnt {directory} | grep -w fuse.litefs-py")
 
 with subtest("a restart with a slow migration succeeds"):
     grants = application(n3, "vaultwarden")["grants"]
@@ -333,9 +331,9 @@ with subtest("a reboot of the standby starts nothing"):
         t.assertEqual(until_running(n3, name, standbys=1), n2)
     t.assertEqual(active(n1), [])
     t.assertEqual(n1.succeed("systemctl --failed --no-legend"), "")
-    for _, directories in SHAPES.values():
-        for directory in directories:
-            until_recorded(n1, directory, "n1")
+    for _, (directory, *_) in SHAPES.values():
+        is_covered(n1, directory)
+    until_recorded(n1, "/var/lib/vaultwarden.before-litefs-py", "n1")
 
 with subtest("a service starts again when its guard is gone and the cluster has forgotten it"):
     unit = "[Service]\nStateDirectory=solo\nExecStart=stand-in /var/lib/solo"

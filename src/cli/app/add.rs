@@ -5,7 +5,7 @@
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, STOP_TIMEOUT};
 use super::settings::{self, Given};
 use super::start::{StartFailure, await_start, not_running, report_standbys};
 use super::{Common, Named, neighbours, plan, remove, trial};
@@ -314,6 +314,7 @@ fn take_back(
     let remove = || {
         // The removal ends its guard, which stops it.
         cluster.approve(Some(approval), None)?;
+        cluster.wait("the stop", STOP_TIMEOUT, |_, one| one.is_none_or(|it| it.node.is_none()))?;
         remove::await_removal(cluster)?;
         resume(adoption, true);
         let data = adoption.settings().data();

@@ -21,6 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Besides the application's own start, the machine has to install the definition.
 pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// A service may take 5 minutes for its stop.
+pub const STOP_TIMEOUT: Duration = Duration::from_mins(6);
+
 /// How long the other machines leave a new application to its own, at least and at most, and after a failure there.
 const HEAD_START: Duration = Duration::from_mins(1);
 const PROOF_HEAD_START: Duration = Duration::from_mins(20);
@@ -150,7 +153,11 @@ impl<'a> Cluster<'a> {
     /// Returns when this node shows all that the application has written.
     pub fn stop(&self) -> Result<(), Failure> {
         let _progress = Progress::start(format!("waiting for {} to stop", self.name));
-        if self.control("stop", WAIT)?.state != ApplicationState::Stopped {
+        let began = Instant::now();
+        while self.control("stop", WAIT)?.state != ApplicationState::Stopped {
+            if began.elapsed() < STOP_TIMEOUT {
+                continue;
+            }
             return Err(Failure::new(
                 Exit::TryAgain,
                 format!("{} has not stopped in time", self.name),

@@ -75,7 +75,7 @@ pub fn choose_written_files(model: &Model, choices: &mut Choices) {
             continue;
         }
         let is_own = source.starts_with(model.directory()) || !is_system_file(&source);
-        if !entry.read_only && is_own && !choices.is_replicated(&source) {
+        if !entry.read_only && is_own && !is_database(&source) && !choices.is_replicated(&source) {
             choices.replicate.push(source.clone());
         }
         choices.files.insert(source);

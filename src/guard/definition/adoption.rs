@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::claims::Claims;
-use super::mirror::Progress;
+use super::mirror::{Progress, copy_all};
 use super::observer::Observation;
 use super::original::Original;
 use super::transfer::{self, Transfer, begun_on, check_complete, check_unwritten};
@@ -32,8 +32,9 @@ use litefs_py_base::report::size;
 /// From this size on, a directory may be a library that the user would rather keep on a share.
 const LIBRARY_BYTES: u64 = 10 << 30;
 
-/// A unit may allow any time for its stop, but systemd ends the guard after 10 minutes.
-const STOP_TIME_MAX: Duration = Duration::from_mins(5);
+/// A unit may allow any time, but a machine on which it hangs has to give up, and systemd ends the guard after 10 minutes.
+const ACTIVATION_TIME_MAX: Duration = Duration::from_mins(15);
+const DEACTIVATION_TIME_MAX: Duration = Duration::from_mins(5);
 
 /// What a small machine takes to install a definition, and what it gets through in a second while the application is down.
 const INSTALLATION_TIME: Duration = Duration::from_secs(5);
@@ -347,12 +348,11 @@ impl Adoption {
     pub fn asides(&self) -> Vec<String> {
         let paths = UsualPaths::of(Installation::new(&self.settings.name).directory()).ok();
         let describe = |(place, content): &(Place, Content)| {
-            let original = place
-                .original
-                .as_ref()
-                .filter(|_| matches!(content, Content::Copy(extent) if extent.bytes > 0))?;
+            let Content::Copy(extent) = content else { return None };
+            let original = place.original.as_ref()?;
             let kept = match paths.as_ref().and_then(|paths| paths.aside(place)) {
                 Some(aside) => aside.display().to_string(),
+                None if extent.bytes == 0 => return None,
                 None if place.has_usual_path() => {
                     format!("beneath the mounts at {}", original.display())
                 }
@@ -379,19 +379,23 @@ impl Adoption {
             options.replicate =
                 self.places.iter().filter_map(|(place, _)| place.original.clone()).collect();
         }
+        let mut observed = self.seen.observed.clone();
         if let Some(units) = self.payload.units() {
             options.unit = units.all().cloned().collect();
-            let own = units.own_timeout("TimeoutStopUSec").map(|time| {
-                time.clamp(
-                    self.settings.stop_timeout,
-                    STOP_TIME_MAX.max(self.settings.stop_timeout),
-                )
-            });
-            options.stop_timeout = options.stop_timeout.or(own);
+            let seconds = |given: Option<Duration>, property, time_max| {
+                units
+                    .own_timeout(property)
+                    .filter(|_| given.is_none())
+                    .map_or(0, |own| own.min(time_max).as_secs())
+            };
+            observed.activation_seconds =
+                seconds(options.start_timeout, "TimeoutStartUSec", ACTIVATION_TIME_MAX);
+            observed.deactivation_seconds =
+                seconds(options.stop_timeout, "TimeoutStopUSec", DEACTIVATION_TIME_MAX);
         }
         // Without this, machines of version 0.3 can run it too.
         let is_needed = !self.is_plain() || !options.with.is_empty() || options.apart;
-        definition.observed = is_needed.then(|| self.seen.observed.clone());
+        definition.observed = is_needed.then_some(observed);
     }
 
     /// What the application of a definition that has been [described](Self::describe) takes on each machine.
@@ -450,6 +454,12 @@ impl Adoption {
         {
             owners::adopt(&data, observed, &[Path::new(transfer::PARTIAL_DIRECTORY)])
                 .map_err(failed("change the owners in", &data))?;
+        }
+        for (place, _) in self.places.iter().filter(|(_, content)| *content == Content::Empty) {
+            // The application may have made it only as it stopped.
+            if let Some(original) = place.original.as_ref().filter(|path| path.exists()) {
+                copy_all(&place.label, original, &data.join(&place.directory), progress)?;
+            }
         }
         transfer.complete(progress)
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use crate::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
@@ -17,9 +16,6 @@ use crate::settings::{Settings, Workload};
 use crate::systemd::software::{packages_of, settings_files};
 use crate::systemd::{Evidence, Units};
 use litefs_py_base::hex;
-
-/// A unit may allow any time, but a machine on which it hangs has to give up.
-const ACTIVATION_TIME_MAX: Duration = Duration::from_mins(15);
 
 /// The package of such a program says nothing about the format of an application's data.
 const INTERPRETERS: [&str; 9] =
@@ -112,8 +108,6 @@ impl Observation {
             path.starts_with(&settings.mount) || data.iter().any(|it| path.starts_with(it))
         };
         let observed = &mut self.observed;
-        let activation = units.own_timeout("TimeoutStartUSec").unwrap_or_default();
-        observed.activation_seconds = activation.min(ACTIVATION_TIME_MAX).as_secs();
         let users = Accounts::users().names_of(evidence.uids.iter().copied());
         observed.users.extend(users.iter().cloned());
         observed

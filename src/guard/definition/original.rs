@@ -100,7 +100,8 @@ impl Original {
                 for starter in starters.iter().filter(|_| was_replaced) {
                     systemctl(&["enable", "--", starter])?;
                 }
-                active.iter().try_for_each(|unit| systemctl(&["start", "--", unit]).map(drop))
+                // A socket has to start before its service, which is listed first.
+                active.iter().rev().try_for_each(|unit| systemctl(&["start", "--", unit]).map(drop))
             }
             Self::Project { started, .. } if started.running().next().is_none() => Ok(()),
             Self::Project { invocation, started, override_file, .. } => {

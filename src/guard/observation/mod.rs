@@ -24,8 +24,9 @@ pub struct Observed {
     pub unhealthy: BTreeSet<String>,
     /// The units that had processes.
     pub lasting: BTreeSet<String>,
-    /// How long systemd lets the units start, if they say so.
+    /// How long systemd lets the units start and stop, if they say so and the user does not.
     pub activation_seconds: u64,
+    pub deactivation_seconds: u64,
     /// The replicated paths that are single files.
     pub files: BTreeSet<PathBuf>,
     /// The users and groups whose files keep their names on each machine.

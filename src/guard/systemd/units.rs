@@ -130,14 +130,21 @@ impl Units {
 
     /// Returns when the units have started, or one has failed to.
     pub fn start(&self) -> io::Result<()> {
-        systemctl(&[&["start", "--"], &self.started()?[..]].concat()).map(drop)
+        // systemd refuses to start a socket whose service is running.
+        let (sockets, others): (Vec<_>, Vec<_>) =
+            self.started()?.into_iter().partition(|name| name.rsplit('.').next() == Some("socket"));
+        for names in [sockets, others].iter().filter(|names| !names.is_empty()) {
+            systemctl(&[&["start", "--"], &names[..]].concat())?;
+        }
+        Ok(())
     }
 
     /// The command that undoes the disabling of [`Self::uninstall`], and starts the units.
     pub fn enabling_command(&self) -> io::Result<String> {
         let mut names: BTreeSet<_> = self.started()?.into_iter().map(str::to_owned).collect();
         names.extend(self.starters()?);
-        let words: Vec<_> = names.iter().map(|name| name.replace('\\', "\\\\")).collect();
+        let mut words: Vec<_> = names.iter().map(|name| name.replace('\\', "\\\\")).collect();
+        words.sort_by_key(|name| name.rsplit('.').next() != Some("socket"));
         Ok(format!("systemctl enable --now {}", words.join(" ")))
     }
 
