@@ -79,7 +79,10 @@ def live(*servers):
             server.learns(n1, "added")
             for directory in server.directories:
                 t.assertIn(f"{directory}: {directory}.before-litefs-py", told)
-                n1.succeed(f"findmnt {directory} | grep -w fuse.litefs-py", f"ls {directory}.before-litefs-py")
+                n1.succeed(
+                    f"findmnt {directory} | grep -w fuse.litefs-py",
+                    f"ls {directory}.before-litefs-py",
+                )
                 is_covered(n2, directory)
 
         with subtest(f"{name} works on each machine, whatever the number of its user"):

@@ -89,6 +89,7 @@ let
         address = optionalText "A floating address, such as `192.168.1.50/24`.";
         health = optionalText "A URL that answers while the service is healthy.";
         prefer = optionalText "The node that should run it whenever it can.";
+        runsWith = texts "Applications that run on the same machine as this one, and start before it.";
         version = optionalText "Its version. A machine with an older one does not take over.";
         extraArguments = texts "More arguments for `litefs-py run`.";
       };
@@ -150,6 +151,7 @@ let
           replicate
           local
           ;
+        "with" = app.runsWith;
         app-version = app.version;
         data = "${cfg.settings.mount.path}/${app.directory}";
         data-at = app.home;

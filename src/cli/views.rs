@@ -166,22 +166,21 @@ pub fn applications(status: &Status) -> String {
             or_dash(Some(one.standbys.join(",")).filter(|names| !names.is_empty())),
             one.options.directory.clone(),
             or_dash(one.options.address.as_ref()),
-            or_dash(Some(one.proven_on.join(",")).filter(|names| !names.is_empty())),
         ]
     };
     let rows: Vec<_> = status.applications.iter().map(row).collect();
     let mut text = String::new();
     if !rows.is_empty() {
-        text = table(
-            ["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS", "HAS RUN ON"],
-            &rows,
-        );
+        text = table(["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS"], &rows);
     }
     for one in &status.applications {
         text.extend(trouble(one).map(|why| format!("{}: {why}\n", one.name)));
         let ties: Vec<_> = one.ties().into_iter().map(String::as_str).collect();
         if !ties.is_empty() {
-            let _ = writeln!(text, "{} moves together with {}", one.name, ties.join(", "));
+            let _ = writeln!(text, "{}: it moves together with {}", one.name, ties.join(", "));
+        }
+        if !one.proven_on.is_empty() {
+            let _ = writeln!(text, "{}: it has run on {}", one.name, one.proven_on.join(", "));
         }
         text.extend(notes(one).map(|note| note + "\n"));
     }

@@ -21,6 +21,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from adding import adding
 from applications import applications
 from backup import backup
 from common import Bench, Skipped
@@ -54,8 +55,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, wear, applications, half_faults, elections, peers,
-        distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
+        switchover, failover, restarts, real, guarded, adding, wear, applications, half_faults, elections,
+        peers, distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

@@ -96,6 +96,11 @@ def test_the_directories_are_derived(evaluate, service, options, home, further):
     assert (guard(told)["data-at"], guard(told).get("replicate", [])) == ([home], further)
 
 
+def test_an_application_is_tied_to_others(evaluate):
+    told = evaluate('apps.web.runsWith = [ "db" "cache" ];', web('StateDirectory = "web";'))
+    assert (told["failed"], guard(told)["with"]) == ([], ["db", "cache"])
+
+
 def test_the_guard_starts_only_the_companions_that_start_by_themselves(evaluate):
     others = """systemd.services = {
       web = { serviceConfig = { User = "web"; StateDirectory = "web"; }; requires = [ "web-setup.service" ]; };

@@ -21,6 +21,8 @@ from functools import partial
 
 # For each crate that has them, the module with the unit tests that need root.
 PRIVILEGED = {
+    # It mounts.
+    "litefs-py-guard": "usual_paths::tests::",
     # They mount, and call the sqlite3 shell.
     "litefs-py-mount": "tests::",
     # They make a btrfs on a loop device.

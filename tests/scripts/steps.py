@@ -239,7 +239,7 @@ def package_steps() -> list[Step]:
     pack = [[sys.executable, f"images/packaging/{kind}.py"] for kind in ("deb", "oci")]
     users = [
         machines_step("machines", "--fast"),
-        machines_step("compose", "compose_failover", "seed"),
+        machines_step("added", "compose_failover", "seed", "postgresql", "proxy"),
         pytest_step("packages", "tests/packaging"),
     ]
     return [

@@ -174,6 +174,8 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
             "LITEFS_PY_EARLIER_PACKAGE",
         ),
         "added-compose": machines(20, *compose, before=([SETUP, "applications"],)),
+        "added-cases": machines(10, "compose_cases", "proxy"),
+        "added-servers": machines(20, "debian_servers", "postgresql"),
         "added-commands": machines(10, "app_commands", "node_in_compose"),
         "added-services": machines(10, "service_shapes"),
         "qemu": machines(25, "appliance", before=(image,)),

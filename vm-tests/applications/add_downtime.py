@@ -30,12 +30,17 @@ while True:
 
 def downtime_of(work):
     """The longest time between two answers."""
-    n2.succeed("systemd-run --unit=client -p StandardOutput=truncate:/root/times python3 /root/client.py 2>&1")
+    n2.succeed(
+        "systemd-run --unit=client -p StandardOutput=truncate:/root/times python3 /root/client.py 2>&1"
+    )
     n2.wait_until_succeeds("test -s /root/times", timeout=60)
     work()
     answers = int(n2.succeed("wc -l < /root/times"))
     n2.wait_until_succeeds(f"test $(wc -l < /root/times) -gt {answers + 1}", timeout=60)
-    times = [float(it) for it in n2.succeed("systemctl stop client; cat /root/times; rm /root/times").split()]
+    times = [
+        float(it)
+        for it in n2.succeed("systemctl stop client; cat /root/times; rm /root/times").split()
+    ]
     return max(later - earlier for earlier, later in zip(times, times[1:], strict=False))
 
 

@@ -91,7 +91,7 @@ with subtest("what cannot be copied is refused before the stop"):
 with subtest("an interrupted copy is repeated"):
     n1.succeed(f"{IN_HOME} mkdir data/many; cd data/many; seq 3000 | split -a 3 -l 1")
     n1.execute(
-        f"{IN_HOME} rm -r /litefs/shop/partial-copy; setsid {ADD} --local /srv/media 2>&1 & "
+        f"{IN_HOME} setsid {ADD} --local /srv/media 2>&1 & "
         "until ls /litefs/shop/partial-copy/*/many/x* >/dev/null 2>&1; do sleep 0.01; done; kill -- -$!"
     )
     t.assertEqual(application(n1, "shop"), {})

@@ -29,7 +29,10 @@ live(
     ),
     Server(
         "radicale", "radicale", "radicale", ["/var/lib/radicale"],
-        configure=r"printf '[auth]\ntype = none\n[rights]\ntype = authenticated\n' > /etc/radicale/config",
+        configure=(
+            r"printf '[auth]\ntype = none\n[rights]\ntype = authenticated\n' > /etc/radicale/config; "
+            "chown -R radicale: /var/lib/radicale"
+        ),
         put=f"{DAV}/{{}}/ -X MKCALENDAR",
         get=f"{DAV}/{{}}/ | grep VCALENDAR",
     ),

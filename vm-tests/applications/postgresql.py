@@ -19,7 +19,9 @@ with subtest("an attempt that fails leaves the server as it was, and the other m
 with subtest("the real server is fenced and watched"):
     n3.succeed("mv /etc/postgresql/17/main/pg_hba.conf /root")
     told = said(n1, f"{add} --health-interval 1s")
-    t.assertIn("n3 is no standby: it lacks the settings in /etc/postgresql/17/main/pg_hba.conf", told)
+    t.assertIn(
+        "n3 is no standby: it lacks the settings in /etc/postgresql/17/main/pg_hba.conf", told
+    )
     n2.execute("systemctl start postgresql@17-main")
     n2.fail("pgrep -x postgres")
     epoch = application(n1, "pg")["epoch"]

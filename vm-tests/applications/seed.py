@@ -27,6 +27,9 @@ services:
     ports: ["8080:8080"]
     volumes: ["/usr:/usr:ro"]
 """
+START_REGISTRY = (
+    "systemd-run --collect --unit=registry docker-registry serve /etc/docker/registry/config.yml"
+)
 nodes = (n1, n2, n3)
 
 
@@ -63,7 +66,7 @@ for node in machines:
     node.succeed("systemctl reload docker")
 n4.succeed(
     "sed -i '/^auth:/,/path:/d' /etc/docker/registry/config.yml",
-    "systemd-run --unit=registry docker-registry serve /etc/docker/registry/config.yml",
+    START_REGISTRY,
     "mkdir /share/backup",
 )
 make_s6_image(n4, f"{REGISTRY}/counter:1", "python3 /usr/local/share/counter.py /data")
@@ -87,8 +90,13 @@ with subtest("nothing is founded until all machines are there"):
     for node in nodes:
         node.fail("test -e /etc/litefs-py/config.yml")
 
-with subtest("the cluster forms, with its settings, its backup and its application"):
+with subtest("the cluster forms, and reports an application that cannot be added yet"):
+    n4.succeed("systemctl stop registry")
     give(n2)
+    n3.wait_until_succeeds(f"litefs-py status | grep 'shop: .* not added it: .*{REGISTRY}'", 120)
+
+with subtest("it gets its settings, its backup and its application"):
+    n4.succeed(START_REGISTRY)
     t.assertEqual(count(n4)[::3], (1, "seeded"))
     holder = until_running(n3, "shop", standbys=2)
     for node in nodes:

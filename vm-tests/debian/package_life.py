@@ -60,6 +60,21 @@ with subtest("set up"):
     begin(n1)
     sql(n1, "create table t(a); insert into t values (1)")
 
+with subtest("the daemon restores a directory with the set-group-ID bit, as for the page's button"):
+    n1.succeed(
+        "mkdir -m 2775 /litefs/team /share/backup; chgrp nogroup /litefs/team; touch /litefs/team/photo",
+        "litefs-py config set backup.targets file:///share/backup",
+        "litefs-py backup now",
+        timeout=60,
+    )
+    moment = n1.succeed("date --utc +%FT%T.%3NZ").strip()
+    request = f'{{"database": "team", "at": "{moment}"}}'
+    n1.succeed("rm -r /litefs/team")
+    api = "--unix-socket /run/litefs-py/api.sock 'http://localhost/restore?timeout=60s'"
+    n1.succeed(f"curl --silent --fail-with-body {api} --data '{request}'", timeout=70)
+    t.assertEqual(n1.succeed("stat -c %a /litefs/team; ls /litefs/team").split(), ["2775", "photo"])
+    n1.succeed("litefs-py config set backup.targets null")
+
 with subtest("an application starts with the node, each time"):
     n1.wait_until_succeeds("systemctl is-active myapp", timeout=30)
     n1.succeed("systemctl stop litefs-py", timeout=60)

@@ -53,7 +53,9 @@ class Container:
         options, environment = [f"--bind={share}:/share"], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         if self.has_docker:
             # Docker's overlays cannot be on the machine's overlay, and its engine changes the network's settings.
-            options += [f"--bind={self.folder / it}:/var/lib/{it}" for it in ("docker", "containerd")]
+            options += [
+                f"--bind={self.folder / it}:/var/lib/{it}" for it in ("docker", "containerd")
+            ]
             options.append("--system-call-filter=@keyring bpf")
             environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
         self.process = subprocess.Popen(

@@ -108,7 +108,9 @@ def settle(folder):
     presets = folder / "etc/systemd/system-preset"
     presets.mkdir(exist_ok=True)
     # A first boot enables every unit that no preset disables (systemd.preset(5)).
-    (presets / "10-scenarios.preset").write_text("".join(f"disable {it}.service\n" for it in DISABLED))
+    (presets / "10-scenarios.preset").write_text(
+        "".join(f"disable {it}.service\n" for it in DISABLED)
+    )
     for name in DISABLED:
         (units / "multi-user.target.wants" / f"{name}.service").unlink(missing_ok=True)
     default = units / "default.target"
