@@ -47,22 +47,27 @@ def renumber(node, users):
             )
 
 
-def upgrade(node, package):
-    """Installs the same files as a later version, with the package's real scripts."""
-    later = f"/share/{package}.deb"
+def pack_later_version(node, package):
+    """It has the same files, and the package's real scripts."""
     node.succeed(
-        f"test -e {later} || {{ cd $(mktemp -d); dpkg-repack --generate --tag=none {package} 2>&1; "
+        f"cd $(mktemp -d); dpkg-repack --generate --tag=none {package} 2>&1; "
         "sed -i -E 's/^(Version: .*)-([^-]*)$/\\1.1-\\2/' */DEBIAN/control; "
-        f"dpkg-deb -Znone --build * {later} 2>&1; }}"
+        f"dpkg-deb -Znone --build * /share/{package}.deb 2>&1"
     )
-    said(node, f"DEBIAN_FRONTEND=noninteractive dpkg --force-depends --install {later}")
+
+
+def upgrade(node, package):
+    said(
+        node, f"DEBIAN_FRONTEND=noninteractive dpkg --force-depends --install /share/{package}.deb"
+    )
 
 
 def live(*servers):
     set_up(n1, n2, n3)
     renumber(n3, [server.user for server in servers])
-    for node in machines:
-        for server in servers:
+    for server in servers:
+        pack_later_version(n2, server.package)
+        for node in machines:
             node.succeed(server.configure, f"systemctl enable --now {server.unit} 2>&1")
     serve(n2, n3)
 

@@ -16,7 +16,7 @@ use crate::seed::Seed;
 use litefs_py_base::durable;
 use litefs_py_guard::compose::Model;
 use litefs_py_guard::definition::Claims;
-use litefs_py_guard::{Arity, OptionTexts, Options};
+use litefs_py_guard::{Arity, GuardError, OptionTexts, Options};
 
 /// `command`, and the options of `litefs-py app add`.
 static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
@@ -25,10 +25,40 @@ static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     names.map(|name| &*name.replace('-', "_").leak()).chain(["command"]).collect()
 });
 
+/// A seed stores the options as the user has typed them.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(try_from = "OptionTexts", into = "OptionTexts")]
+pub struct StoredOptions {
+    texts: OptionTexts,
+    parsed: Options,
+}
+
+impl TryFrom<OptionTexts> for StoredOptions {
+    type Error = GuardError;
+
+    fn try_from(texts: OptionTexts) -> Result<Self, GuardError> {
+        Ok(Self { parsed: Options::of_texts(&texts)?, texts })
+    }
+}
+
+impl From<StoredOptions> for OptionTexts {
+    fn from(options: StoredOptions) -> Self {
+        options.texts
+    }
+}
+
+impl std::ops::Deref for StoredOptions {
+    type Target = Options;
+
+    fn deref(&self) -> &Options {
+        &self.parsed
+    }
+}
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Application {
     /// The paths of a project are relative to its directory.
-    pub options: Options,
+    pub options: StoredOptions,
     pub command: Vec<String>,
     project: Project,
     /// What it takes on each machine. This and the next are known only while a description is read.
@@ -56,19 +86,21 @@ impl Application {
         let given = given.collect::<Result<Vec<_>, _>>()?;
         let Some(root) = given.first().and_then(|first| first.parent()) else { return Ok(()) };
         let checked = compose::check(
-            &Options { compose: given.clone(), ..self.options.clone() }.within(root),
+            &Options { compose: given.clone(), ..self.options.parsed.clone() }.within(root),
             mount,
         )?;
         self.claims.add_project(&checked.config);
         self.lacking.extend(checked.lacking);
         self.project = Project::read(root, excluded, room_bytes)?;
         let within = |file: &PathBuf| match file.strip_prefix(root) {
-            Ok(within) if self.project.contains(within) => Ok(Path::new(".").join(within)),
+            Ok(within) if self.project.contains(within) => Ok(format!("./{}", within.display())),
             _ => {
                 Err(SeedError::Input(format!("{} has to be in {}", file.display(), root.display())))
             }
         };
-        self.options.compose = given.iter().map(within).collect::<Result<_, _>>()?;
+        let files: Vec<_> = given.iter().map(within).collect::<Result<_, _>>()?;
+        self.options.parsed.compose = files.iter().map(PathBuf::from).collect();
+        self.options.texts.insert("compose".to_owned(), files);
         Ok(())
     }
 
@@ -140,7 +172,7 @@ impl<'de> Visitor<'de> for Described {
                     }
                     Some(Arity::Many) => {
                         let list: Spanned<OneOrMany> = map.next_value()?;
-                        (place_of(&list), Some(list.value.0))
+                        (place_of(&list), Some(list.value.0).filter(|values| !values.is_empty()))
                     }
                     Some(Arity::Switch) => {
                         let switch: Spanned<bool> = map.next_value()?;
@@ -161,7 +193,7 @@ impl<'de> Visitor<'de> for Described {
                 }
             }
         }
-        self.application.options = Options::of_texts(&texts).map_err(de::Error::custom)?;
+        self.application.options = texts.try_into().map_err(de::Error::custom)?;
         Ok(self)
     }
 }

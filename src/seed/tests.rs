@@ -188,7 +188,7 @@ fn a_project_that_no_machine_could_add_is_refused() {
         ("image: a, volumes: ['far:/data']", "", "can write to far"),
         ("image: a, volumes: ['../conf:/conf:ro']", "", "outside the project"),
         ("image: a, env_file: lost.env", "", "env_file lost.env"),
-        ("image: a", "replicate: nosuch", "no volume nosuch"),
+        ("image: a", "replicate: nosuch", "no service has the volume nosuch"),
         ("image: a, volumes: ['/srv/a/b:/data', 'far:/far']", "replicate: /srv/a, local: far", ""),
         (
             "build: ., volumes: ['/srv:/a:z,ro', '/var/run/d.sock:/s', './new:/n', /anonymous]",
@@ -268,8 +268,12 @@ fn only_real_doubts_are_warned_of() {
     assert!(warned(2, "").starts_with("with two machines and no witness"));
     let floating =
         |address| format!("applications:\n  web: {{command: [web], address: {address}}}");
-    assert_eq!(warned(3, &floating("10.0.0.50")), "");
-    assert_eq!(warned(3, &floating("10.0.1.50")), "the address of web is not in the network of n2");
+    let lacking = "a seed does not bring what web needs on each machine: the program web";
+    assert_eq!(warned(3, &floating("10.0.0.50")), lacking);
+    assert_eq!(
+        warned(3, &floating("10.0.1.50")),
+        format!("{lacking}; the address of web is not in the network of n2")
+    );
     assert!(warned(3, "backup: {url: 'file:///mnt/nas'}").starts_with("a seed mounts nothing"));
 }
 

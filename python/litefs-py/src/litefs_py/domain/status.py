@@ -187,8 +187,20 @@ class ApplicationOptions:
 
 
 @dataclass(frozen=True)
+class GuardFindings:
+    """What a guard has found out on its machine. `trouble` says why the instance is not fully working."""
+
+    steady_epoch: int | None = None
+    is_proven: bool = False
+    trouble: str | None = None
+    is_fetching: bool = False
+    notes: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
 class Application:
-    """An application of `litefs-py run`. `node` has its grant, and `standbys` could take it over."""
+    """A guarded application. `node` has its grant, and `standbys` could take it over. Its present definition has run on
+    the machines of `proven_on`."""
 
     name: str
     state: Literal["waiting", "starting", "running", "stopping", "stopped", "failed"]
@@ -202,6 +214,8 @@ class Application:
     options: ApplicationOptions
     index: int
     port: int | None = None
+    proven_on: list[str] = field(default_factory=list)
+    machines: dict[str, GuardFindings] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -220,6 +234,7 @@ class SafetyProblem:
     area: Literal["quorum", "files", "applications", "backup"]
     level: Literal["unknown", "at_risk", "failing"]
     text: str
+    application: str | None = None
 
 
 @dataclass(frozen=True)
