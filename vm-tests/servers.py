@@ -15,6 +15,8 @@ class Server:
     configure: str = "true"
     # It has synced what it acknowledges.
     is_durable: bool = True
+    # Its package starts it again after an upgrade.
+    is_restarted: bool = True
 
     def knows(self, node, *words):
         for word in words:
@@ -116,6 +118,9 @@ def live(*servers):
             upgrade(n3, server.package)
             is_covered(n3, server.directories[0])
             upgrade(holder, server.package)
+            if not server.is_restarted:
+                until_listed(n1, f"somebody has stopped {name}.service")
+                holder.succeed(f"systemctl start {name}")
             until_listed(n1, f"{name}: {last.name} is no standby: its {server.package} ")
             t.assertEqual(until_running(n1, name, standbys=1), holder)
             server.learns(holder, "upgraded")

@@ -35,6 +35,7 @@ live(
         ),
         put=f"{DAV}/{{}}/ -X MKCALENDAR",
         get=f"{DAV}/{{}}/ | grep VCALENDAR",
+        is_restarted=False,
     ),
     Server(
         "pdns", "pdns-server", "pdns", ["/var/lib/powerdns"],

@@ -537,3 +537,25 @@ impl Capture {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exported_image_that_lacks_a_layer_is_refused() {
+        let top = tempfile::tempdir().unwrap();
+        let manifest = r#"[{"Config": "config", "Layers": ["first", "second"]}]"#;
+        for name in ["manifest.json", "config", "first", "second"] {
+            fs::write(top.path().join(name), manifest).unwrap();
+        }
+        let check = |names: &[&str]| {
+            let mut tar = Command::new("tar");
+            tool::output(tar.current_dir(&top).args(["-cf", "image.tar"]).args(names)).unwrap();
+            check_layers(&top.path().join("image.tar"), "notes:1")
+        };
+        assert!(check(&["manifest.json", "config", "first", "second"]).is_ok());
+        assert!(check(&["manifest.json", "config", "first"]).is_err());
+        assert!(check(&["config"]).is_err());
+    }
+}
