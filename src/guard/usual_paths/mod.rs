@@ -184,7 +184,7 @@ impl Taken {
                 Err(error)
                     if error.kind() == io::ErrorKind::CrossesDevices && self.volume.is_none() =>
                 {
-                    self.aside = None
+                    self.aside = None;
                 }
                 renamed => renamed.and_then(|()| durable::sync_parent(aside))?,
             }
