@@ -46,6 +46,7 @@ live(
         ),
         put="runuser -u pdns -- pdnsutil create-zone {}.example",
         get="dig +short -p 5300 @127.0.0.1 {}.example SOA | grep hostmaster",
+        is_restarted=False,
     ),
     Server(
         "mumble-server", "mumble-server", "mumble-server", ["/var/lib/mumble-server"],
