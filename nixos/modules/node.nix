@@ -40,6 +40,14 @@ in
 
     litefsPackage = lib.mkPackageOption pkgs "litefs" { nullable = true; };
 
+    ioUring = mkOption {
+      type = types.bool;
+      default = true;
+      description = ''
+        Whether the kernel offers io_uring to FUSE file systems from the next boot on, which makes the mount faster. A kernel
+        before 6.14 ignores it.
+      '';
+    };
   };
 
   config = mkIf cfg.enable {
@@ -57,6 +65,7 @@ in
     environment.systemPackages = [ cfg.package ];
     # The kernel module, and fusermount3, which LiteFS needs.
     boot.kernelModules = [ "fuse" ];
+    boot.kernelParams = lib.optional cfg.ioUring "fuse.enable_uring=1";
     programs.fuse.enable = lib.mkDefault true;
     users.groups.litefs-py = { };
 

@@ -5,6 +5,7 @@ use std::num::NonZero;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 use super::config_file::load_config;
 use super::output::tell;
@@ -71,8 +72,11 @@ pub fn run<E: Ended, F: Future<Output = Result<(), E>>>(
     let config = load_config(&args.config.path()?)?;
     logging::init(&config.log)?;
     raise_file_limit();
+    let cores = sched_getaffinity(None);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers())
+        // A thread of the mount that stays on one core may start a blocking thread, which would inherit that.
+        .on_thread_start(move || _ = cores.map(|cores| sched_setaffinity(None, &cores)))
         .enable_all()
         .build()
         .map_err(|error| Failure::new(Exit::OsError, format!("cannot start: {error}")))?;

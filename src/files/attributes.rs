@@ -75,6 +75,17 @@ impl Files {
         self.stat_of(instance, self.tree.entry(instance.file)?)
     }
 
+    /// The mode that [`Self::stat`] would show for a file, at a fraction of its cost.
+    pub fn mode(&self, instance: Instance) -> Result<u32> {
+        let entry = self.tree.entry(instance.file)?;
+        let of_draft = self.open_file(instance).ok().and_then(|open| {
+            let state = &open.draft.lock().state;
+            (state.has_new_permissions || entry.is_none()).then_some(state.entry.permissions)
+        });
+        let permissions = of_draft.or(entry.map(|entry| entry.permissions));
+        permissions.map(|permissions| permissions.mode).ok_or(FileError::Errno(libc::ESTALE))
+    }
+
     /// The entry as programs see it through this instance, with the size and the time of its draft.
     pub fn stat_of(&self, instance: Instance, entry: Option<Entry>) -> Result<Stat> {
         if let Ok(open) = self.open_file(instance) {

@@ -18,6 +18,9 @@ pub struct CacheTimes {
     pub attributes: Duration,
 }
 
+const SOLE_WRITER_TIMES: CacheTimes =
+    CacheTimes { name: SOLE_WRITER_CACHE_TIME, attributes: SOLE_WRITER_CACHE_TIME };
+
 /// The kind of request in which the kernel asks for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
@@ -66,20 +69,27 @@ impl Files {
         position: Position,
         asked: Asked,
     ) -> CacheTimes {
-        let instances = self.instances(entry.id);
         // An empty file may be a database, or become one without any change of the tree.
-        let may_change_unannounced = (entry.is_file() && entry.size == 0)
-            || is_of_companion(&entry.name)
-            || instances.iter().any(|open| {
-                let state = &open.draft.lock().state;
-                state.has_writer() || state.is_unpublished()
-            });
+        let may_change_unannounced =
+            (entry.is_file() && entry.size == 0) || is_of_companion(&entry.name);
         if may_change_unannounced || entry.is_removed() || entry.id == ROOT {
             return CacheTimes::default();
         }
-        // A file with several names can be changed through one in another directory.
-        if entry.hard_links == 0 && self.is_cached_as_sole_writer(entry.parent, position) {
-            return CacheTimes { name: SOLE_WRITER_CACHE_TIME, attributes: SOLE_WRITER_CACHE_TIME };
+        let instances = self.instances(entry.id);
+        // A file with several names can be changed through one in another directory, and one with several instances
+        // through another inode.
+        if entry.hard_links == 0
+            && instances.iter().all(|open| open.instance == instance)
+            && self.is_cached_as_sole_writer(entry.parent, position)
+        {
+            return SOLE_WRITER_TIMES;
+        }
+        let is_written = instances.iter().any(|open| {
+            let state = &open.draft.lock().state;
+            state.has_writer() || state.is_unpublished()
+        });
+        if is_written {
+            return CacheTimes::default();
         }
         let has_name = match asked {
             Asked::Attributes => false,
@@ -96,7 +106,25 @@ impl Files {
         CacheTimes { name: time(has_name), attributes: time(is_settled) }
     }
 
-    fn drop_attributes(&self, instance: Instance) {
+    /// Like [`Self::allow_caching`], for an entry that a program has just made. The kernel has its directory locked.
+    pub fn allow_caching_new(&self, instance: Instance) -> CacheTimes {
+        let position = self.position();
+        let is_cached = self.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
+            entry.is_folder() && self.is_cached_as_sole_writer(entry.parent, position)
+        });
+        if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
+    }
+
+    /// Whether the kernel need not report each `close` of a reader of this file. That would release the process's record
+    /// locks, which no program has now, and for which no other node waits in this directory (Rule 127).
+    pub fn may_skip_flush(&self, file: FileId) -> bool {
+        let is_own = |(entry, _): (Entry, _)| self.tree.is_sole_writer(entry.parent);
+        self.tree.version(file).ok().flatten().is_some_and(is_own)
+            && !self.has_lock(|locker, _| locker.file == file)
+    }
+
+    /// Makes the kernel ask for the attributes again.
+    pub fn drop_attributes(&self, instance: Instance) {
         if let Some(kernel) = self.kernel.get() {
             kernel.drop_attributes(instance);
         }

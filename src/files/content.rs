@@ -72,22 +72,17 @@ impl Files {
         }
         // Held throughout, so that a database either gets this handle or is found here.
         let mut all = self.open.lock();
-        let version = self.tree.read(|tables| {
-            let Some(entry) = tables.entry(instance.file)? else { return Ok(None) };
-            let path = (!entry.is_removed()).then(|| tables.path(entry.id)).transpose()?;
-            if let Some(name) =
-                path.as_ref().map(|path| self.database_at(path)).transpose()?.flatten()
-            {
-                return Err(FileError::IsDatabase(name));
-            }
-            if let Some(path) = path.as_ref().filter(|_| writes) {
-                self.tree.check_grant(path)?;
-            }
-            Ok(Some((entry, tables.pieces(instance.file)?, path)))
-        })?;
         let mut path = None;
-        if let Some((entry, pieces, named)) = version {
-            path = named;
+        if let Some((entry, pieces)) = self.tree.version(instance.file)? {
+            if !entry.is_removed() {
+                let path = path.insert(self.tree.path_of(&entry)?);
+                if let Some(name) = self.database_at(path)? {
+                    return Err(FileError::IsDatabase(name));
+                }
+                if writes {
+                    self.tree.check_grant(path)?;
+                }
+            }
             all.entry(instance).or_insert_with(|| {
                 let is_cached =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);

@@ -139,6 +139,8 @@ impl Files {
             let _ = self.commit_new_names().await;
         }
         let mut draft = open.draft.lock();
+        // The new version has another change time. A request for that waits for the draft.
+        self.drop_attributes(open.instance);
         match outcome {
             Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced }) => {
                 if let Some(path) = replaced {

@@ -3,18 +3,25 @@
 use std::collections::BTreeMap;
 
 use super::error::Result;
-use super::tables::{Entry, FileId, ROOT, Tables};
+use super::tables::{Entry, FileId, PIECE_BYTES, PieceId, ROOT, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::Position;
 
 /// How many answers of each kind are kept.
 const RECENT_MAX: usize = 2048;
 
+/// The pieces of larger files are not kept.
+const VERSION_BYTES_MAX: u64 = 64 * PIECE_BYTES;
+
+/// A file's entry, and its pieces in the same version.
+type Version = (Entry, Vec<PieceId>);
+
 #[derive(Default)]
 pub struct Recent {
     /// The answers were read at this position and this generation of the new names, or later.
     as_of: (Position, u64),
     entries: BTreeMap<FileId, Option<Entry>>,
+    versions: BTreeMap<FileId, Option<Version>>,
     children: BTreeMap<(FileId, Vec<u8>), Option<Entry>>,
     paths: BTreeMap<FileId, Vec<u8>>,
 }
@@ -52,6 +59,18 @@ impl Tree {
         self.remember(|recent| &mut recent.entries, id, |tables| tables.entry(id))
     }
 
+    pub fn version(&self, id: FileId) -> Result<Option<Version>> {
+        let read = |tables: &Tables<'_>, bytes_max| {
+            let entry = tables.entry(id)?.filter(|entry| entry.size <= bytes_max);
+            entry.map(|entry| Ok((entry, tables.pieces(id)?))).transpose()
+        };
+        let small = |tables: &Tables<'_>| read(tables, VERSION_BYTES_MAX);
+        match self.remember(|recent| &mut recent.versions, id, small)? {
+            None => self.read(|tables| read(tables, u64::MAX)),
+            found => Ok(found),
+        }
+    }
+
     /// An entry that still has a name.
     pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
@@ -60,6 +79,11 @@ impl Tree {
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         let key = (parent, name.to_vec());
         self.remember(|recent| &mut recent.children, key, |tables| tables.child(parent, name))
+    }
+
+    /// Like [`Self::path`], but the files of a directory share one answer.
+    pub fn path_of(&self, entry: &Entry) -> Result<Vec<u8>> {
+        Ok(join(&self.path(entry.parent)?, &entry.name))
     }
 
     /// The path of the root directory does not depend on the tree.

@@ -7,14 +7,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use rustix::fs::{FileType, fstat};
+
 use super::device::Device;
 use super::helper::{Call, Helper};
+use super::ring::Rings;
 
 /// All descriptors of one mount. The kernel ends the mount when the last copy of them is closed, in whichever
 /// process that is.
 #[derive(Debug)]
 pub struct Connection {
     pub(super) devices: Vec<Device>,
+    /// With these, only FORGET and INTERRUPT come from the devices.
+    pub(super) rings: Option<Rings>,
     /// The largest WRITE that was agreed on, in bytes.
     pub(super) max_write: u32,
     /// The connection is left to the next daemon, together with its unanswered requests and its backing files.
@@ -24,19 +29,35 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(devices: Vec<Device>, max_write: u32) -> Arc<Self> {
+    pub(super) fn new(devices: Vec<Device>, rings: Option<Rings>, max_write: u32) -> Arc<Self> {
         let (left, requests_read) = (AtomicBool::new(false), AtomicU64::new(0));
-        Arc::new(Self { devices, max_write, left, helper: OnceLock::new(), requests_read })
+        Arc::new(Self { devices, rings, max_write, left, helper: OnceLock::new(), requests_read })
     }
 
     /// Adopts the previous daemon's connection. `max_write` is the value that this daemon had negotiated.
-    pub fn inherit(descriptors: Vec<OwnedFd>, max_write: u32) -> Arc<Self> {
-        Self::new(descriptors.into_iter().map(Device::of).collect(), max_write)
+    ///
+    /// # Errors
+    /// It uses `io_uring`, which this process cannot.
+    pub fn inherit(descriptors: Vec<OwnedFd>, max_write: u32) -> io::Result<Arc<Self>> {
+        let mut devices = Vec::new();
+        let mut rings = None;
+        for descriptor in descriptors {
+            if FileType::from_raw_mode(fstat(&descriptor)?.st_mode).is_file() {
+                rings = Some(Rings::inherit(descriptor, max_write)?);
+            } else {
+                devices.push(Device::of(descriptor));
+            }
+        }
+        Ok(Self::new(devices, rings, max_write))
+    }
+
+    pub fn uses_io_uring(&self) -> bool {
+        self.rings.is_some()
     }
 
     /// The descriptors to put into the fd store.
     pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.devices.iter().map(AsFd::as_fd)
+        self.devices.iter().map(AsFd::as_fd).chain(self.rings.iter().map(Rings::memory))
     }
 
     /// Whether the mount has ended.
@@ -46,14 +67,18 @@ impl Connection {
 
     /// The number of the request that is waiting for a worker, if one is.
     pub fn waiting_request(&self) -> Option<u64> {
+        if let Some(rings) = &self.rings {
+            return rings.handled_request();
+        }
         let number = self.requests_read.load(Ordering::Relaxed);
         self.devices.first().is_some_and(Device::has_request).then_some(number)
     }
 
-    /// Leaves the connection to the next daemon. Each worker reads at most one more request, and blocks until that
-    /// arrives. The next daemon gets all requests that are not answered in time.
+    /// Leaves the connection to the next daemon. Without `io_uring`, each worker reads at most one more request, and
+    /// blocks until that arrives. The next daemon gets all requests that are not answered in time.
     pub fn leave(&self) {
         self.left.store(true, Ordering::Release);
+        self.rings.iter().for_each(Rings::stop);
     }
 
     pub fn is_left(&self) -> bool {
@@ -90,7 +115,7 @@ impl Connection {
         resume_timeout: Duration,
         maps_own_files: bool,
     ) -> io::Result<()> {
-        let helper = Helper::start(path, resume_timeout)?;
+        let helper = Helper::start(path, resume_timeout, self.uses_io_uring())?;
         if maps_own_files {
             helper.watch(&self.devices)?;
         }

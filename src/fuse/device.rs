@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
 
 pub(super) const PATH: &str = "/dev/fuse";
 
@@ -50,6 +51,18 @@ impl Device {
     /// Blocks until the next request arrives.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         Ok(rustix::io::read(&self.0, buffer)?)
+    }
+
+    /// Makes [`Self::read`] fail with EAGAIN instead of blocking.
+    pub fn set_nonblocking(&self) -> io::Result<()> {
+        Ok(fcntl_setfl(self, OFlags::NONBLOCK)?)
+    }
+
+    /// Blocks until there is a request, or until `stop` is readable.
+    pub fn wait(&self, stop: BorrowedFd<'_>) {
+        let mut polled = [PollFd::new(self, PollFlags::IN), PollFd::new(&stop, PollFlags::IN)];
+        // After a signal, the caller tries again.
+        let _ = poll(&mut polled, None);
     }
 
     /// Writes an answer or a notification. The kernel takes all of it or nothing.

@@ -27,10 +27,10 @@ pub struct Limits {
     pub stack_depth: u32,
 }
 
-/// Answers INIT. Returns the wanted features that the kernel has.
+/// Answers INIT. `wanted` gets the kernel's features. Returns the wanted ones among them.
 pub(super) fn negotiate(
     device: &Device,
-    wanted: Features,
+    wanted: impl FnOnce(Features) -> Features,
     limits: &Limits,
 ) -> io::Result<Features> {
     let mut buffer = vec![0; request::BUFFER_MIN];
@@ -55,7 +55,7 @@ pub(super) fn negotiate(
     };
     let always =
         [Features::ASYNC_READ, Features::BIG_WRITES, Features::MAX_PAGES, Features::INIT_EXT];
-    let asked = always.into_iter().fold(wanted, Features::union);
+    let asked = always.into_iter().fold(wanted(offered), Features::union);
     let agreed = Features(asked.0 & offered.0);
     let page = u32::try_from(rustix::param::page_size()).unwrap_or(4096);
     let pages = u16::try_from(limits.max_write.max(readahead).div_ceil(page)).unwrap_or(u16::MAX);

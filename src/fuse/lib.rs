@@ -1,7 +1,8 @@
 //! The kernel's FUSE protocol.
 //!
 //! A [`Connection`] has the descriptors of `/dev/fuse` over which the kernel sends a mount's requests. [`mount()`]
-//! creates one, and [`serve`] answers its requests with a thread for each descriptor.
+//! creates one, and [`serve`] answers its requests with a thread for each descriptor. Where the kernel offers it,
+//! the requests come over [`io_uring`](ring) instead, with a thread for each core.
 //!
 //! A connection outlives its process as long as another process has its descriptors. The next daemon resumes it
 //! ([`Connection::inherit`]). The kernel does not negotiate again, and is asked to resend the requests that the
@@ -21,6 +22,7 @@ mod mounting;
 mod notifier;
 mod reply;
 mod request;
+mod ring;
 mod serving;
 mod types;
 

@@ -16,6 +16,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use super::connection::Connection;
 use super::device::Device;
 use super::init::{self, Limits};
+use super::ring::Rings;
 use super::types::Features;
 
 /// The environment variable that tells fusermount3 over which socket to send the descriptor.
@@ -30,6 +31,8 @@ pub struct MountOptions<'a> {
     pub exec: bool,
     /// The number of threads that will read requests, each from its own descriptor.
     pub workers: usize,
+    /// Whether to use `io_uring` instead, if the kernel offers it and this process may.
+    pub io_uring: bool,
     pub wanted: Features,
     pub limits: Limits,
 }
@@ -43,12 +46,21 @@ pub fn mount(path: &Path, options: &MountOptions<'_>) -> io::Result<(Arc<Connect
         Err(error) if error.raw_os_error() == Some(libc::EPERM) => mount_as_user(path, options)?,
         mounted => mounted?,
     };
-    let agreed = init::negotiate(&device, options.wanted, &options.limits)?;
+    let max_write = options.limits.max_write;
+    let mut rings = None;
+    let wanted = |offered: Features| {
+        if options.io_uring && offered.contains(Features::OVER_IO_URING) {
+            let refused = |error: &io::Error| tracing::info!(%error, "io_uring is not available");
+            rings = Rings::create(max_write).inspect_err(refused).ok();
+        }
+        options.wanted.union(if rings.is_some() { Features::OVER_IO_URING } else { Features(0) })
+    };
+    let agreed = init::negotiate(&device, wanted, &options.limits)?;
     let mut devices = vec![device];
-    while devices.len() < options.workers {
+    while rings.is_none() && devices.len() < options.workers {
         devices.push(devices[0].clone_connection()?);
     }
-    Ok((Connection::new(devices, options.limits.max_write), agreed))
+    Ok((Connection::new(devices, rings, max_write), agreed))
 }
 
 fn mount_as_root(path: &Path, options: &MountOptions<'_>) -> io::Result<Device> {

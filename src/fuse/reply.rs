@@ -8,18 +8,25 @@ use std::time::Duration;
 
 use super::body::{Body, header};
 use super::connection::{BackingId, Connection};
+use super::ring::Answer;
 use super::types::{Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo};
 
 /// `struct fuse_entry_out`, and `struct fuse_dirent` without its name.
 const ENTRY_LEN: usize = 128;
 const DIRENT_LEN: usize = 24;
 
+/// Where a request came from. The kernel accepts its answer only there.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Origin {
+    Device(usize),
+    Ring { queue: usize, slot: usize },
+}
+
 /// Answers one request, from any thread. If it is dropped without an answer, the kernel gets EIO.
 #[derive(Debug)]
 pub struct Reply {
     connection: Arc<Connection>,
-    /// The kernel accepts an answer only on the descriptor from which the request was read.
-    device: usize,
+    origin: Origin,
     unique: u64,
     is_given: bool,
 }
@@ -51,8 +58,8 @@ impl Opened<'_> {
 }
 
 impl Reply {
-    pub(super) fn new(connection: &Arc<Connection>, device: usize, unique: u64) -> Self {
-        Self { connection: Arc::clone(connection), device, unique, is_given: false }
+    pub(super) fn new(connection: &Arc<Connection>, origin: Origin, unique: u64) -> Self {
+        Self { connection: Arc::clone(connection), origin, unique, is_given: false }
     }
 
     pub fn error(self, error: Errno) {
@@ -175,7 +182,17 @@ impl Reply {
     }
 
     fn send(&self, error: i32, body: &[u8]) {
-        let Some(device) = self.connection.devices.get(self.device) else { return };
+        match (self.origin, &self.connection.rings) {
+            (Origin::Device(device), _) => self.write(device, error, body),
+            (Origin::Ring { queue, slot }, Some(rings)) => {
+                rings.answer(queue, Answer { slot, error, body: body.to_vec() });
+            }
+            (Origin::Ring { .. }, None) => {}
+        }
+    }
+
+    fn write(&self, device: usize, error: i32, body: &[u8]) {
+        let Some(device) = self.connection.devices.get(device) else { return };
         let header = header(self.unique, error, body.len());
         match device.write(&[IoSlice::new(&header.0), IoSlice::new(body)]) {
             Ok(()) => {}

@@ -9,7 +9,7 @@ use super::types::{Features, FileHandle, INodeNo, LockOwner, OpenFlags};
 pub(super) const BUFFER_MIN: usize = 8192;
 
 /// The request was read before, by a process that did not answer it (`FUSE_UNIQUE_RESEND`).
-const RESENT: u64 = 1 << 63;
+pub(super) const RESENT: u64 = 1 << 63;
 
 /// `FUSE_WRITE_LOCKOWNER`, `FUSE_RELEASE_FLOCK_UNLOCK`: the owner field is valid.
 const WRITE_HAS_OWNER: u32 = 1 << 1;
@@ -18,6 +18,9 @@ const RELEASE_HAS_OWNER: u32 = 1 << 1;
 /// `FUSE_WRITE_CACHE`: the kernel writes back pages that a program has changed through a mapping.
 const WRITE_IS_CACHED: u32 = 1;
 
+/// `FUSE_WRITE_KILL_SUIDGID`: the writer lacks `CAP_FSETID`.
+const WRITE_CLEARS_SET_ID: u32 = 1 << 2;
+
 /// What SETATTR changes (`FATTR_…`).
 const SETS_MODE: u32 = 1;
 const SETS_OWNER: u32 = 1 << 1;
@@ -25,6 +28,7 @@ const SETS_GROUP: u32 = 1 << 2;
 const SETS_SIZE: u32 = 1 << 3;
 const SETS_MTIME: u32 = 1 << 5;
 const HAS_HANDLE: u32 = 1 << 6;
+const CLEARS_SET_ID: u32 = 1 << 11;
 
 /// `FUSE_LK_FLOCK`.
 const IS_FLOCK: u32 = 1;
@@ -127,6 +131,8 @@ pub enum Operation<'a> {
         data: &'a [u8],
         /// The bytes are whole pages of a mapping, of which a program may have changed only a few.
         is_mapped: bool,
+        /// The file has to lose its set-user-ID and set-group-ID bits.
+        clears_set_id: bool,
     },
     /// fallocate(2).
     Allocate {
@@ -207,6 +213,8 @@ pub struct Attributes {
     pub group: Option<u32>,
     pub size: Option<u64>,
     pub mtime_ns: Option<i64>,
+    /// The file has to lose its set-user-ID and set-group-ID bits.
+    pub clears_set_id: bool,
 }
 
 /// A lock as fcntl(2) has it.
@@ -399,6 +407,7 @@ fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
         flags,
         data,
         is_mapped,
+        clears_set_id: kind & WRITE_CLEARS_SET_ID != 0,
     })
 }
 
@@ -438,6 +447,7 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
         group: (sets & SETS_GROUP != 0).then_some(group),
         size: (sets & SETS_SIZE != 0).then_some(size),
         mtime_ns: (sets & SETS_MTIME != 0).then_some(mtime_ns),
+        clears_set_id: sets & CLEARS_SET_ID != 0,
     })
 }
 
@@ -514,6 +524,7 @@ mod tests {
             group: Some(12),
             size: Some(8192),
             mtime_ns: None,
+            clears_set_id: false,
         };
         assert_eq!(set, wanted);
     }

@@ -1,14 +1,18 @@
 //! Threads that read requests.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{Builder, JoinHandle};
 
 use super::connection::Connection;
-use super::reply::Reply;
+use super::helper::Call;
+use super::reply::{Origin, Reply};
 use super::request::{self, Operation, Request};
+use super::ring::{Queue, Rings, Uring, stay_on};
 use super::types::{Errno, INodeNo};
 
 /// The space for the headers that precede the data of a WRITE.
@@ -22,29 +26,41 @@ pub trait Filesystem: Send + Sync + 'static {
     fn forget(&self, inode: INodeNo, count: u64);
 }
 
-/// The threads, one for each descriptor of the connection.
-#[derive(Debug)]
+/// The threads: one for each descriptor of the connection, and one for each queue of its rings.
 pub struct Workers {
-    threads: Vec<JoinHandle<io::Result<()>>>,
+    threads: Vec<JoinHandle<(io::Result<()>, Option<Uring>)>>,
 }
 
-/// Starts the workers. They exit when the mount ends, or when the connection is left to the next daemon.
+/// Starts the workers of the mount at `path`. They exit when the mount ends, or when the connection is left to the next
+/// daemon.
 ///
 /// # Errors
 /// No thread can be started.
 pub fn serve(
     connection: &Arc<Connection>,
     filesystem: &Arc<impl Filesystem>,
+    path: &Path,
 ) -> io::Result<Workers> {
-    let threads = (0..connection.devices.len()).map(|device| {
-        let worker = Worker {
-            connection: Arc::clone(connection),
-            device,
-            filesystem: Arc::clone(filesystem),
+    let new_worker =
+        || Worker { connection: Arc::clone(connection), filesystem: Arc::clone(filesystem) };
+    let mut threads = Vec::new();
+    for device in 0..connection.devices.len() {
+        let worker = new_worker();
+        let run = move || (worker.end_with(worker.read_device(device)), None);
+        threads.push(Builder::new().name(format!("fuse-{device}")).spawn(run)?);
+    }
+    for core in 0..connection.rings.as_ref().map_or(0, Rings::queue_count) {
+        let worker = new_worker();
+        let path = path.to_owned();
+        let run = move || match Uring::new() {
+            Ok(mut uring) => {
+                (worker.end_with(worker.serve_queue(core, &mut uring, &path)), Some(uring))
+            }
+            Err(error) => (worker.end_with(Err(error)), None),
         };
-        std::thread::Builder::new().name(format!("fuse-{device}")).spawn(move || worker.run())
-    });
-    Ok(Workers { threads: threads.collect::<io::Result<_>>()? })
+        threads.push(Builder::new().name(format!("fuse-core-{core}")).spawn(run)?);
+    }
+    Ok(Workers { threads })
 }
 
 impl Workers {
@@ -53,10 +69,9 @@ impl Workers {
     /// # Errors
     /// The error of the first worker that failed.
     pub fn join(self) -> io::Result<()> {
-        let joined = self.threads.into_iter().map(|thread| {
-            thread
-                .join()
-                .unwrap_or_else(|_| Err(io::Error::other("a thread of the mount panicked")))
+        let joined = self.threads.into_iter().map(|thread| match thread.join() {
+            Ok((outcome, _uring)) => outcome,
+            Err(_) => Err(io::Error::other("a thread of the mount panicked")),
         });
         // All workers are joined, even after one has failed.
         joined.collect::<Vec<_>>().into_iter().collect()
@@ -65,15 +80,27 @@ impl Workers {
 
 struct Worker<F> {
     connection: Arc<Connection>,
-    device: usize,
     filesystem: Arc<F>,
 }
 
 impl<F: Filesystem> Worker<F> {
-    fn run(&self) -> io::Result<()> {
-        let Some(device) = self.connection.devices.get(self.device) else { return Ok(()) };
+    /// With rings, no thread can do the work of another one, so they all end together.
+    fn end_with(&self, outcome: io::Result<()>) -> io::Result<()> {
+        self.connection.rings.iter().for_each(Rings::stop);
+        outcome
+    }
+
+    fn read_device(&self, number: usize) -> io::Result<()> {
+        let Some(device) = self.connection.devices.get(number) else { return Ok(()) };
+        let rings = self.connection.rings.as_ref();
+        if rings.is_some() {
+            device.set_nonblocking()?;
+        }
         let mut buffer = vec![0; self.connection.max_write as usize + BEFORE_DATA];
-        while !self.connection.is_left() {
+        while !self.connection.is_left() && !rings.is_some_and(Rings::is_stopped) {
+            if let Some(rings) = rings {
+                device.wait(rings.stop_signal());
+            }
             let len = match device.read(&mut buffer) {
                 Ok(len) => len,
                 Err(error) => match error.raw_os_error() {
@@ -85,16 +112,49 @@ impl<F: Filesystem> Worker<F> {
             };
             self.connection.requests_read.fetch_add(1, Ordering::Relaxed);
             let message = buffer.get(..len).unwrap_or_default();
-            if !self.take(message) {
+            if !self.take(message, Origin::Device(number)) {
                 return Ok(());
             }
         }
         Ok(())
     }
 
+    fn serve_queue(&self, core: usize, uring: &mut Uring, path: &Path) -> io::Result<()> {
+        let Connection { devices, rings, .. } = &*self.connection;
+        let Some((device, rings)) = devices.first().zip(rings.as_ref()) else { return Ok(()) };
+        if let Err(error) = stay_on(core) {
+            tracing::debug!(core, %error, "the core is offline");
+        }
+        let handle =
+            |slot, message: &[u8]| _ = self.take(message, Origin::Ring { queue: core, slot });
+        let is_prodding = Arc::new(AtomicBool::new(false));
+        Queue::new(rings, core, device.as_fd(), uring)
+            .run(handle, || self.prod(core, path, &is_prodding))
+    }
+
+    /// Causes a request on a core, unless one is on its way. The helper makes it (Rule 75).
+    fn prod(&self, core: usize, path: &Path, is_prodding: &Arc<AtomicBool>) {
+        if is_prodding.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let connection = Arc::clone(&self.connection);
+        let call = Call::Prod(path.into(), core);
+        let is_running = Arc::clone(is_prodding);
+        let started = Builder::new().name("fuse-prod".into()).spawn(move || {
+            let outcome = connection.call(&call);
+            is_running.store(false, Ordering::SeqCst);
+            if outcome.is_ok() {
+                connection.rings.iter().for_each(|rings| rings.wake(core));
+            }
+        });
+        if started.is_err() {
+            is_prodding.store(false, Ordering::SeqCst);
+        }
+    }
+
     /// Returns whether more requests follow.
-    fn take(&self, message: &[u8]) -> bool {
-        let reply = |unique| Reply::new(&self.connection, self.device, unique);
+    fn take(&self, message: &[u8], origin: Origin) -> bool {
+        let reply = |unique| Reply::new(&self.connection, origin, unique);
         let Some(request) = request::parse(message) else {
             tracing::error!(bytes = message.len(), "a request of the kernel cannot be read");
             if let Some(unique) = request::unique_of(message) {
@@ -105,26 +165,23 @@ impl<F: Filesystem> Worker<F> {
         match &request.operation {
             Operation::Forget(nodes) => {
                 for (node, count) in nodes {
-                    self.guarded(|| self.filesystem.forget(*node, *count));
+                    guarded(|| self.filesystem.forget(*node, *count));
                 }
             }
             Operation::Destroy => {
                 reply(request.unique).ok();
                 return false;
             }
-            _ => self.guarded(|| self.filesystem.answer(&request, reply(request.unique))),
+            _ => guarded(|| self.filesystem.answer(&request, reply(request.unique))),
         }
         true
     }
+}
 
-    /// A panic in one request does not end the worker. The dropped reply answers EIO, and the panic is already on
-    /// stderr.
-    fn guarded(&self, handle: impl FnOnce()) {
-        if catch_unwind(AssertUnwindSafe(handle)).is_err() {
-            tracing::error!(
-                device = self.device,
-                "a FUSE handler panicked; its request was answered EIO"
-            );
-        }
+/// A panic in one request does not end the worker. The dropped reply answers EIO, and the panic is already on
+/// stderr.
+fn guarded(handle: impl FnOnce()) {
+    if catch_unwind(AssertUnwindSafe(handle)).is_err() {
+        tracing::error!("a FUSE handler panicked; its request was answered EIO");
     }
 }

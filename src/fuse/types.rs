@@ -197,9 +197,12 @@ impl Features {
     /// `max_pages` says how long a request may be.
     pub const MAX_PAGES: Self = Self(1 << 22);
     pub const EXPLICIT_INVAL_DATA: Self = Self(1 << 25);
+    /// The daemon clears set-ID bits, so the kernel need not ask for `security.capability` before each write.
+    pub const HANDLE_KILLPRIV_V2: Self = Self(1 << 28);
     /// INIT has a second word of flags.
     pub const INIT_EXT: Self = Self(1 << 30);
     pub const PASSTHROUGH: Self = Self(1 << 37);
+    pub const OVER_IO_URING: Self = Self(1 << 41);
 
     pub fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0

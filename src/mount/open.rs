@@ -29,7 +29,7 @@ const INCOMPLETE: &str = "the file lacks the database's last transactions, usual
                           reading it; try again";
 
 /// SQLite opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do rsync and other programs that copy files.
-fn is_like_sqlite(flags: OpenFlags) -> bool {
+pub(super) fn is_like_sqlite(flags: OpenFlags) -> bool {
     flags.has(libc::O_NOFOLLOW) && !flags.has(libc::O_NONBLOCK)
 }
 

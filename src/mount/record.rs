@@ -7,10 +7,12 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::waiting;
+use litefs_py_fuse::Connection;
 
 /// The version of the whole restart state, which is this record and the saved state of each database. A mount with
-/// files has format 2. Version 0.1.0 cannot answer its READDIRPLUS, so it has to mount again.
-const FORMAT: u32 = 2;
+/// files has format 2. Version 0.1.0 cannot answer its READDIRPLUS, so it has to mount again. A mount over `io_uring`
+/// has format 3, whose requests no version before 0.4.0 would ever get.
+const FORMAT: u32 = 3;
 
 /// The name of the file in the data directory.
 const NAME: &str = "mount";
@@ -36,6 +38,8 @@ pub enum NotResumable {
     OtherEngine,
     #[error("mount.files was changed")]
     OtherFiles,
+    #[error("the previous daemon's mount uses io_uring, which this one cannot: {0}")]
+    NoRings(io::Error),
     #[error("the node did not start in time")]
     TooLate,
     #[error("the previous daemon left no restart state")]
@@ -79,9 +83,14 @@ pub fn read(data: &Path) -> Result<Record, NotResumable> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write(data: &Path, device: u32, max_write: u32, has_files: bool) -> io::Result<()> {
+pub fn write(data: &Path, device: u32, connection: &Connection, has_files: bool) -> io::Result<()> {
     waiting::reset(data);
-    let format = if has_files { FORMAT } else { 1 };
+    let format = match (connection.uses_io_uring(), has_files) {
+        (true, _) => FORMAT,
+        (false, true) => 2,
+        (false, false) => 1,
+    };
+    let max_write = connection.max_write();
     let record = Record { format, boot: boot()?, device, max_write, has_files };
     let beside = data.join("mount.new");
     fs::write(&beside, serde_json::to_vec(&record)?)?;

@@ -41,7 +41,8 @@ impl InheritedMount {
     ) -> Result<Self, NotResumable> {
         let descriptors = fuse::inherited_descriptors(descriptors);
         let record = record::read(data)?;
-        let connection = Connection::inherit(descriptors, record.max_write);
+        let connection =
+            Connection::inherit(descriptors, record.max_write).map_err(NotResumable::NoRings)?;
         let device = mountpoint::device_of(path)?;
         if connection.has_ended() || device != Some(record.device) {
             return Err(NotResumable::Ended);
@@ -120,7 +121,7 @@ impl Mount {
     /// The mount has ended, or the file cannot be written.
     pub fn write_restart_record(&self) -> io::Result<()> {
         let device = mountpoint::device_of(&self.path)?.ok_or(io::ErrorKind::NotFound)?;
-        record::write(&self.data, device, self.connection.max_write(), self.files.is_some())
+        record::write(&self.data, device, &self.connection, self.files.is_some())
     }
 
     /// Stops serving without unmounting, so that the next daemon can resume the mount. It blocks.
@@ -129,9 +130,11 @@ impl Mount {
         self.connection.leave();
         let path = self.path.join(Special::Lag.name());
         while !session.is_finished() {
-            // A worker exits after its next request, so this causes one.
-            let (connection, asked) = (Arc::clone(&self.connection), path.clone());
-            std::thread::spawn(move || connection.stat(&asked));
+            // A worker of `/dev/fuse` exits after its next request, so this causes one.
+            if !self.connection.uses_io_uring() {
+                let (connection, asked) = (Arc::clone(&self.connection), path.clone());
+                std::thread::spawn(move || connection.stat(&asked));
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
     }

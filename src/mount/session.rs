@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
+use rustix::process::geteuid;
 use tokio::sync::watch;
 
 use super::bare::{BareFolder, IfForeign};
@@ -65,12 +66,15 @@ impl Mount {
         let bare =
             BareFolder::prepare(&config.path, &config.data, config.immutable, IfForeign::Refuse)?;
         let shared = Shared::of(&config, databases);
-        let connection = mount(&config, &shared)?;
+        // Without passthrough, the helper has to answer for a killed daemon, which it can only do through `/dev/fuse`.
+        let io_uring = config.passthrough && config.helper.is_some() && geteuid().is_root();
+        let mut connection = mount(&config, &shared, io_uring)?;
+        if connection.uses_io_uring() && !shared.passthrough() {
+            mountpoint::clear(&config.path)?;
+            connection = mount(&config, &shared, false)?;
+        }
         drop(bare);
         shared.inodes.use_connection(&connection);
-        if shared.passthrough() {
-            shared.set_passthrough(supports_passthrough(&connection, &config.data));
-        }
         start_helper(&connection, &config, shared.passthrough());
         Self::run(connection, shared, config)
     }
@@ -85,7 +89,7 @@ impl Mount {
         let failed = |source| MountError::Mount { path: path.clone(), source };
         let passthrough = shared.passthrough();
         let dispatcher = Dispatcher::new(shared, files.clone(), &connection).map_err(failed)?;
-        let workers = fuse::serve(&connection, &Arc::new(dispatcher)).map_err(failed)?;
+        let workers = fuse::serve(&connection, &Arc::new(dispatcher), &path).map_err(failed)?;
         let (end, ended) = watch::channel(false);
         let (finish, finished) = mpsc::channel();
         let (mounted, served) = (path.clone(), Arc::clone(&connection));
@@ -110,7 +114,7 @@ impl Mount {
             .name("fuse".into())
             .spawn(serve)
             .map_err(|source| MountError::Mount { path: path.clone(), source })?;
-        tracing::info!(?path, passthrough, "mounted");
+        tracing::info!(?path, passthrough, io_uring = connection.uses_io_uring(), "mounted");
         Ok(Self {
             path,
             data,
@@ -198,21 +202,28 @@ pub(super) fn start_helper(connection: &Connection, config: &MountConfig, passth
     }
 }
 
-fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, MountError> {
+fn mount(
+    config: &MountConfig,
+    shared: &Shared,
+    io_uring: bool,
+) -> Result<Arc<Connection>, MountError> {
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
     let mut for_files = Features(0);
     if config.files.is_some() {
         shared.inodes.bindings.clear().map_err(failed)?;
         // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
-        for_files =
-            Features::ATOMIC_O_TRUNC.union(Features::FLOCK_LOCKS).union(Features::READDIRPLUS);
+        for_files = Features::ATOMIC_O_TRUNC
+            .union(Features::FLOCK_LOCKS)
+            .union(Features::READDIRPLUS)
+            .union(Features::HANDLE_KILLPRIV_V2);
     }
     let options = MountOptions {
         source: SOURCE,
         allow_other: config.allow_other,
         exec: config.exec,
         workers: WORKERS,
+        io_uring,
         // With explicit invalidation only `notify` drops pages, and a change of time or size does not. With parallel
         // directory operations, an unanswered unlink blocks as little as the kernel allows.
         wanted: Features::POSIX_LOCKS
@@ -228,7 +239,9 @@ fn mount(config: &MountConfig, shared: &Shared) -> Result<Arc<Connection>, Mount
         let why = "the kernel does not forward POSIX locks to FUSE";
         return Err(failed(io::Error::new(io::ErrorKind::Unsupported, why)));
     }
-    shared.set_passthrough(agreed.contains(Features::PASSTHROUGH));
+    shared.set_passthrough(
+        agreed.contains(Features::PASSTHROUGH) && supports_passthrough(&connection, &config.data),
+    );
     Ok(connection)
 }
 

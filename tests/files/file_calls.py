@@ -221,13 +221,13 @@ def survey(dumped=(), unread=(), left_out=()):
 class Waiters:
     """Threads that wait for the flock of one file. Each has its own descriptor, and arrives after the one before it."""
 
-    def __init__(self, name, count):
+    def __init__(self, name, count, opened=()):
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         threading.stack_size(256 << 10)
         self.threads, self.turns = [], []
         for number in range(count):
-            file = os.open(name, os.O_RDONLY)
+            file = opened[number] if opened else os.open(name, os.O_RDONLY)
             thread = threading.Thread(target=self.take_turn, args=(number, file), daemon=True)
             thread.start()
             self.threads.append(thread)

@@ -226,3 +226,55 @@ def test_a_lock_is_not_trusted_for_long_without_a_quorum(cluster, programs, guar
     cluster.pause(b.node)
     cluster.pause(c.node)
     wait_for(lambda: a.errno("os.ftruncate(lock.fileno(), 0)") == "EIO", LONG, "an error")
+
+
+def test_a_reader_closes_without_the_daemon(cluster, programs, guard_on):
+    a, _, _ = programs
+    guard_on(a.node)
+    a("write('f', 'x'); reader = open('f')")
+    cluster.pause(a.node)
+    a("reader.close()")
+    cluster.resume(a.node)
+
+
+def test_the_record_locks_of_a_reader_end_with_its_close(programs, program_on, guard_on):
+    """Rule 127. The kernel reports that close only after it has returned."""
+    a, _, _ = programs
+    guard_on(a.node)
+    assert (
+        a("""
+        import fcntl, struct
+        write('f', 'x'); writer = os.open('f', os.O_RDWR)
+        whole = struct.pack('hhqqi', fcntl.F_WRLCK, 0, 0, 0, 0)
+        found = []
+        for turn in range(20):
+            reader = os.open('f', os.O_RDONLY); fcntl.lockf(reader, fcntl.LOCK_SH); os.close(reader)
+            # The lock of an open file description has another owner than the process.
+            if turn % 2:
+                found.append(fcntl.fcntl(writer, fcntl.F_OFD_GETLK, whole)[0] == fcntl.F_UNLCK)
+            else:
+                fcntl.fcntl(writer, fcntl.F_OFD_SETLK, whole)
+                fcntl.fcntl(writer, fcntl.F_OFD_SETLK, struct.pack('hhqqi', fcntl.F_UNLCK, 0, 0, 0, 0))
+        found""")
+        == [True] * 10
+    )
+    # Closing any descriptor of a file ends the record locks of the process.
+    a("fcntl.lockf(writer, fcntl.LOCK_EX); read('f')")
+    program_on(a.node)("import fcntl; fcntl.lockf(open('f', 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB)")
+
+
+def test_a_file_that_is_being_written_shows_its_newest_attributes(programs, guard_on):
+    a, b, _ = programs
+    guard_on(a.node)
+    a(
+        "shown = lambda: (lambda it: [it.st_size, it.st_mtime_ns, it.st_ctime_ns, it.st_mode])(os.stat('f'))"
+    )
+    b(
+        "shown = lambda: (lambda it: [it.st_size, it.st_mtime_ns, it.st_ctime_ns, it.st_mode])(os.stat('f'))"
+    )
+    sizes, after_close = a("""
+        with open('f', 'wb', 0) as file:
+            sizes = [file.write(b'abc') and shown()[0] for _ in range(3)]
+        [sizes, shown()]""")
+    b.node.barrier()
+    assert (sizes, after_close) == ([3, 6, 9], b("shown()"))

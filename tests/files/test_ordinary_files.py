@@ -222,3 +222,21 @@ def test_lseek_finds_data_and_holes(programs, settle):
     a(f"os.pwrite(fd, b'!', {size - 1})")
     assert data_and_hole(a, size - 1) == [size - 1, size]
     a("view.close(); os.close(fd); os.unlink('image')")
+
+
+def test_set_id_bits_end_as_on_a_local_disk(cluster, folder, program_in, tmp_path):
+    changes = """
+        import itertools
+        calls.confine(); os.chmod('.', 0o777)
+        changes = [
+            lambda name: calls.pwrite(name, 3), lambda name: calls.ftruncate(name, 1), lambda name: os.truncate(name, 1),
+            lambda name: calls.open_and_close(name, os.O_TRUNC), lambda name: calls.fallocate(name, 0, 0, 9000),
+            lambda name: os.chown(name, 1001, 1001),
+        ]
+        modes = []
+        for number, (change, user, mode) in enumerate(itertools.product(changes, (0, 1001), (0o6775, 0o6664))):
+            write(name := str(number), 'text'); os.chown(name, 1001, 1001); os.chmod(name, mode); os.stat(name)
+            calls.as_user(user, change, name)
+            modes.append(oct(os.stat(name).st_mode))
+        modes"""
+    assert program_in(cluster.leader().mount / folder)(changes) == program_in(tmp_path)(changes)

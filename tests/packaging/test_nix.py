@@ -292,6 +292,11 @@ def test_systemd_hands_the_credentials_to_the_node(evaluate):
     ]
 
 
+def test_the_kernel_offers_io_uring_unless_that_is_turned_off(evaluate):
+    assert evaluate(module(""))["kernelParams"] == ["fuse.enable_uring=1"]
+    assert evaluate(module("ioUring = false;"))["kernelParams"] == []
+
+
 def test_the_node_needs_nothing_of_the_applications(evaluate):
     told = evaluate(module('seedFile = "/run/s";'), entry=ROOT / "nixos/modules/node.nix")
     assert told["failed"] == [] and "litefs-py-seed" in told["services"]

@@ -53,6 +53,11 @@ UNPRIVILEGED_TARGETS = ["capture_recorded", "fuzz_corpus", "raft_cluster"]
 # The integration tests that need root or Go. `make verify` builds them with optimisation.
 QUICK_TARGETS = ["write_path", "dev"]
 LONG_TARGETS = ["power_loss", "ltx_go"]
+# The tests of the mount over io_uring. All but the first run through /dev/fuse too.
+IO_URING_TESTS = [
+    "tests/files/test_io_uring.py", "tests/cluster/test_restarts.py", "tests/cluster/test_killed_daemon.py",
+    "tests/files/test_file_locks.py", "tests/files/test_ordinary_files.py",
+]  # fmt: skip
 # The seeds of `make test`. In `make verify`, the simulation chooses its seeds by the commit.
 FEW_SEEDS = "200..204"
 
@@ -200,6 +205,13 @@ def pytest_step(name: str, *arguments: str, slots: int = 1) -> Step:
     )
 
 
+def io_uring_step() -> Step:
+    """It changes a setting of the kernel, so it takes all slots, and no other step mounts meanwhile."""
+    step = pytest_step("io uring", *IO_URING_TESTS, slots=3)
+    command = [sys.executable, "tests/harness/io_uring.py", *step.commands[0]]
+    return replace(step, commands=[command], slots=SLOTS)
+
+
 def python_step(name: str, *arguments: str, slots: int = 1) -> Step:
     """The tests of python/, with that directory's environment."""
     step = pytest_step(name, *arguments, slots=slots)
@@ -304,7 +316,7 @@ def verify_steps() -> list[Step]:
             after=("downloads",),
         ),
         Step("demo", [demo], needs=("build",)),
-        pytest_step("files", "tests/files", slots=2),
+        pytest_step("files", "tests/files", f"--ignore={IO_URING_TESTS[0]}", slots=2),
         pytest_step("nemesis", "tests/torture"),
         python_step("python", "-m", "integration and not slow", slots=2),
         browser,
@@ -314,6 +326,7 @@ def verify_steps() -> list[Step]:
         replace(programs, needs=(*programs.needs, "sqlite")),
         pytest_step("litefs", "tests/litefs"),
         pytest_step("mutants", "tests/mutants"),
+        io_uring_step(),
     ]
 
 

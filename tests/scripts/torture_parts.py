@@ -90,6 +90,12 @@ def beside(
     return part.after(build, **{name: str(ROOT / "target/earlier" / commit / file)})
 
 
+def over_io_uring(part: Part) -> Part:
+    *before, last = part.step.commands
+    commands = [*before, [sys.executable, "tests/harness/io_uring.py", *last]]
+    return replace(part, step=replace(part.step, commands=commands))
+
+
 def python(minutes: int, *arguments: str) -> Part:
     return shipped(python_step("torture", *arguments), (*NODES, "python", "docs"), minutes)
 
@@ -125,6 +131,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "nemesis-witness": nemesis(12, *series, "--nodes=2"),
         "nemesis-5": nemesis(12, *series, "--nodes=5"),
         "nemesis-litefs": nemesis(12, *series, "--litefs"),
+        "nemesis-io-uring": over_io_uring(nemesis(12, *series)),
         "nemesis-flat": nemesis(6, "run", chosen, "--flat", "--seconds=300"),
         "nemesis-versions": beside(FIRST_RELEASE, nemesis(12, *series)),
         "nemesis-previous": beside(PREVIOUS_RELEASE, nemesis(12, *series)),
@@ -135,6 +142,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "soak": nemesis(30, "soak", "--seconds=1800"),
         "cluster": pytest(20, "tests/cluster", "--ignore=tests/cluster/test_rolling_upgrade.py"),
         "files": pytest(15, "tests/files"),
+        "files-io-uring": over_io_uring(suite(25, "tests/files")),
         "security": pytest(2, "tests/security"),
         "rounds": pytest(5, "tests/torture"),
         "litefs": suite(15, "tests/litefs").after(LITEFS_PY_ROUNDS="100"),

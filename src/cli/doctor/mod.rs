@@ -22,6 +22,7 @@ mod disk;
 mod identity;
 mod mount_point;
 mod network;
+mod requests;
 mod system;
 
 #[derive(Debug, clap::Args)]
@@ -126,6 +127,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
         system::clock(),
         mount_point::inspect(config, node.is_some()),
     ]);
+    checks.extend(node.as_ref().and_then(|_| requests::inspect(config)));
     checks.extend(confinement::inspect(config));
     checks.extend(mount_point::set_aside(config));
     checks.extend(disk::inspect(&config.data_dir));

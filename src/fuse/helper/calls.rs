@@ -20,6 +20,7 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use crate::device::Device;
+use crate::ring::stay_on;
 
 /// This is enough for any path, and for a batch of notifications.
 const PACKET_BYTES_MAX: usize = 16 << 10;
@@ -32,6 +33,8 @@ pub(crate) enum Call {
     /// syncfs(2) for the mount at this path.
     WriteBack(OsString),
     Stat(OsString),
+    /// statfs(2) on this core. The kernel never caches that, and takes no lock for it.
+    Prod(OsString, usize),
 }
 
 impl Call {
@@ -52,6 +55,10 @@ impl Call {
                 Ok(())
             }
             Self::Stat(path) => fs::metadata(path).map(drop),
+            Self::Prod(path, core) => {
+                stay_on(*core)?;
+                Ok(rustix::fs::statfs(path.as_os_str()).map(drop)?)
+            }
         }
     }
 }
@@ -62,7 +69,11 @@ pub(crate) struct Helper(OwnedFd);
 
 impl Helper {
     /// Runs the subcommand `mount-helper` of this program, even if an upgrade has replaced its file.
-    pub fn start(mount: &std::path::Path, resume_timeout: Duration) -> io::Result<Self> {
+    pub fn start(
+        mount: &std::path::Path,
+        resume_timeout: Duration,
+        uses_io_uring: bool,
+    ) -> io::Result<Self> {
         let (ours, its) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let mut child = Command::new("/proc/self/exe")
@@ -71,6 +82,7 @@ impl Helper {
             // These are no arguments, so that `pkill -f` with a node's directory does not kill the helper as well.
             .env(MOUNT_VARIABLE, mount)
             .env(TIMEOUT_VARIABLE, resume_timeout.as_secs().to_string())
+            .envs(uses_io_uring.then_some((IO_URING_VARIABLE, "1")))
             .stdin(its)
             .process_group(0)
             .spawn()?;
@@ -124,6 +136,8 @@ impl Helper {
 pub const MOUNT_VARIABLE: &str = "LITEFS_PY_HELPER_MOUNT";
 /// How many seconds the next daemon may take to resume the mount.
 pub const TIMEOUT_VARIABLE: &str = "LITEFS_PY_HELPER_TIMEOUT";
+/// It is set if the requests come over `io_uring`.
+pub const IO_URING_VARIABLE: &str = "LITEFS_PY_HELPER_IO_URING";
 
 /// A packet, as the helper receives it.
 pub(super) enum Order {

@@ -9,8 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
+use rustix::mount::{UnmountFlags, unmount};
 
-use super::calls::{self, Call, MOUNT_VARIABLE, Order, TIMEOUT_VARIABLE};
+use super::calls::{self, Call, IO_URING_VARIABLE, MOUNT_VARIABLE, Order, TIMEOUT_VARIABLE};
 use super::refusing::refuse_until;
 use crate::device::{Device, wait_for_input};
 
@@ -59,6 +60,12 @@ pub fn run() -> io::Result<()> {
         // If no daemon has come, a notification that waits is all that keeps the connection open.
         let holding = running.iter().filter_map(Weak::upgrade).find(|devices| !devices.is_empty());
         if let Some(devices) = holding.filter(|_| Instant::now() >= deadline) {
+            // Nobody but a daemon can answer the requests of a ring. Only root has one, and may abort the connection.
+            if std::env::var_os(IO_URING_VARIABLE).is_some()
+                && !devices.iter().any(Device::has_ended)
+            {
+                unmount(Path::new(&mount), UnmountFlags::FORCE | UnmountFlags::DETACH)?;
+            }
             refuse_until(&devices, Path::new(&mount), || Arc::strong_count(&devices) == 1)?;
         }
         thread::sleep(END_INTERVAL);

@@ -5,21 +5,17 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{OFlags, fcntl_setfl};
-
 use crate::body::header;
 use crate::device::{Device, wait_for_input};
-use crate::request::unique_of;
+use crate::request::{RESENT, unique_of};
 
 /// This is more than the largest request.
 const BUFFER_BYTES: usize = 2 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The kernel numbers its requests in these steps (`FUSE_REQ_ID_STEP`), and marks those that it has sent again
-/// (`FUSE_UNIQUE_RESEND`).
+/// The kernel numbers its requests in these steps (`FUSE_REQ_ID_STEP`).
 const STEP: u64 = 2;
-const RESENT: u64 = 1 << 63;
 
 /// How many earlier requests are answered in the first round. Each round goes twice as far back, up to the maximum.
 const DEPTH_MIN: u64 = 64;
@@ -39,7 +35,7 @@ pub(super) fn refuse_until(
         return Ok(());
     };
     let own = first.clone_connection()?;
-    fcntl_setfl(&own, OFlags::NONBLOCK)?;
+    own.set_nonblocking()?;
     // This causes a request, in case no program makes one.
     let mount = mount.to_owned();
     let asking = thread::Builder::new().spawn(move || rustix::fs::statfs(mount).is_ok())?;

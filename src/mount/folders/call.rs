@@ -22,6 +22,9 @@ use litefs_py_fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Reque
 /// repeats for the next daemon leaves no second handle.
 const FILE_HANDLE: u64 = 1 << 62;
 
+/// A reader's handle has this bit too if the kernel sends no FLUSH for it, which saves each `close` a request.
+const UNFLUSHED_HANDLE: u64 = 1 << 61;
+
 /// The maximum number of remembered threads whose `open` the kernel is retrying.
 const RETRYING_MAX: usize = 256;
 
@@ -94,6 +97,10 @@ pub fn errno<T>(errno: i32) -> Result<T> {
     Err(FileError::Errno(errno))
 }
 
+pub fn is_unflushed(handle: u64) -> bool {
+    handle & (FILE_HANDLE | UNFLUSHED_HANDLE) == FILE_HANDLE | UNFLUSHED_HANDLE
+}
+
 pub fn folder_of(node: INodeNo) -> Result<FileId> {
     instance_of(node).map_or(errno(libc::ENOTDIR), |instance| Ok(instance.file))
 }
@@ -105,6 +112,10 @@ impl Call<'_> {
 
     pub fn new_handle(&self) -> FileHandle {
         FileHandle(FILE_HANDLE | self.request.number())
+    }
+
+    pub fn new_unflushed_handle(&self) -> FileHandle {
+        FileHandle(UNFLUSHED_HANDLE | self.new_handle().0)
     }
 
     pub fn opener(&self, flags: OpenFlags) -> Opener {

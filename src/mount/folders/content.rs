@@ -5,6 +5,7 @@ use rustix::fs::FallocateFlags;
 use super::call::{Answer, Call, Result, errno};
 use crate::nodes::attributes::of_entry;
 use crate::nodes::inodes::node_of;
+use crate::open::is_like_sqlite;
 use litefs_py_files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
 use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
@@ -19,7 +20,10 @@ impl Call<'_> {
                 let keeps = files.keeps_cache(instance) && self.request.node == node_of(instance);
                 return Ok(Answer::Opened(handle, keeps));
             }
-            Operation::Write { handle, offset, data, flags, is_mapped, .. } => {
+            Operation::Write { handle, offset, data, flags, is_mapped, clears_set_id, .. } => {
+                if clears_set_id {
+                    self.clear_set_id(instance).await?;
+                }
                 let how = match (is_mapped, flags.appends()) {
                     (true, _) => Writing::Mapped(handle.0),
                     (false, true) => Writing::Append(self.request.number()),
@@ -45,7 +49,7 @@ impl Call<'_> {
                 let released = files.release(instance, handle.0).await;
                 released.and(self.unlock_handle(handle).await)
             }
-            Operation::GetLock(asked) => return self.get_lock(instance.file, &asked),
+            Operation::GetLock(asked) => return self.get_lock(instance.file, &asked).await,
             Operation::SetLock(asked) => return self.lock_file(instance, &asked).await,
             _ => return Ok(Answer::Database),
         };
@@ -74,7 +78,17 @@ impl Call<'_> {
     }
 
     async fn open(&self, instance: Instance, flags: OpenFlags) -> Result<FileHandle> {
-        let (files, handle, is_retry) = (self.files, self.new_handle(), self.is_retry());
+        let files = self.files;
+        let is_retry = self.is_retry();
+        let writes = flags.writes() || flags.truncates();
+        // SQLite relies on the release of its locks by `close`, and the file may become a database.
+        let is_unflushed = !writes && !is_like_sqlite(flags) && files.may_skip_flush(instance.file);
+        let (handle, opener) = if is_unflushed {
+            // Nothing changes beneath this reader, so it is not worth reading `/proc` for its process.
+            (self.new_unflushed_handle(), Opener { pid: self.request.thread, may_map: false })
+        } else {
+            (self.new_handle(), self.opener(flags))
+        };
         // Rule 43: a writer starts from the newest version. Appends and `O_TRUNC` do not depend on what the file holds.
         let needs_newest = flags.writes() && !flags.truncates() && !flags.appends();
         if needs_newest {
@@ -85,7 +99,7 @@ impl Call<'_> {
         if checks_name && !is_retry && files.is_superseded(instance)? {
             return self.retry_open();
         }
-        files.open(instance, handle.0, flags.writes() || flags.truncates(), self.opener(flags))?;
+        files.open(instance, handle.0, writes, opener)?;
         if needs_newest {
             // Without a quorum the program gets what this node has, and its `close` fails.
             let _ = files.refresh(instance).await;
@@ -98,20 +112,24 @@ impl Call<'_> {
         Ok(handle)
     }
 
-    /// With `FUSE_ATOMIC_O_TRUNC`, the daemon has to clear the set-user-ID and set-group-ID bits, as a write would
+    /// Clears the set-user-ID and set-group-ID bits, as the kernel would without `FUSE_HANDLE_KILLPRIV_V2`
     /// (`setattr_should_drop_suidgid`).
+    async fn clear_set_id(&self, instance: Instance) -> Result<()> {
+        let mode = self.files.mode(instance)?;
+        let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
+        let without = mode & !(libc::S_ISUID | group_bit);
+        if without == mode {
+            return Ok(());
+        }
+        let new = NewAttributes { mode: Some(without), ..NewAttributes::default() };
+        self.files.set_attributes(instance, new).await?;
+        self.files.drop_attributes(instance);
+        Ok(())
+    }
+
     async fn empty(&self, instance: Instance) -> Result<()> {
         if self.request.uid != 0 {
-            let mode = self.files.stat(instance)?.entry.permissions.mode;
-            let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
-            let without =
-                Some(mode & !(libc::S_ISUID | group_bit)).filter(|without| *without != mode);
-            self.files
-                .set_attributes(
-                    instance,
-                    NewAttributes { mode: without, ..NewAttributes::default() },
-                )
-                .await?;
+            self.clear_set_id(instance).await?;
         }
         self.files.empty(instance, self.request.thread).await
     }
@@ -124,6 +142,9 @@ impl Call<'_> {
         if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
             return errno(libc::EOPNOTSUPP);
         }
+        if self.request.uid != 0 {
+            self.clear_set_id(instance).await?;
+        }
         let (range, grows) =
             (offset..offset.saturating_add(len), !mode.contains(FallocateFlags::KEEP_SIZE));
         self.files
@@ -133,6 +154,9 @@ impl Call<'_> {
 
     async fn set_attributes(&self, instance: Instance, wanted: Attributes) -> Result<Answer> {
         let (files, thread) = (self.files, self.request.thread);
+        if wanted.clears_set_id {
+            self.clear_set_id(instance).await?;
+        }
         match (wanted.size, wanted.handle) {
             (Some(size), Some(_)) => files.truncate(instance, size, thread).await?,
             // This is truncate(2), so no close follows that would publish the change.

@@ -1,16 +1,18 @@
 //! `flock` on any file, and `fcntl` locks on ordinary ones.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::call::{Answer, Call, Result};
+use super::call::{Answer, Call, Result, is_unflushed};
 use crate::locks::{kind_of, type_of};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::is_of_sqlite;
 use litefs_py_files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
 use litefs_py_fuse::{FileHandle, Lock, LockOwner};
 
-/// The kernel releases a `flock` only after `close` has returned. A non-blocking request waits this long for that.
+/// The kernel releases a `flock`, and the record locks of an unflushed handle, only after `close` has returned. A
+/// non-blocking request waits this long for that.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
     let locker = Locker { file, is_flock: asked.is_flock, owner: asked.owner.0.cast_signed() };
@@ -19,9 +21,24 @@ fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
 }
 
 impl Call<'_> {
-    pub fn get_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
+    /// Rule 127: whether another process has locked the file through a handle that it may have closed already.
+    fn may_await_release(&self, asking: Locker) -> bool {
+        self.files.has_lock(|locker, holder| {
+            locker.file == asking.file
+                && *locker != asking
+                && holder.handle.is_some_and(is_unflushed)
+        })
+    }
+
+    pub async fn get_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
         let (locker, range, kind) = parts(file, asked)?;
-        let held = self.files.conflict(locker, range, kind)?;
+        let may_end = self.may_await_release(locker);
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let mut held = self.files.conflict(locker, range, kind)?;
+        while held.is_some() && may_end && Instant::now() < deadline {
+            tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+            held = self.files.conflict(locker, range, kind)?;
+        }
         let (range, kind, pid) =
             held.map_or((range, LockKind::Unlock, 0), |held| (held.range, held.kind, held.pid));
         Ok(Answer::Locked { start: range.start, end: range.end, kind: type_of(kind), pid })
@@ -53,12 +70,13 @@ impl Call<'_> {
         if kind == LockKind::Unlock {
             return self.files.unlock_range(locker, range, thread).await.map(|()| Answer::Done);
         }
+        let awaits_release = asked.is_flock || self.may_await_release(locker);
         let give_up = async {
             if asked.wait {
                 self.folders.interrupts.until_raised(self.request.number()).await;
                 return libc::EINTR;
             }
-            if asked.is_flock {
+            if awaits_release {
                 tokio::time::sleep(RELEASE_TIMEOUT).await;
             }
             libc::EAGAIN

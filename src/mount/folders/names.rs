@@ -74,10 +74,8 @@ impl Call<'_> {
                 if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
                     self.turn_into_file_if_closed(&database).await?;
                 }
-                Ok(Answer::Entry(
-                    self.make(folder, name, mode, target).await?.1,
-                    CacheTimes::default(),
-                ))
+                let (instance, attributes) = self.make(folder, name, mode, target).await?;
+                Ok(Answer::Entry(attributes, self.files.allow_caching_new(instance)))
             }
             Operation::Create { name, flags, mode } => self.create(folder, name, flags, mode).await,
             Operation::Unlink { name } => self.unlink(folder, name).await,

@@ -3,14 +3,14 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use super::call::{Answer, Call, Folders, Result};
+use super::call::{Answer, Call, Folders, Result, is_unflushed};
 use super::xattrs::is_about_xattrs;
 use crate::lock_caches::key_of;
 use crate::nodes::caching::{FOLDER_TTL, NO_CACHING};
 use crate::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
 use crate::nodes::names::Part;
 use litefs_py_files::FileError;
-use litefs_py_fuse::{Errno, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
+use litefs_py_fuse::{Errno, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
 
 impl Folders {
     /// What an inode stands for now: an entry of the tree, or a file of a database.
@@ -89,9 +89,10 @@ impl Folders {
     }
 
     fn give(&self, answer: Answer, node: INodeNo, request: &Request<'_>, reply: Reply) {
-        let opened = |handle, keeps_cache| {
-            let flags =
-                if keeps_cache { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
+        let opened = |handle: FileHandle, keeps_cache| {
+            let flag = |is_set, flag| if is_set { flag } else { FopenFlags::empty() };
+            let flags = flag(keeps_cache, FopenFlags::FOPEN_KEEP_CACHE)
+                | flag(is_unflushed(handle.0), FopenFlags::FOPEN_NOFLUSH);
             Opened::new(handle, flags)
         };
         match answer {

@@ -83,6 +83,7 @@ let
           assertions = list;
           warnings = list;
           boot.kernelModules = list;
+          boot.kernelParams = list;
           environment.etc = anything;
           environment.pathsToLink = list;
           environment.systemPackages = list;
@@ -121,6 +122,7 @@ in
       );
   failed = map (each: each.message) (lib.filter (each: !each.assertion) config.assertions);
   inherit (config) warnings;
+  inherit (config.boot) kernelParams;
   inherit (config.users) users groups;
   inherit (config.environment) sessionVariables;
   inherit (config.systemd) paths;

@@ -1,0 +1,130 @@
+//! Times a request to the mount, and says what would make it faster.
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_base::report::doctor::Check;
+
+const NAME: &str = "requests";
+const SAMPLES: usize = 500;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request that stays on its core takes a fraction of this. One that takes longer waits for an idle core to wake up.
+const SLOW: Duration = Duration::from_micros(40);
+
+const ENABLE_URING: &str = "/sys/module/fuse/parameters/enable_uring";
+const IDLE_DRIVER: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
+
+/// What decides the time of a request.
+#[derive(Debug, Clone, Copy)]
+struct Machine {
+    /// `None`: the node's threads are not visible from here.
+    uses_io_uring: Option<bool>,
+    /// The kernel's setting, if it has one.
+    offers_io_uring: Option<bool>,
+    /// It is a guest of KVM, and its idle cores halt at once.
+    could_poll: bool,
+}
+
+impl Machine {
+    fn of(config: &Config) -> Self {
+        let read = |path| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
+        let clocks = read("/sys/devices/system/clocksource/clocksource0/available_clocksource");
+        Self {
+            uses_io_uring: uses_io_uring(&config.api.socket).ok(),
+            offers_io_uring: read(ENABLE_URING).map(|value| value == "Y"),
+            could_poll: clocks.is_some_and(|clocks| clocks.contains("kvm-clock"))
+                && read(IDLE_DRIVER).is_some_and(|driver| driver == "none"),
+        }
+    }
+
+    fn remedies(self) -> Vec<&'static str> {
+        let mut remedies = Vec::new();
+        if self.uses_io_uring != Some(true) {
+            remedies.push(match self.offers_io_uring {
+                None => "Linux 6.14 or later can serve the mount over io_uring",
+                Some(false) => "to serve the mount over io_uring, boot with fuse.enable_uring=1",
+                Some(true) => {
+                    "the kernel offers io_uring, so stop the node and start it again; it has to be root on all cores, and \
+                     its log says what else is in the way"
+                }
+            });
+        }
+        if self.could_poll {
+            remedies.push("modprobe cpuidle-haltpoll force=Y keeps idle cores awake for a moment, which costs processor time");
+        }
+        remedies
+    }
+}
+
+/// Whether the process at this socket has the threads of `src/fuse/serving.rs` that stay on a core.
+fn uses_io_uring(socket: &Path) -> io::Result<bool> {
+    let pid = rustix::net::sockopt::socket_peercred(UnixStream::connect(socket)?)?.pid;
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    let name_of = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("comm"));
+    Ok(threads.any(|thread| name_of(thread).is_ok_and(|name| name.starts_with("fuse-core"))))
+}
+
+/// The median time of statfs(2), which the kernel never caches.
+fn time(mount: PathBuf) -> io::Result<Duration> {
+    let (tell, told) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || {
+        let sample = |_| {
+            let began = Instant::now();
+            rustix::fs::statfs(&mount).map(|_| began.elapsed())
+        };
+        tell.send((0..SAMPLES).map(sample).collect::<Result<Vec<_>, _>>())
+    })?;
+    let mut times = told.recv_timeout(TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)??;
+    Ok(*times.select_nth_unstable(SAMPLES / 2).1)
+}
+
+/// For a node that is running.
+pub fn inspect(config: &Config) -> Option<Check> {
+    let path = &config.mount.path;
+    if config.engine != EngineKind::Embedded || !litefs_py_node::is_fuse_mounted(path) {
+        return None;
+    }
+    Some(match time(path.clone()) {
+        Ok(time) => judge(time, Machine::of(config)),
+        Err(error) => Check::warning(
+            NAME,
+            format!("cannot time a request to {}: {error}", path.display()),
+            "litefs-py status says whether the node or its disk is stuck",
+        ),
+    })
+}
+
+fn judge(time: Duration, machine: Machine) -> Check {
+    let way = match machine.uses_io_uring {
+        Some(true) => " over io_uring",
+        Some(false) => " through /dev/fuse",
+        None => "",
+    };
+    let found = format!("one takes {} µs{way}", time.as_micros());
+    let remedies = machine.remedies();
+    let advice = (time > SLOW && !remedies.is_empty()).then(|| remedies.join("; "));
+    Check { advice, ..Check::fine(NAME, found) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_request_gets_the_remedies_that_this_machine_has() {
+        let advice = |micros, uses_io_uring, offers_io_uring, could_poll| {
+            let machine = Machine { uses_io_uring, offers_io_uring, could_poll };
+            judge(Duration::from_micros(micros), machine).advice.unwrap_or_default()
+        };
+        assert_eq!(advice(15, Some(false), Some(false), true), "");
+        assert_eq!(advice(90, Some(true), Some(true), false), "");
+        assert!(advice(90, Some(false), None, false).starts_with("Linux 6.14"));
+        assert!(advice(90, Some(false), Some(false), false).ends_with("fuse.enable_uring=1"));
+        assert!(advice(90, None, Some(true), false).contains("start it again"));
+        assert!(advice(90, Some(true), Some(true), true).starts_with("modprobe cpuidle-haltpoll"));
+    }
+}

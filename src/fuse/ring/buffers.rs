@@ -1,0 +1,290 @@
+//! The memory in which the kernel puts requests and finds answers.
+//!
+//! The kernel remembers a slot by its address, and uses that in whichever process answers. So the memory is a file, which
+//! every daemon maps at the same address. Only the pages that were used take room.
+//!
+//! A daemon can be killed between any two instructions. A slot therefore has either an intact request, or a complete answer.
+//!
+//! `unsafe` is needed to map the file, and to share it with the kernel.
+#![allow(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::ptr::with_exposed_provenance_mut;
+use std::sync::atomic::{AtomicU64, Ordering, compiler_fence};
+
+use parking_lot::Mutex;
+use rustix::fs::{MemfdFlags, fstat, ftruncate, memfd_create};
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+use rustix::process::{Resource, getrlimit};
+
+use crate::body::header;
+use crate::request::RESENT;
+
+/// At 128 GiB. The smallest address space of aarch64 has 512 GiB, and neither the loader nor an allocator chooses this part.
+const ADDRESS: usize = 1 << 37;
+
+/// So many requests can wait for their answers at once, for example for a lock.
+const SLOTS_MAX: usize = 16_384;
+
+/// A slot begins with `struct fuse_uring_req_header`, and has its payload after this many bytes.
+const HEAD_BYTES: usize = 4096;
+const KERNEL_HEAD_BYTES: usize = 288;
+
+/// The payload is followed by room for an answer that would otherwise overwrite the request.
+const SPARE_BYTES: usize = 60 << 10;
+
+/// So much of a slot is mapped in advance. A process that is being killed cannot map further pages for the kernel.
+const MAPPED_BYTES: usize = HEAD_BYTES + (8 << 10);
+
+/// The fields of `struct fuse_uring_req_header`, which begins with a `struct fuse_in_header`.
+const UNIQUE_AT: usize = 8;
+const ARGUMENT_AT: usize = 128;
+const ARGUMENT_BYTES_MAX: usize = 128;
+const COMMIT_ID_AT: usize = 264;
+const PAYLOAD_LEN_AT: usize = 272;
+const IN_HEADER_BYTES: usize = 40;
+
+/// Our own fields: the slot's queue plus one, the last request that has an answer, and where that answer is.
+const QUEUE_AT: usize = 512;
+const ANSWERED_ID_AT: usize = 520;
+const ERROR_AT: usize = 528;
+const BODY_OFFSET_AT: usize = 532;
+const BODY_LEN_AT: usize = 536;
+/// The two `struct iovec` with which the slot is registered.
+const VECTORS_AT: usize = 544;
+
+#[derive(Debug)]
+pub(super) struct Buffers {
+    file: OwnedFd,
+    slot_bytes: usize,
+    slots: Mutex<Slots>,
+}
+
+#[derive(Debug, Default)]
+struct Slots {
+    /// The slots below this number belong to a queue.
+    used: usize,
+    /// The queues of the previous daemon's slots, until their threads have taken them.
+    inherited: BTreeMap<usize, usize>,
+}
+
+/// One slot. Only the thread of its queue has it, and the kernel writes to it only in that thread's system calls.
+pub(super) struct Slot<'a> {
+    pub number: usize,
+    buffers: &'a Buffers,
+}
+
+const fn slot_bytes(payload_bytes: u32) -> usize {
+    HEAD_BYTES + payload_bytes as usize + SPARE_BYTES
+}
+
+impl Buffers {
+    pub fn create(payload_bytes: u32) -> io::Result<Self> {
+        let len = (SLOTS_MAX * slot_bytes(payload_bytes)) as u64;
+        // A larger file would raise SIGXFSZ.
+        if getrlimit(Resource::Fsize).current.is_some_and(|limit| limit < len) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        let file = memfd_create("litefs-py-requests", MemfdFlags::CLOEXEC)?;
+        ftruncate(&file, len)?;
+        Self::map(file, payload_bytes)
+    }
+
+    pub fn map(file: OwnedFd, payload_bytes: u32) -> io::Result<Self> {
+        let slot_bytes = slot_bytes(payload_bytes);
+        let len = SLOTS_MAX * slot_bytes;
+        if fstat(&file)?.st_size.unsigned_abs() != len as u64 {
+            return Err(io::Error::other("the memory of the requests has another size"));
+        }
+        let mut slots = Slots::default();
+        while slots.used < SLOTS_MAX {
+            let mut field = [0; 4];
+            rustix::io::pread(&file, &mut field, (slots.used * slot_bytes + QUEUE_AT) as u64)?;
+            let Some(queue) = u32::from_ne_bytes(field).checked_sub(1) else { break };
+            slots.inherited.insert(slots.used, queue as usize);
+            slots.used += 1;
+        }
+        let flags = MapFlags::SHARED | MapFlags::FIXED_NOREPLACE | MapFlags::NORESERVE;
+        let access = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: it fails instead of replacing another mapping, so a process has only one `Buffers`.
+        let start =
+            unsafe { mmap(with_exposed_provenance_mut(ADDRESS), len, access, flags, &file, 0) }?;
+        start.expose_provenance();
+        Ok(Self { file, slot_bytes, slots: Mutex::new(slots) })
+    }
+
+    pub fn file(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+
+    /// The slots that the previous daemon had in this queue.
+    pub fn take_inherited(&self, queue: usize) -> Vec<Slot<'_>> {
+        let inherited = &mut self.slots.lock().inherited;
+        let own = inherited.extract_if(.., |_, its| *its == queue);
+        own.map(|(number, _)| Slot::new(self, number, queue)).collect()
+    }
+
+    /// Returns `None` if all slots are used.
+    pub fn take_new(&self, queue: usize) -> Option<Slot<'_>> {
+        // The lock is kept until the slot names its queue, so that the used slots have no gap.
+        let mut slots = self.slots.lock();
+        let slot = (slots.used < SLOTS_MAX).then(|| Slot::new(self, slots.used, queue))?;
+        slots.used += 1;
+        Some(slot)
+    }
+}
+
+impl Drop for Buffers {
+    fn drop(&mut self) {
+        // SAFETY: each slot borrows `self`, so none is left.
+        let _ =
+            unsafe { munmap(with_exposed_provenance_mut(ADDRESS), SLOTS_MAX * self.slot_bytes) };
+    }
+}
+
+impl<'a> Slot<'a> {
+    fn new(buffers: &'a Buffers, number: usize, queue: usize) -> Self {
+        let mut slot = Self { number, buffers };
+        for byte in slot.bytes()[..MAPPED_BYTES].iter_mut().step_by(HEAD_BYTES) {
+            // SAFETY: the pointer comes from a reference.
+            unsafe { std::ptr::write_volatile(byte, *byte) };
+        }
+        let payload_bytes = buffers.slot_bytes - HEAD_BYTES - SPARE_BYTES;
+        let vectors =
+            [slot.address(), KERNEL_HEAD_BYTES, slot.address() + HEAD_BYTES, payload_bytes];
+        slot.put(VECTORS_AT, vectors.map(usize::to_ne_bytes).as_flattened());
+        slot.put(QUEUE_AT, &(queue as u32 + 1).to_ne_bytes());
+        slot
+    }
+
+    fn address(&self) -> usize {
+        ADDRESS + self.number * self.buffers.slot_bytes
+    }
+
+    fn bytes(&mut self) -> &mut [u8] {
+        let start = with_exposed_provenance_mut(self.address());
+        // SAFETY: the range is part of the mapping, and `Buffers` hands out each slot only once.
+        unsafe { std::slice::from_raw_parts_mut(start, self.buffers.slot_bytes) }
+    }
+
+    fn put(&mut self, at: usize, field: &[u8]) {
+        self.bytes()[at..at + field.len()].copy_from_slice(field);
+    }
+
+    fn field<const BYTES: usize>(&mut self, at: usize) -> [u8; BYTES] {
+        self.bytes()[at..].first_chunk().copied().unwrap_or([0; BYTES])
+    }
+
+    fn len_at(&mut self, at: usize) -> usize {
+        u32::from_ne_bytes(self.field(at)) as usize
+    }
+
+    /// Where its two `struct iovec` are.
+    pub fn vectors_address(&self) -> u64 {
+        (self.address() + VECTORS_AT) as u64
+    }
+
+    /// The number of its last request, or 0.
+    pub fn request_id(&mut self) -> u64 {
+        u64::from_ne_bytes(self.field(COMMIT_ID_AT))
+    }
+
+    pub fn has_answer(&mut self) -> bool {
+        self.request_id() == u64::from_ne_bytes(self.field(ANSWERED_ID_AT))
+    }
+
+    /// The request in one piece, as `/dev/fuse` would give it. Its headers are copied in front of its payload.
+    pub fn message(&mut self, is_resent: bool) -> &[u8] {
+        let len = self.len_at(0);
+        let payload_len = self.len_at(PAYLOAD_LEN_AT);
+        let argument_len =
+            len.saturating_sub(IN_HEADER_BYTES + payload_len).min(ARGUMENT_BYTES_MAX);
+        let start = HEAD_BYTES - argument_len - IN_HEADER_BYTES;
+        self.bytes().copy_within(..IN_HEADER_BYTES, start);
+        self.bytes()
+            .copy_within(ARGUMENT_AT..ARGUMENT_AT + argument_len, HEAD_BYTES - argument_len);
+        if is_resent {
+            let unique = self.request_id() | RESENT;
+            self.put(start + UNIQUE_AT, &unique.to_ne_bytes());
+        }
+        self.bytes().get(start..HEAD_BYTES + payload_len).unwrap_or_default()
+    }
+
+    /// Stores an answer without touching the request.
+    pub fn keep_answer(&mut self, error: i32, body: &[u8]) {
+        let offset = match self.len_at(PAYLOAD_LEN_AT) {
+            0 => 0,
+            payload_len => payload_len.max(body.len()),
+        };
+        if HEAD_BYTES + offset + body.len() > self.buffers.slot_bytes {
+            return self.keep_answer(-libc::EIO, &[]);
+        }
+        self.put(HEAD_BYTES + offset, body);
+        self.put(ERROR_AT, &error.to_ne_bytes());
+        self.put(BODY_OFFSET_AT, &(offset as u32).to_ne_bytes());
+        self.put(BODY_LEN_AT, &(body.len() as u32).to_ne_bytes());
+        let id = self.request_id();
+        let mark = with_exposed_provenance_mut(self.address() + ANSWERED_ID_AT);
+        // SAFETY: the field is aligned, and part of the slot.
+        unsafe { AtomicU64::from_ptr(mark) }.store(id, Ordering::Release);
+        compiler_fence(Ordering::SeqCst);
+    }
+
+    /// Puts the kept answer where the kernel reads it. That can be repeated.
+    pub fn show_answer(&mut self) {
+        let start = HEAD_BYTES + self.len_at(BODY_OFFSET_AT);
+        let len = self.len_at(BODY_LEN_AT);
+        if start != HEAD_BYTES {
+            self.bytes().copy_within(start..start + len, HEAD_BYTES);
+        }
+        let error = i32::from_ne_bytes(self.field(ERROR_AT));
+        let header = header(self.request_id(), error, len);
+        self.put(0, &header.0);
+        self.put(PAYLOAD_LEN_AT, &(len as u32).to_ne_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::{Operation, parse};
+
+    /// What the kernel writes for `mkdir`.
+    fn put_request(slot: &mut Slot<'_>, id: u64, name: &[u8]) {
+        let len = (IN_HEADER_BYTES + 8 + name.len()) as u32;
+        slot.put(0, &[&len.to_ne_bytes()[..], &9_u32.to_ne_bytes(), &id.to_ne_bytes()].concat());
+        slot.put(ARGUMENT_AT, &0o750_u32.to_ne_bytes());
+        slot.put(HEAD_BYTES, name);
+        slot.put(PAYLOAD_LEN_AT, &(name.len() as u32).to_ne_bytes());
+        slot.put(COMMIT_ID_AT, &id.to_ne_bytes());
+    }
+
+    /// Rule 128.
+    #[test]
+    fn the_next_daemon_finds_each_request_or_its_answer() {
+        let first = Buffers::create(1 << 20).unwrap();
+        let [mut waiting, mut answered, _unused] = [1, 1, 0].map(|it| first.take_new(it).unwrap());
+        put_request(&mut waiting, 10, b"photos\0");
+        put_request(&mut answered, 12, b"a\0");
+        answered.keep_answer(0, b"the entry of a");
+        answered.show_answer();
+        let memory = first.file.try_clone().unwrap();
+        drop(first);
+
+        let next = Buffers::map(memory, 1 << 20).unwrap();
+        let [mut waiting, mut answered] = next.take_inherited(1).try_into().ok().unwrap();
+        assert!(!waiting.has_answer());
+        let request = parse(waiting.message(true)).unwrap();
+        assert_eq!((request.number(), request.is_resent()), (10, true));
+        let Operation::Make { name, mode, .. } = request.operation else { panic!() };
+        assert_eq!((name.to_str(), mode), (Some("photos"), libc::S_IFDIR | 0o750));
+        assert!(answered.has_answer());
+        answered.show_answer();
+        assert_eq!(answered.field(HEAD_BYTES), *b"the entry of a");
+        assert_eq!(answered.field::<16>(0)[..], header(12, 0, 14).0);
+        assert!(next.take_inherited(1).is_empty());
+        assert_eq!(next.take_new(0).unwrap().number, 3);
+    }
+}
