@@ -3,7 +3,7 @@
 //! A slot is *available* while the kernel may put a request into it. A request that finds none joins the queue's *backlog*.
 //! The kernel looks at the backlog only when a slot is answered, and not when one is registered
 //! (`fuse_uring_do_register`). So after registering slots, this thread has requests made on its core, until an answered
-//! slot stays available.
+//! slot stays available (Rule 130).
 //!
 //! `unsafe` is needed to submit commands.
 #![allow(unsafe_code)]
