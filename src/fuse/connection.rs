@@ -65,10 +65,10 @@ impl Connection {
         self.devices.first().is_none_or(Device::has_ended)
     }
 
-    /// The number of the request that is waiting for a worker, if one is.
+    /// The number of the request that is waiting for a worker, if one is. With rings, that is a ping of the last call.
     pub fn waiting_request(&self) -> Option<u64> {
         if let Some(rings) = &self.rings {
-            return rings.handled_request();
+            return rings.ping();
         }
         let number = self.requests_read.load(Ordering::Relaxed);
         self.devices.first().is_some_and(Device::has_request).then_some(number)

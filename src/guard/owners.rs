@@ -21,7 +21,7 @@ use litefs_py_base::parallel::in_parallel;
 pub const RECORD_FILE: &str = "owners.json";
 
 /// Two users whose numbers are exchanged need a third number meanwhile. Neither Debian nor systemd hands these out
-/// (systemd's `docs/UIDS-GIDS.md`).
+/// (`UIDS-GIDS.md` in systemd's documentation).
 const SPARE_NUMBERS: RangeInclusive<u32> = 60_800..=61_100;
 
 /// systemd gives these to dynamic users, and changes the owners of their files itself.

@@ -21,6 +21,7 @@ SYSCALL_STOP = signal.SIGTRAP | 0x80
 SYSCALL_ENTRY = 1
 WAIT_FOR_THREADS = 0x40000000  # __WALL
 WRITEV = {"x86_64": 20, "aarch64": 66}[platform.machine()]
+IO_URING_ENTER = 426
 
 ptrace = ctypes.CDLL(None).ptrace
 ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
@@ -29,7 +30,9 @@ ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_
 def is_about_to_answer(pid, thread):
     info = ctypes.create_string_buffer(88)
     ptrace(GET_SYSCALL_INFO, thread, len(info), info)
-    kind, call, descriptor = struct.unpack_from("B23xQQ", info)
+    kind, call, descriptor, submissions = struct.unpack_from("B23xQQQ", info)
+    if kind == SYSCALL_ENTRY and call == IO_URING_ENTER:
+        return submissions > 0
     if kind != SYSCALL_ENTRY or call != WRITEV:
         return False
     with suppress(FileNotFoundError):

@@ -129,4 +129,4 @@ def test_init_takes_relative_paths(tmp_path):
     run(PROGRAM, "init", *node, *paths, cwd=tmp_path)
     shown = run(PROGRAM, "config", "show", tmp_path / "config.yml", cwd="/").stdout
     for path in ("data", "mount", "tls/node.crt"):
-        assert f": {tmp_path / path}\n" in shown
+        assert f" {tmp_path / path}\n" in shown

@@ -37,7 +37,8 @@ class Application:
         self.cluster, self.name, self.guards = cluster, name, []
 
     def guard(self, node, *options, name=None, **more):
-        self.guards.append(Guard(node, name or self.name, *LONG_LEASE, *options, **more))
+        lease = [] if "--lease" in options else LONG_LEASE
+        self.guards.append(Guard(node, name or self.name, *lease, *options, **more))
         return self.guards[-1]
 
     def start(self, *options, count=3, **more):
@@ -83,6 +84,8 @@ def test_every_machine_forwards_to_the_one_instance(cluster, app):
         rows = [line.split() for line in app.command(*command).stdout.splitlines()]
         assert [app.name, "running", "n1", "n2,n3", app.name, "-"] in rows, command
     (listed,) = json.loads(app.command("app", "list", "--json").stdout)
+    assert set(listed.pop("machines", {})) <= {"n1", "n2", "n3"}
+    assert listed.pop("proven_on", ["n1"]) == ["n1"]
     assert listed == status_of(cluster.nodes[0], app.name)
 
 
@@ -407,15 +410,14 @@ def test_a_drained_machine_has_neither_applications_nor_the_leadership(cluster, 
 
 def test_a_drained_machine_is_the_last_resort(cluster, app):
     """Rule 118."""
-    (first,) = app.start(count=1)
-    second = app.guard(cluster.nodes[1]).start()
-    app.wait("running", standbys=["n2"])
+    lease = ["--lease", "10s"]
+    first, second = app.start(*lease, count=2)
     try:
         app.command("app", "drain", "n1")
         second.kill()
         app.wait("running", node="n1")
         assert first.get()["node"] == "n1"
-        app.guard(cluster.nodes[2]).start()
+        app.guard(cluster.nodes[2], *lease).start()
         app.wait("running", node="n3")
     finally:
         app.command("app", "undrain", "n1")

@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -34,7 +35,7 @@ def stuck_mount(daemon_pid: int) -> Iterator[None]:
 
 def is_worker(name: Path) -> bool:
     try:
-        return name.read_text() in ("fuse-0\n", "fuse-1\n")
+        return bool(re.fullmatch(r"fuse-(core-)?\d+\n", name.read_text()))
     except OSError:
         # The thread has ended.
         return False

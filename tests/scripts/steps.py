@@ -56,7 +56,8 @@ LONG_TARGETS = ["power_loss", "ltx_go"]
 # The tests of the mount over io_uring. All but the first run through /dev/fuse too.
 IO_URING_TESTS = [
     "tests/files/test_io_uring.py", "tests/cluster/test_restarts.py", "tests/cluster/test_killed_daemon.py",
-    "tests/files/test_file_locks.py", "tests/files/test_ordinary_files.py",
+    "tests/files/test_file_locks.py", "tests/files/test_ordinary_files.py", "tests/cluster/test_resent_requests.py",
+    "tests/cluster/test_half_faults.py::test_the_application_leaves_a_mount_that_does_not_answer",
 ]  # fmt: skip
 # The seeds of `make test`. In `make verify`, the simulation chooses its seeds by the commit.
 FEW_SEEDS = "200..204"

@@ -111,6 +111,11 @@ with subtest("a rare health check does not keep a project from being ready"):
     init: true
     volumes: [{USR}]
     healthcheck: {{{check}, interval: 1s, retries: 1}}
+  tunnel:
+    {WEB}
+    command: [sh, -c, "while test ! -e /usr/local/share/offline; do sleep 0.2; done; exit 1"]
+    init: true
+    volumes: [{USR}]
   worker:
     {WEB}
     command: [sleep, infinity]
@@ -125,7 +130,7 @@ with subtest("a rare health check does not keep a project from being ready"):
 with subtest("an outage that all machines share moves nothing"):
     for node in machines:
         node.succeed("touch /usr/local/share/offline")
-    until_listed(n2, "media: it is not fully working on n1: the health check of vpn fails")
+    until_listed(n2, "media: it is not fully working on n1: ")
     # Three checks in a row would have moved it by the time that Docker has made ten.
     streak = "docker inspect --format '{{.State.Health.FailingStreak}}' media-vpn-1"
     n1.wait_until_succeeds(f"test $({streak}) -ge 10", timeout=60)

@@ -40,8 +40,8 @@ struct Mailbox {
     /// The thread waits in the kernel, or is about to.
     is_asleep: AtomicBool,
     wake: OwnedFd,
-    /// The number of the request that the thread is handling, or 0.
-    handling: AtomicU64,
+    /// The number of the ping that the thread has not seen yet, or 0.
+    ping: AtomicU64,
 }
 
 impl Mailbox {
@@ -50,7 +50,7 @@ impl Mailbox {
             answers: Mutex::default(),
             is_asleep: AtomicBool::new(false),
             wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-            handling: AtomicU64::new(0),
+            ping: AtomicU64::new(0),
         })
     }
 
@@ -65,6 +65,7 @@ impl Mailbox {
 pub(super) struct Rings {
     buffers: Buffers,
     mailboxes: Vec<Mailbox>,
+    pings: AtomicU64,
     is_stopped: AtomicBool,
     /// It becomes readable when the threads have to end.
     stop: OwnedFd,
@@ -122,6 +123,7 @@ impl Rings {
                 .iter()
                 .map(|_| Mailbox::new())
                 .collect::<Result<_, _>>()?,
+            pings: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
             stop: eventfd(0, EventfdFlags::CLOEXEC)?,
         })
@@ -149,10 +151,16 @@ impl Rings {
         self.mailboxes.get(queue).into_iter().for_each(Mailbox::wake);
     }
 
-    /// The number of a request that a thread is handling, and behind which the others of its core wait.
-    pub fn handled_request(&self) -> Option<u64> {
-        let numbers = self.mailboxes.iter().map(|it| it.handling.load(Ordering::Relaxed));
-        numbers.filter(|number| *number != 0).min()
+    /// Pings each thread, because the kernel does not say whether requests wait for one. Returns the number of the oldest
+    /// earlier ping that a thread has not seen.
+    pub fn ping(&self) -> Option<u64> {
+        let number = self.pings.fetch_add(1, Ordering::Relaxed) + 1;
+        let unseen = self.mailboxes.iter().filter_map(|mailbox| {
+            let sent = mailbox.ping.compare_exchange(0, number, Ordering::SeqCst, Ordering::SeqCst);
+            mailbox.wake();
+            sent.err()
+        });
+        unseen.min()
     }
 
     /// Makes all threads of the connection end.

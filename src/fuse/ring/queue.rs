@@ -17,8 +17,8 @@ use io_uring::squeue::Entry128;
 use io_uring::types::Fd;
 use io_uring::{EnterFlags, IoUring, cqueue, opcode};
 
-use super::Rings;
 use super::buffers::Slot;
+use super::{Mailbox, Rings};
 
 /// `FUSE_IO_URING_CMD_REGISTER` and `FUSE_IO_URING_CMD_COMMIT_AND_FETCH`.
 const REGISTER: u32 = 1;
@@ -180,8 +180,9 @@ impl<'a> Queue<'a> {
         handle: &impl Fn(usize, &[u8]),
     ) -> io::Result<bool> {
         if tag == WOKEN {
-            let wake = &self.rings.mailboxes[self.core].wake;
+            let Mailbox { wake, ping, .. } = &self.rings.mailboxes[self.core];
             let _ = rustix::io::read(wake, &mut [0; 8]);
+            ping.store(0, Ordering::SeqCst);
             self.uring.poll(wake.as_raw_fd(), WOKEN)?;
         } else if tag != ANCHOR {
             self.available -= 1;
@@ -198,10 +199,7 @@ impl<'a> Queue<'a> {
 
     fn hand_over(&mut self, number: usize, is_resent: bool, handle: &impl Fn(usize, &[u8])) {
         let Some(slot) = self.slots.get_mut(&number) else { return };
-        let handling = &self.rings.mailboxes[self.core].handling;
-        handling.store(slot.request_id(), Ordering::Relaxed);
         handle(number, slot.message(is_resent));
-        handling.store(0, Ordering::Relaxed);
     }
 
     fn give_answers(&mut self) -> io::Result<()> {

@@ -91,6 +91,15 @@ async fn of_observed(
     }
 }
 
+/// Rule 122: a service that had no ports, beside one that had, serves no client. Such a tunnel or updater of DNS may exit
+/// for as long as the internet is down, and Docker keeps restarting it.
+fn is_sidecar(service: &str, observed: Option<&Observed>) -> bool {
+    observed.is_some_and(|observed| {
+        observed.ports.get(service).is_some_and(BTreeSet::is_empty)
+            && observed.ports.values().any(|ports| !ports.is_empty())
+    })
+}
+
 impl Project {
     /// Whether somebody has stopped a container that is not running, as a backup does.
     async fn was_stopped(&self, container: &Container) -> bool {
@@ -126,7 +135,7 @@ impl Project {
                 worst = worst.or_worse(Condition::Down(format!("{service} has no container")));
             }
             for one in its().filter(|one| is_lasting || !one.has_succeeded()) {
-                worst = worst.or_worse(match observed {
+                let condition = match observed {
                     Some(_) if one.state.status == "paused" || self.was_stopped(one).await => {
                         Condition::Stopped(format!("somebody has stopped {service}"))
                     }
@@ -141,6 +150,12 @@ impl Project {
                         .await
                     }
                     None => of_unobserved(one, inquiry).await,
+                };
+                worst = worst.or_worse(match condition {
+                    Condition::Down(why) if one.is_lasting() && is_sidecar(service, observed) => {
+                        Condition::Degraded(why)
+                    }
+                    other => other,
                 });
             }
         }

@@ -262,6 +262,11 @@ impl Adoption {
                     "it has no data that can be seen; if it has some, name that with --replicate"
                         .into(),
                 );
+            } else if *is_derived && self.is_new {
+                self.seen.notes.push(
+                    "a directory that it is not using now cannot be seen; if it has such data, name that with --replicate"
+                        .into(),
+                );
             }
         } else if let Some(to) = first_in_use(&self.settings.to).await.filter(|_| self.is_new) {
             return Err(GuardError::TargetInUse(to));

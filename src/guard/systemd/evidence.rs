@@ -15,8 +15,8 @@ use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 const DATA_ROOTS: [&str; 6] =
     [PRIVATE_STATE, "/var/lib", "/var/spool", "/var/cache/private", "/var/cache", "/etc"];
 
-/// Where a program that runs as a person keeps its data, before its own name.
-const IN_HOME: [&str; 3] = [".", ".local/share/", ".config/"];
+/// Where a program that runs as a person keeps its data, before its own name (XDG Base Directory Specification).
+const IN_HOME: [&str; 4] = [".", ".local/share/", ".local/state/", ".config/"];
 
 /// Several unrelated services run as these.
 const SHARED_USERS: [&str; 5] = ["www-data", "daemon", "mail", "nginx", "apache"];
@@ -46,6 +46,16 @@ fn is_home(path: &Path) -> bool {
     path == Path::new("/root") || path.parent() == Some(Path::new("/home"))
 }
 
+/// The directory of one program in a home, if that has this path. Its keys and settings are beside what it is writing.
+fn within_home(path: &Path) -> Option<PathBuf> {
+    let home = path.ancestors().find(|it| is_home(it))?;
+    let within = path.strip_prefix(home).ok()?.to_str()?;
+    let prefix = IN_HOME.iter().rfind(|prefix| within.starts_with(**prefix))?;
+    let (name, _) = within[prefix.len()..].split_once('/')?;
+    let is_shared = *prefix == "." && ["local", "config", "cache", "var"].contains(&name);
+    (!is_shared).then(|| home.join(format!("{prefix}{name}")))
+}
+
 impl Evidence<'_> {
     fn owns(&self, path: &Path) -> bool {
         path.metadata().is_ok_and(|found| found.is_dir() && self.uids.contains(&found.uid()))
@@ -58,12 +68,12 @@ impl Evidence<'_> {
 
     /// The directory to replicate for a path with data. Returns `None` if it is not the application's own.
     fn directory_of(&self, path: &Path) -> Option<PathBuf> {
-        let own = below_root(path).or_else(|| {
+        // A directory that has the program would replicate that too, and its upgrades would skip the standbys.
+        let has_program =
+            |directory: &Path| self.processes.iter().any(|it| it.program.starts_with(directory));
+        let in_home = || within_home(path).filter(|it| !has_program(it));
+        let own = below_root(path).or_else(in_home).or_else(|| {
             let first = if path.is_dir() { path } else { path.parent()? };
-            // A directory that has the program would replicate that too, and its upgrades would skip the standbys.
-            let has_program = |directory: &Path| {
-                self.processes.iter().any(|it| it.program.starts_with(directory))
-            };
             let is_private = |it: &&Path| {
                 self.owns(it)
                     && it.metadata().is_ok_and(|found| (1..UID_MIN).contains(&found.uid()))
@@ -175,6 +185,14 @@ mod tests {
             evidence.directory_of("/srv/wiki/data/a.db".as_ref()),
             Some("/srv/wiki/data".into())
         );
+        for (own, written) in [
+            ("/home/ada/.local/state/syncthing", "index/000001.ldb"),
+            ("/home/ada/.config/wiki", "data/a.db"),
+            ("/root/.node-red", "context/flows.json"),
+            ("/home/ada/wiki/data", "a.db"),
+        ] {
+            assert_eq!(evidence.directory_of(&Path::new(own).join(written)), Some(own.into()));
+        }
         for shared in [
             "/srv/a.db",
             "/home/ada/a.db",
