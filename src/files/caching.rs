@@ -11,6 +11,9 @@ use super::tables::{Entry, FileId, ROOT, Subject};
 use litefs_py_base::Position;
 use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
 
+/// The size of a SQLite database is a multiple of this.
+const PAGE_BYTES_MIN: u64 = 512;
+
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CacheTimes {
@@ -117,9 +120,12 @@ impl Files {
 
     /// Whether the kernel need not report each `close` of a reader of this file. That would release the process's record
     /// locks, which no program has now, and for which no other node waits in this directory (Rule 127).
-    pub fn may_skip_flush(&self, file: FileId) -> bool {
-        let is_own = |(entry, _): (Entry, _)| self.tree.is_sole_writer(entry.parent);
-        self.tree.version(file).ok().flatten().is_some_and(is_own)
+    pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
+        let Ok(Some((entry, _))) = self.tree.version(file) else { return false };
+        // The handle would stay when the file becomes a database, and SQLite relies on what `close` does.
+        let may_be_database = may_be_sqlite && entry.size.is_multiple_of(PAGE_BYTES_MIN);
+        !may_be_database
+            && self.tree.is_sole_writer(entry.parent)
             && !self.has_lock(|locker, _| locker.file == file)
     }
 

@@ -80,6 +80,7 @@ def test_a_call_behind_many_waiting_ones_is_answered(cluster, node, program_on, 
         "import threading; last = threading.Thread(target=os.fstatvfs, args=[directory]); last.start()"
     )
     cluster.restart(node) if is_killed else cluster.resume(node)
-    waiting("last.join()")
+    waiting("last.join(30)")
+    assert not waiting("last.is_alive()")
     holder("lock.close()")
     assert sorted(waiting("waiters.join()")) == list(range(200))

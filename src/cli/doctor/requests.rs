@@ -9,8 +9,8 @@ use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_base::report::doctor::Check;
 
 const NAME: &str = "requests";
-const SAMPLES: usize = 500;
-const TIMEOUT: Duration = Duration::from_secs(2);
+const SAMPLING_TIME: Duration = Duration::from_millis(30);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request that stays on its core takes a fraction of this. One that takes longer waits for an idle core to wake up.
 const SLOW: Duration = Duration::from_micros(40);
@@ -69,17 +69,22 @@ fn uses_io_uring(socket: &Path) -> io::Result<bool> {
 }
 
 /// The median time of statfs(2), which the kernel never caches.
+fn sample(mount: &Path) -> io::Result<Duration> {
+    let deadline = Instant::now() + SAMPLING_TIME;
+    let mut times = Vec::new();
+    while times.is_empty() || Instant::now() < deadline {
+        let began = Instant::now();
+        rustix::fs::statfs(mount)?;
+        times.push(began.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times[times.len() / 2])
+}
+
 fn time(mount: PathBuf) -> io::Result<Duration> {
     let (tell, told) = std::sync::mpsc::channel();
-    std::thread::Builder::new().spawn(move || {
-        let sample = |_| {
-            let began = Instant::now();
-            rustix::fs::statfs(&mount).map(|_| began.elapsed())
-        };
-        tell.send((0..SAMPLES).map(sample).collect::<Result<Vec<_>, _>>())
-    })?;
-    let mut times = told.recv_timeout(TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)??;
-    Ok(*times.select_nth_unstable(SAMPLES / 2).1)
+    std::thread::Builder::new().spawn(move || tell.send(sample(&mount)))?;
+    told.recv_timeout(TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 /// For a node that is running.

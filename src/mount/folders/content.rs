@@ -81,8 +81,7 @@ impl Call<'_> {
         let files = self.files;
         let is_retry = self.is_retry();
         let writes = flags.writes() || flags.truncates();
-        // SQLite relies on the release of its locks by `close`, and the file may become a database.
-        let is_unflushed = !writes && !is_like_sqlite(flags) && files.may_skip_flush(instance.file);
+        let is_unflushed = !writes && files.may_skip_flush(instance.file, is_like_sqlite(flags));
         let (handle, opener) = if is_unflushed {
             // Nothing changes beneath this reader, so it is not worth reading `/proc` for its process.
             (self.new_unflushed_handle(), Opener { pid: self.request.thread, may_map: false })
