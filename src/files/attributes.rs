@@ -12,9 +12,6 @@ use litefs_py_commit::file_api::DatabaseFiles;
 /// The stamp of the root directory once a program has set its owner or mode. Until then the settings decide.
 const HAS_OWN_PERMISSIONS: i64 = 1;
 
-/// The maximum number of directories whose link count is cached.
-const FOLDER_LINKS_MAX: usize = 4096;
-
 pub struct Stat {
     pub entry: Entry,
     pub links: u32,
@@ -78,7 +75,7 @@ impl Files {
     /// The mode that [`Self::stat`] would show for a file, at a fraction of its cost.
     pub fn mode(&self, instance: Instance) -> Result<u32> {
         let entry = self.tree.entry(instance.file)?;
-        let of_draft = self.open_file(instance).ok().and_then(|open| {
+        let of_draft = self.open_files.get(instance).ok().and_then(|open| {
             let state = &open.draft.lock().state;
             (state.has_new_permissions || entry.is_none()).then_some(state.entry.permissions)
         });
@@ -88,7 +85,7 @@ impl Files {
 
     /// The entry as programs see it through this instance, with the size and the time of its draft.
     pub fn stat_of(&self, instance: Instance, entry: Option<Entry>) -> Result<Stat> {
-        if let Ok(open) = self.open_file(instance) {
+        if let Ok(open) = self.open_files.get(instance) {
             let draft = open.draft.lock();
             let Entry { size, mtime_ns, version, .. } = draft.state.entry;
             let mut entry = match entry {
@@ -112,7 +109,8 @@ impl Files {
         let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
         let (mut links, mut stored) = (names_of(&entry), entry.size);
         if entry.is_folder() && !entry.is_removed() {
-            links = self.links_of_folder(&entry)?;
+            let count = || self.tree.read(|tables| Ok(tables.links_of_folder(entry.id)));
+            links = self.link_counts.of(&entry, count)?;
         } else if entry.is_file() && entry.size >= PIECE_BYTES {
             stored = stored_bytes(entry.size, &self.tree.read(|tables| tables.pieces(entry.id))?);
         }
@@ -122,23 +120,8 @@ impl Files {
         Ok(Stat { entry, links, stored_bytes: stored })
     }
 
-    /// Each walk of a path asks for the directories on it, so the count is kept until the directory changes.
-    fn links_of_folder(&self, folder: &Entry) -> Result<u32> {
-        let known = self.folder_links.lock().get(&folder.id).copied();
-        if let Some((_, links)) = known.filter(|(ctime_ns, _)| *ctime_ns == folder.ctime_ns) {
-            return Ok(links);
-        }
-        let links = self.tree.read(|tables| Ok(tables.links_of_folder(folder.id)))?;
-        let mut all = self.folder_links.lock();
-        if all.len() >= FOLDER_LINKS_MAX {
-            all.clear();
-        }
-        all.insert(folder.id, (folder.ctime_ns, links));
-        Ok(links)
-    }
-
     pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
-        if let Ok(open) = self.open_file(instance) {
+        if let Ok(open) = self.open_files.get(instance) {
             let _writer = open.writer.lock().await;
             let may_be_first = {
                 let state = &open.draft.lock().state;

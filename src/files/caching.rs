@@ -1,18 +1,18 @@
 //! Decides what the kernel may cache of names, attributes and content, and ends that when other nodes change them.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::attributes::Stat;
-use super::cached_entries::{CACHE_TIME, is_other_name};
+use super::cached_entries::{CACHE_TIME, CachedEntries, is_other_name};
 use super::error::Result;
+use super::hiding::COMPANIONS;
 use super::instance::Instance;
-use super::state::{COMPANIONS, Files};
+use super::kernel::Notifier;
+use super::open_files::OpenFiles;
 use super::tables::{Entry, FileId, ROOT, Subject};
+use super::tree::Tree;
 use litefs_py_base::Position;
 use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
-
-/// The size of a SQLite database is a multiple of this.
-const PAGE_BYTES_MIN: u64 = 512;
 
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +37,29 @@ fn is_of_companion(name: &[u8]) -> bool {
     COMPANIONS.iter().chain(&["-pos"]).any(|end| name.ends_with(end.as_bytes()))
 }
 
-impl Files {
+/// Knows what the kernel may still show without asking. An answer that it may cache is recorded before it is given, so a
+/// change of another node either finds the record, or keeps the answer from being cached.
+pub struct KernelCache {
+    tree: Arc<Tree>,
+    open_files: Arc<OpenFiles>,
+    notifier: Arc<Notifier>,
+    entries: CachedEntries,
+}
+
+impl KernelCache {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        open_files: &Arc<OpenFiles>,
+        notifier: &Arc<Notifier>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            open_files: Arc::clone(open_files),
+            notifier: Arc::clone(notifier),
+            entries: CachedEntries::default(),
+        }
+    }
+
     /// For how long the kernel may remember that a directory lacks this name (Rule 87). `position` is that of the tree
     /// before the name was looked up.
     pub fn absence_time(
@@ -53,13 +75,13 @@ impl Files {
     /// The daemon itself has created this name. Returns when the kernel no longer takes it for missing.
     pub async fn until_name_is_seen(&self, path: &[u8]) {
         if self.tree.own_epoch(path).is_some() {
-            self.sleep(SOLE_WRITER_CACHE_TIME + KERNEL_DELAY).await;
+            self.tree.sleep(SOLE_WRITER_CACHE_TIME + KERNEL_DELAY).await;
         }
     }
 
     /// The answer must not be from before the epoch began.
     fn is_cached_as_sole_writer(&self, folder: FileId, position: Position) -> bool {
-        self.tree.is_sole_writer(folder) && self.position() == position
+        self.tree.is_sole_writer(folder) && self.tree.position() == position
     }
 
     /// The names of directories are cached, for the walks of paths. That of a file is only cached after a listing, for
@@ -68,7 +90,7 @@ impl Files {
     pub fn allow_caching(
         &self,
         instance: Instance,
-        Stat { entry, .. }: &Stat,
+        entry: &Entry,
         position: Position,
         asked: Asked,
     ) -> CacheTimes {
@@ -78,7 +100,7 @@ impl Files {
         if may_change_unannounced || entry.is_removed() || entry.id == ROOT {
             return CacheTimes::default();
         }
-        let instances = self.instances(entry.id);
+        let instances = self.open_files.of_file(entry.id);
         // A file with several names can be changed through one in another directory, and one with several instances
         // through another inode.
         if entry.hard_links == 0
@@ -100,51 +122,36 @@ impl Files {
             Asked::Listing => entry.is_folder() || (instances.is_empty() && entry.hard_links == 0),
         };
         // In this order, an announcement either finds the record, or is found here.
-        self.cached_entries.add(instance, entry.clone(), position, has_name);
-        if self.announced(Subject::Entry(entry.id)).is_some() || self.position() != position {
+        self.entries.add(instance, entry.clone(), position, has_name);
+        if self.tree.announced(Subject::Entry(entry.id)).is_some()
+            || self.tree.position() != position
+        {
             return CacheTimes::default();
         }
-        let is_settled = !entry.is_folder() || self.announced(Subject::Listing(entry.id)).is_none();
+        let is_settled =
+            !entry.is_folder() || self.tree.announced(Subject::Listing(entry.id)).is_none();
         let time = |is_allowed| if is_allowed { CACHE_TIME } else { Duration::ZERO };
         CacheTimes { name: time(has_name), attributes: time(is_settled) }
     }
 
     /// Like [`Self::allow_caching`], for an entry that a program has just made. The kernel has its directory locked.
     pub fn allow_caching_new(&self, instance: Instance) -> CacheTimes {
-        let position = self.position();
+        let position = self.tree.position();
         let is_cached = self.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
             entry.is_folder() && self.is_cached_as_sole_writer(entry.parent, position)
         });
         if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
     }
 
-    /// Whether the kernel need not report each `close` of a reader of this file. That would release the process's record
-    /// locks, which no program has now, and for which no other node waits in this directory (Rule 127).
-    pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
-        let Ok(Some((entry, _))) = self.tree.version(file) else { return false };
-        // The handle would stay when the file becomes a database, and SQLite relies on what `close` does.
-        let may_be_database = may_be_sqlite && entry.size.is_multiple_of(PAGE_BYTES_MIN);
-        !may_be_database
-            && self.tree.is_sole_writer(entry.parent)
-            && !self.has_lock(|locker, _| locker.file == file)
-    }
-
-    /// Makes the kernel ask for the attributes again.
-    pub fn drop_attributes(&self, instance: Instance) {
-        if let Some(kernel) = self.kernel.get() {
-            kernel.drop_attributes(instance);
-        }
-    }
-
     /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one
     /// of the names.
-    pub(super) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
-        let mut until = self.cached_entries.outdated_until();
+    pub(crate) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
+        let mut until = self.entries.outdated_until();
         for key in keys {
             // The key of an entry is its id, and that of a listing is the complement.
             let (is_entry, id): (_, FileId) = (key.cast_signed() > 0, key.cast_signed());
-            for (instance, cached) in self.cached_entries.of(if is_entry { id } else { !id }) {
-                self.drop_attributes(instance);
+            for (instance, cached) in self.entries.of(if is_entry { id } else { !id }) {
+                self.notifier.drop_attributes(instance);
                 until = until.max(cached.name_until.filter(|_| is_entry));
             }
         }
@@ -154,15 +161,15 @@ impl Files {
     /// Rule 18: returns when the kernel shows nothing older than the tree that this node has now. This node may have
     /// missed the announcements.
     pub async fn until_cache_is_current(&self) -> Result<()> {
-        let cached = self.cached_entries.older_than(self.position());
-        let mut until = self.cached_entries.outdated_until();
+        let cached = self.entries.older_than(self.tree.position());
+        let mut until = self.entries.outdated_until();
         if !cached.is_empty() {
             let newest: Vec<Option<Entry>> = self.tree.read(|tables| {
                 cached.iter().map(|(instance, _)| tables.entry(instance.file)).collect()
             })?;
             for ((instance, cached), newest) in cached.into_iter().zip(newest) {
                 if newest.as_ref() != Some(&cached.entry) {
-                    self.drop_attributes(instance);
+                    self.notifier.drop_attributes(instance);
                 }
                 if newest.is_none_or(|newest| is_other_name(&cached.entry, &newest)) {
                     until = until.max(cached.name_until);
@@ -170,27 +177,26 @@ impl Files {
             }
         }
         if let Some(left) = until.and_then(|until| until.checked_duration_since(Instant::now())) {
-            self.sleep(left).await;
+            self.tree.sleep(left).await;
         }
         Ok(())
     }
 
     /// Whether the kernel may have found the file by a name that it has cached from an older tree.
     pub fn has_older_name_cached(&self, file: FileId) -> bool {
-        let cached = self.cached_entries.of(file);
-        cached
-            .iter()
-            .any(|(_, cached)| cached.name_until.is_some() && cached.position != self.position())
+        let cached = self.entries.of(file);
+        cached.iter().any(|(_, cached)| {
+            cached.name_until.is_some() && cached.position != self.tree.position()
+        })
     }
 
     /// The kernel has just opened the instance. Returns whether it may keep the pages that it has cached (Rule 70).
     pub fn keeps_cache(&self, instance: Instance) -> bool {
-        let Ok(open) = self.open_file(instance) else { return false };
+        let Ok(open) = self.open_files.get(instance) else { return false };
         // A new version may have come since the lookup. The kernel would read it only up to the old size.
         let size = open.draft.lock().state.entry.size;
-        if self.cached_entries.of(instance.file).iter().any(|(_, cached)| cached.entry.size != size)
-        {
-            self.drop_attributes(instance);
+        if self.entries.of(instance.file).iter().any(|(_, cached)| cached.entry.size != size) {
+            self.notifier.drop_attributes(instance);
         }
         open.cache.lock().may_be_kept()
     }
@@ -198,13 +204,8 @@ impl Files {
     /// The kernel reads or releases a handle. So it has finished an open, with which it dropped any pages that it was
     /// not allowed to keep (`fuse_open`).
     pub fn note_opened(&self, instance: Instance) {
-        if let Ok(open) = self.open_file(instance) {
+        if let Ok(open) = self.open_files.get(instance) {
             open.cache.lock().is_of_draft = true;
         }
-    }
-
-    /// The kernel has dropped the inode.
-    pub fn forget(&self, instance: Instance) {
-        self.cached_versions.lock().remove(&instance);
     }
 }

@@ -21,7 +21,7 @@ impl Files {
     /// The files in a directory that programs on this node are writing.
     fn drafts_in(&self, directory: &str) -> Result<Vec<Arc<OpenFile>>> {
         let mut drafts = Vec::new();
-        for open in self.open_files() {
+        for open in self.open_files.all() {
             let is_written = {
                 let state = &open.draft.lock().state;
                 state.has_writer() || state.is_unpublished()
@@ -39,7 +39,7 @@ impl Files {
     /// `lost+found` later.
     pub async fn publish_directory(&self, directory: &str) -> Result<()> {
         let drafts = self.drafts_in(directory)?;
-        join_all(drafts.iter().map(|open| self.publish(open, Cause::Call(0)))).await;
+        join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)))).await;
         Ok(())
     }
 
@@ -54,7 +54,7 @@ impl Files {
 
     /// Rule 54: the handles of this instance never write again.
     pub fn fence(&self, instance: Instance) -> Result<()> {
-        self.open_file(instance).map(|open| open.draft.lock().fence())
+        self.open_files.get(instance).map(|open| open.draft.lock().fence())
     }
 
     /// Rule 55: frees all locks in a directory, in a transaction that always changes the tree. The log then refuses
@@ -70,6 +70,6 @@ impl Files {
             tables.next_number().map(drop)
         };
         self.queue.submit(Kind::Locks, begin).await?;
-        self.until_cache_is_current().await
+        self.cache.until_cache_is_current().await
     }
 }

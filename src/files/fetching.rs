@@ -1,31 +1,32 @@
-//! Fetches the blocks that this node lacks, in the order of their publication, and reads all blocks for damage.
+//! Fetches the blocks that this node lacks, in the order of their publication.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::executor::block_on;
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::state::Files;
-use super::tables::{Format, ROOT};
+use super::fetched::Fetched;
+use super::tables::{ROOT, Tables};
+use super::tree::Tree;
 use litefs_py_base::Position;
-use litefs_py_blocks::{Block, BlockError, BlockId, Content};
+use litefs_py_base::engine::BlockStatus;
+use litefs_py_blocks::{Absence, Block, BlockError, BlockId, Content};
 
 /// How many rows are read in one transaction, and how many blocks are fetched at the same time.
 const ROWS_AT_ONCE: i64 = 512;
 const FETCHES_AT_ONCE: usize = 4;
 
-/// The scrub reads no faster than this, unless it would need longer than the longest time for all blocks.
-const SCRUB_BYTES_A_SECOND: f64 = 4e6;
-const SCRUB_TIME_MAX: Duration = Duration::from_hours(30 * 24);
+/// So many blocks after the fetcher's cursor are looked up on the disk. Later ones count as missing.
+const LOOKUPS_MAX: i64 = 2048;
 
-/// The file in the directory of the drafts that has the id of the next block to be scrubbed.
-const SCRUB_CURSOR: &str = "scrub-cursor";
-
+/// What one round of fetching leaves to the next.
 #[derive(Default)]
-pub(super) struct Fetcher {
+pub(crate) struct Rounds {
     retried: Option<Instant>,
     search: Option<Search>,
 }
@@ -38,11 +39,19 @@ struct Search {
     next: Instant,
 }
 
-/// How many bytes the scrub may read now, and when that was computed.
-#[derive(Default)]
-pub(super) struct ScrubBudget(f64, Option<Instant>);
+/// Brings the published blocks to this node's disk, and knows which are missing.
+pub struct Fetcher {
+    tree: Arc<Tree>,
+    fetched: Mutex<Fetched>,
+    /// The result of the last count.
+    status: Mutex<BlockStatus>,
+}
 
-impl Files {
+impl Fetcher {
+    pub(crate) fn new(tree: &Arc<Tree>) -> Self {
+        Self { tree: Arc::clone(tree), fetched: Mutex::default(), status: Mutex::default() }
+    }
+
     /// Calls `visit` with the blocks that were published after `cursor`, some at a time.
     fn for_published(
         &self,
@@ -51,21 +60,23 @@ impl Files {
     ) -> Result<()> {
         loop {
             let rows = self.tree.read(|tables| tables.published_after(cursor, ROWS_AT_ONCE))?;
-            let Some((last, _)) = rows.last().filter(|_| !self.is_stopped()) else { return Ok(()) };
+            let Some((last, _)) = rows.last().filter(|_| !self.tree.is_stopped()) else {
+                return Ok(());
+            };
             cursor = *last;
             visit(&rows)?;
         }
     }
 
     /// Runs one round of fetching. Blocks.
-    pub(super) fn fetch_blocks(&self, fetcher: &mut Fetcher) -> Result<()> {
-        let position = self.position();
-        if !self.exists() || self.has_all_blocks() {
+    pub(crate) fn fetch_blocks(&self, rounds: &mut Rounds) -> Result<()> {
+        let position = self.tree.position();
+        if !self.tree.exists() || self.has_all_blocks() {
             return Ok(());
         }
         self.fetched.lock().settled = None;
-        let round = self.fetch_published(fetcher);
-        self.find_unreadable_files(&mut fetcher.search)?;
+        let round = self.fetch_published(rounds);
+        self.find_unreadable_files(&mut rounds.search)?;
         self.count_blocks()?;
         round?;
         let mut fetched = self.fetched.lock();
@@ -73,9 +84,9 @@ impl Files {
         Ok(())
     }
 
-    fn fetch_published(&self, fetcher: &mut Fetcher) -> Result<()> {
+    fn fetch_published(&self, rounds: &mut Rounds) -> Result<()> {
         let store = &self.tree.blocks.store;
-        let is_retry_due = fetcher.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
+        let is_retry_due = rounds.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
         let (mut again, failed) = (Vec::new(), self.fetched.lock().failed.clone());
         for id in &failed | &store.damaged().into_iter().collect() {
             match self.tree.read(|tables| tables.block(id))?.filter(|block| !store.has(block)) {
@@ -93,7 +104,7 @@ impl Files {
         let cursor = self.fetched.lock().cursor;
         self.report_progress(cursor);
         for blocks in again.chunks(FETCHES_AT_ONCE) {
-            fetcher.retried = Some(Instant::now());
+            rounds.retried = Some(Instant::now());
             self.fetch_some(blocks)?;
             self.report_progress(cursor);
         }
@@ -119,7 +130,7 @@ impl Files {
 
     /// Gets one block out of turn. If nobody provides it, [`Self::block_status`] says so before this returns. Blocks.
     pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
-        let content = block_on(self.tree.blocks.fetch(*block, self.quorums()));
+        let content = block_on(self.tree.blocks.fetch(*block, self.tree.quorums()));
         if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
             let is_news = self.fetched.lock().absent.is_empty();
             self.fetched.lock().note_failure(block.id, Some(absence));
@@ -148,14 +159,14 @@ impl Files {
         if !self.tree.databases.hears_majority() {
             return Err(FileError::stopping());
         }
-        let fetches = blocks.iter().map(|block| all.fetch(*block, self.quorums()));
+        let fetches = blocks.iter().map(|block| all.fetch(*block, self.tree.quorums()));
         for (block, fetched) in blocks.iter().zip(block_on(join_all(fetches))) {
             if fetched.is_ok() && all.store.has(block) {
                 self.fetched.lock().forget(block.id);
                 continue;
             }
             // The other nodes may have removed it, and this node has not applied that yet.
-            block_on(self.catch_up());
+            block_on(self.tree.catch_up());
             if self.tree.read(|tables| tables.block(block.id))?.is_none() {
                 self.fetched.lock().forget(block.id);
                 continue;
@@ -169,7 +180,7 @@ impl Files {
     /// No index leads from a block to its files, so this reads the rows of all files.
     fn find_unreadable_files(&self, last: &mut Option<Search>) -> Result<()> {
         let blocks: BTreeSet<_> = self.fetched.lock().absent.keys().copied().collect();
-        let (position, began) = (self.position(), Instant::now());
+        let (position, began) = (self.tree.position(), Instant::now());
         let is_due = |last: &Search| {
             began >= last.next && (last.blocks != blocks || last.position != position)
         };
@@ -192,34 +203,62 @@ impl Files {
         Ok(())
     }
 
-    /// Reads the next blocks, so that all are read once in `interval`, or in up to 30 days if they are many. The
-    /// fetcher repairs what this finds. Blocks.
-    #[expect(clippy::cast_precision_loss, reason = "it is only a rate")]
-    pub(super) fn scrub_blocks(&self, interval: Duration, budget: &mut ScrubBudget) -> Result<()> {
-        let ScrubBudget(allowed_bytes, since) = budget;
-        let elapsed = since.replace(Instant::now()).map_or(Duration::ZERO, |since| since.elapsed());
-        let bytes = self.block_status().bytes as f64;
-        if self.tree.format() < Format::Two || bytes == 0.0 {
-            return Ok(());
+    /// The result of the last count. It answers from memory.
+    pub fn block_status(&self) -> BlockStatus {
+        self.status.lock().clone()
+    }
+
+    /// Whether the fetcher has found nothing missing, and neither the tree nor a block has changed since.
+    fn has_all_blocks(&self) -> bool {
+        let position = self.tree.position();
+        self.fetched.lock().settled == Some(position) && self.tree.blocks.store.damaged().is_empty()
+    }
+
+    /// Rule 76: a published block counts as missing unless it was seen on the disk, or it is lost and no file uses it.
+    /// A restored cluster has the rows of such blocks until they expire. The count does not wait for a round, which a slow
+    /// link can hold up. Blocks.
+    pub fn count_blocks(&self) -> Result<BlockStatus> {
+        if !self.tree.exists() {
+            return Ok(BlockStatus::default());
         }
-        let rate = (bytes / interval.as_secs_f64()).min(SCRUB_BYTES_A_SECOND);
-        *allowed_bytes += elapsed.as_secs_f64() * rate.max(bytes / SCRUB_TIME_MAX.as_secs_f64());
-        let path = self.tree.folder.join(SCRUB_CURSOR);
-        while *allowed_bytes > 0.0 && !self.is_stopped() {
-            let cursor = std::fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
-            let ids = cursor.unwrap_or(0)..BlockId::MAX;
-            let Some((published, block)) =
-                self.tree.read(|tables| tables.blocks_in(ids.clone(), 1))?.pop()
-            else {
-                return Ok(std::fs::write(&path, "0")?);
+        if self.has_all_blocks() {
+            return Ok(self.block_status());
+        }
+        // The lock also keeps an earlier count from replacing a later one.
+        let (store, fetched) = (&self.tree.blocks.store, self.fetched.lock());
+        let count = |tables: &Tables<'_>| {
+            let mut status = BlockStatus {
+                format: tables.format() as u32,
+                bytes: tables.block_totals()?.bytes,
+                ..BlockStatus::default()
             };
-            *allowed_bytes -= block.bytes as f64;
-            std::fs::write(&path, (block.id + 1).to_string())?;
-            let progress = self.tree.blocks.progress.load(Ordering::Acquire);
-            if (1..=progress).contains(&published) {
-                self.tree.blocks.store.scrub(&block)?;
+            let mut rows = tables.published_after(fetched.cursor, LOOKUPS_MAX)?;
+            if let Some((last, _)) = rows.last() {
+                status.missing_bytes = tables.bytes_published_after(*last)?;
             }
-        }
-        Ok(())
+            for id in &fetched.failed | &store.damaged().into_iter().collect() {
+                let row = tables.blocks_in(id..id + 1, 1)?.pop();
+                rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
+            }
+            for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
+                let absence = fetched.absent.get(&block.id);
+                let is_needed = absence.is_some() && tables.is_block_used(block.id)?;
+                match absence {
+                    Some(Absence::Lost) if !is_needed => continue,
+                    Some(Absence::Lost) => status.lost_bytes += block.bytes,
+                    Some(_) if is_needed => status.unreachable_bytes += block.bytes,
+                    Some(_) | None => {}
+                }
+                status.missing_bytes += block.bytes;
+            }
+            if status.lost_bytes + status.unreachable_bytes > 0 {
+                let first = fetched.unreadable_files.iter().take(BlockStatus::FILES_MAX);
+                status.unreadable_files = first.cloned().collect();
+            }
+            Ok(status)
+        };
+        let status = self.tree.read(count)?;
+        self.status.lock().clone_from(&status);
+        Ok(status)
     }
 }

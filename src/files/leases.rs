@@ -8,27 +8,109 @@
 //! a lease for the former holder.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::holdings::Holder;
-use super::open::Draft;
+use super::holdings::{Holder, Holdings, Lease};
+use super::instance::Instance;
+use super::open::{Draft, OpenFile};
+use super::open_files::OpenFiles;
 use super::process::Lineage;
-use super::queue::Kind;
-use super::state::Files;
+use super::queue::{CommitQueue, Kind};
 use super::tables::{Locker, Tables};
+use super::tree::Tree;
 
 /// What a transaction has done with the locks.
-pub(super) struct LockChange<T> {
+pub struct LockChange<T> {
     pub value: T,
     /// A locker that has got a lock.
     pub granted: Option<(Locker, Holder)>,
 }
 
-impl Files {
+/// Keeps the tree in step with the locks that programs on this node have. No method locks a draft while it has locked
+/// the holdings, so a caller may have one locked unless the method looks at the open files.
+pub struct Leases {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    open_files: Arc<OpenFiles>,
+    lease: Lease,
+    holdings: Mutex<Holdings>,
+    /// When the last renewal began. It stays locked while the tree's locks are changed.
+    last_renewal: tokio::sync::Mutex<Option<Instant>>,
+}
+
+impl Leases {
+    /// `is_resumed` says that programs still use the mount of the previous daemon.
+    pub fn load(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        open_files: &Arc<OpenFiles>,
+        lease: Lease,
+        is_resumed: bool,
+    ) -> Self {
+        let mut holdings = Holdings::load(&tree.folder, is_resumed);
+        holdings.confirmed = (lease.clock)();
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            open_files: Arc::clone(open_files),
+            lease,
+            holdings: Mutex::new(holdings),
+            last_renewal: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// How often [`Self::maintain_leases`] has to run.
+    pub fn period(&self) -> Duration {
+        self.lease.time * 2 / 15
+    }
+
+    /// Whether some locker of this node holds a lock, or believes so.
+    pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
+        let holdings = self.holdings.lock();
+        holdings.holders.iter().chain(&holdings.lost).any(|(locker, holder)| which(locker, holder))
+    }
+
+    pub fn holder(&self, locker: Locker) -> Option<Holder> {
+        self.holdings.lock().holders.get(&locker).copied()
+    }
+
+    pub fn holders(&self, which: impl Fn(&Locker, &Holder) -> bool) -> Vec<(Locker, Holder)> {
+        let holdings = self.holdings.lock();
+        let chosen = holdings.holders.iter().filter(|(locker, holder)| which(locker, holder));
+        chosen.map(|(locker, holder)| (*locker, *holder)).collect()
+    }
+
+    /// The tree follows with the next renewal.
+    pub fn release(&self, which: impl Fn(&Locker, &Holder) -> bool) {
+        self.holdings.lock().release(which, &self.tree.folder);
+    }
+
+    /// An open file that is not fenced, and whose lock no other node may have.
+    pub fn usable(&self, instance: Instance) -> Result<Arc<OpenFile>> {
+        // Rule 37.
+        if self.holdings.lock().has_lapsed(instance.file, self.lease) {
+            return Err(FileError::refused(
+                libc::EIO,
+                "the file's lock could not be renewed, and another node may have it",
+            ));
+        }
+        let open = self.open_files.get(instance)?;
+        if open.draft.lock().state.is_fenced {
+            return Err(FileError::refused(
+                libc::EIO,
+                "the file or its lock has gone to another program; open it again",
+            ));
+        }
+        Ok(open)
+    }
+
     /// Rule 45: notes the locks under which a thread changes a draft. These are the locks on the file itself, and those
     /// of the thread's process and its ancestors. Fails if that process may have lost a lock.
-    pub(super) fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
+    pub fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
         {
             let holdings = self.holdings.lock();
             let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
@@ -71,7 +153,7 @@ impl Files {
         for locker in self.holdings.lock().holders.keys() {
             unneeded.remove(locker);
         }
-        for open in self.open_files() {
+        for open in self.open_files.all() {
             let mut draft = open.draft.lock();
             let guards = &draft.state.edits.guards;
             if draft.state.is_fenced {
@@ -92,18 +174,19 @@ impl Files {
 
     /// One transaction that makes the tree agree with the holdings and runs `work`. Rule 47: it also renews the lease
     /// if that is due, so that programs which keep the node busy with locks cannot delay the renewal.
-    pub(super) async fn change_locks<T: Send + 'static>(
-        &self,
+    pub async fn change_locks<T: Send + 'static>(
+        self: &Arc<Self>,
         work: impl Fn(&Tables<'_>) -> Result<LockChange<T>> + Send + 'static,
     ) -> Result<T> {
-        let mut last_renewal = self.locking.lock().await;
+        let mut last_renewal = self.last_renewal.lock().await;
         let (began, began_since_boot) = (Instant::now(), (self.lease.clock)());
         let is_due = last_renewal.is_none_or(|at| at.elapsed() >= self.lease.time / 15);
-        let change = self.change(Kind::Locks, move |files, tables| {
-            let has_removed = files.reconcile(tables)?;
+        let me = Arc::clone(self);
+        let change = self.queue.submit(Kind::Locks, move |tables| {
+            let has_removed = me.reconcile(tables)?;
             let change = work(tables)?;
             let renews = is_due || has_removed || change.granted.is_some();
-            let needs_lease = files.nodes_in_need_of_a_lease(tables)?.contains(&tables.node);
+            let needs_lease = me.nodes_in_need_of_a_lease(tables)?.contains(&tables.node);
             match (renews, needs_lease) {
                 (true, true) => tables.renew_lease(tables.node)?,
                 (true, false) => tables.drop_lease()?,
@@ -132,13 +215,13 @@ impl Files {
         Ok(nodes)
     }
 
-    pub(super) async fn renew_lease(&self) -> Result<()> {
+    pub async fn renew_lease(self: &Arc<Self>) -> Result<()> {
         self.change_locks(|_| Ok(LockChange { value: (), granted: None })).await
     }
 
     /// Renews this node's lease, and ends those of silent nodes. `seen` says when this node first saw each renewal.
-    pub(super) async fn maintain_leases(
-        &self,
+    pub async fn maintain_leases(
+        self: &Arc<Self>,
         seen: &mut BTreeMap<(i64, i64), Instant>,
     ) -> Result<()> {
         let began = (self.lease.clock)();
@@ -148,7 +231,7 @@ impl Files {
             return Ok(());
         }
         // What these processes wrote is published by the writeback, and their locks stay until then.
-        self.holdings.lock().release(|_, holder| holder.has_ended(), &self.tree.folder);
+        self.release(|_, holder| holder.has_ended());
         let (leases, unleased, in_tree) = self.tree.read(|tables| {
             let lockers: BTreeSet<_> = tables.lockers()?.into_iter().collect();
             Ok((tables.leases()?, self.nodes_without_a_lease(tables)?, lockers))
@@ -161,11 +244,12 @@ impl Files {
             self.holdings.lock().confirmed = began;
         }
         if unleased.iter().any(|node| *node != me) {
-            self.change(Kind::Locks, |files, tables| {
-                let nodes = files.nodes_without_a_lease(tables)?;
+            let leases = Arc::clone(self);
+            let begin = move |tables: &Tables<'_>| {
+                let nodes = leases.nodes_without_a_lease(tables)?;
                 nodes.into_iter().try_for_each(|node| tables.renew_lease(node))
-            })
-            .await?;
+            };
+            self.queue.submit(Kind::Locks, begin).await?;
         }
         seen.retain(|lease, _| leases.contains(lease));
         for (node, renewal) in leases {

@@ -7,6 +7,8 @@
 //! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
 //! the other.
 //!
+//! [`Files`] lists the parts that own this state, and the order in which they use each other.
+//!
 //! Calls that wait for other nodes are `async`, and run on any executor. Their changes go through one [`queue`].
 #![forbid(unsafe_code)]
 
@@ -15,22 +17,27 @@ mod attributes;
 mod cached_entries;
 mod caching;
 mod content;
-mod counting;
+mod creating;
 mod epochs;
 mod error;
 mod extent;
+mod fetched;
 mod fetching;
 mod grants;
+mod hiding;
 mod holdings;
 mod instance;
 mod kernel;
 mod leases;
+mod link_counts;
 mod links;
 mod locking;
+mod lookups;
 mod merge;
 mod names;
 mod new_names;
 mod open;
+mod open_files;
 mod packing;
 mod pool;
 mod process;
@@ -39,6 +46,7 @@ mod queue;
 mod recent;
 mod retention;
 mod salvage;
+mod scrubbing;
 mod sending;
 mod state;
 mod tables;
@@ -46,24 +54,30 @@ mod to_database;
 mod to_file;
 mod tree;
 mod tree_copy;
+mod unfit;
 mod unpack;
 mod upkeep;
 mod waiters;
+mod waiting;
 mod writeback;
 mod xattrs;
 
 pub use attributes::{NewAttributes, Stat, database_mtime_ns};
-pub use caching::{Asked, CacheTimes};
+pub use caching::{Asked, CacheTimes, KernelCache};
 pub use content::Writing;
 pub use error::FileError;
 pub use extent::Extent;
+pub use fetching::Fetcher;
 pub use holdings::{Holder, Lease};
 pub use instance::Instance;
-pub use locking::LockRequest;
+pub use kernel::{Kernel, Notifier};
+pub use locking::{FileLocks, LockRequest};
 pub use names::{Found, NewEntry, Renaming, RequestId};
 pub use open::Opener;
+pub use open_files::OpenFiles;
+pub use publish::Publisher;
 pub use retention::BlockRows;
-pub use state::{Files, Kernel, Timing};
+pub use state::{Files, Timing};
 pub use tables::{Entry, FileId, Locker, Permissions, ROOT, Subject};
 pub use to_database::Caller;
 pub use to_file::CLOSE_TIMEOUT;

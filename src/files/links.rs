@@ -6,7 +6,7 @@ use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::instance::Instance;
 use super::names::{Found, RequestId};
-use super::open::{Draft, OpenFile, Opener, Sent};
+use super::open::{OpenFile, Opener, Sent};
 use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
@@ -17,7 +17,7 @@ impl Files {
     pub(super) fn created_before(&self, request: RequestId, handle: u64) -> Option<Instance> {
         let has_handle =
             |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
-        let open_files = request.is_resent.then(|| self.open_files())?;
+        let open_files = request.is_resent.then(|| self.open_files.all())?;
         open_files.into_iter().find(has_handle).map(|open| open.instance)
     }
 
@@ -40,13 +40,12 @@ impl Files {
         };
         let entry = self.change(Kind::NewName, draw).await?;
         let instance = Instance { file: entry.id, number: 0 };
-        let mut draft =
-            Draft::new(&self.draft_folder, self.tree.format(), instance, entry, Vec::new());
+        let mut draft = self.open_files.new_draft(self.tree.format(), instance, entry);
         draft.state.is_nameless = true;
         draft.state.handles.insert(handle, true);
         draft.state.users.openers.insert(handle, opener);
         draft.note();
-        self.open.lock().insert(instance, Arc::new(OpenFile::new(draft)));
+        self.open_files.insert(draft);
         Ok(instance)
     }
 
@@ -59,20 +58,20 @@ impl Files {
         thread: u32,
     ) -> Result<Entry> {
         let unnamed =
-            self.open_file(instance).ok().filter(|open| open.draft.lock().state.is_unnamed());
+            self.open_files.get(instance).ok().filter(|open| open.draft.lock().state.is_unnamed());
         if let Some(open) = unnamed {
             return self.give_first_name(&open, parent, name).await;
         }
         // Otherwise other nodes would see the new name with the old content.
-        for open in self.instances(instance.file) {
-            self.publish(&open, Cause::Call(thread)).await?;
+        for open in self.open_files.of_file(instance.file) {
+            self.publisher.publish(&open, Cause::Call(thread)).await?;
         }
         let name = name.to_vec();
         let link = move |files: &Self, tables: &Tables<'_>| {
             let file = tables.named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
             files.tree.check_grant_of(tables, file.id)?;
             if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
-                || files.database_at(&tables.path(file.id)?)?.is_some()
+                || files.tree.database_at(&tables.path(file.id)?)?.is_some()
             {
                 return Err(Self::no_link());
             }
@@ -100,7 +99,8 @@ impl Files {
         let _writer = open.writer.lock().await;
         let (own, mut attempts) = (open.draft.lock().state.entry.clone(), 0..3);
         let (entry, pieces, path) = loop {
-            let (upload, own, name) = (self.send_ahead(open).await?, own.clone(), name.to_vec());
+            let (upload, own, name) =
+                (self.sender.send_ahead(open).await?, own.clone(), name.to_vec());
             let kind = Kind::Content(upload.bytes());
             let insert = move |files: &Self, tables: &Tables<'_>| {
                 let mut entry = match files.find_to_change(tables, parent, &name)? {

@@ -9,15 +9,19 @@ use std::time::{Duration, Instant};
 
 use futures::future::{Either, join_all, select};
 
+use super::caching::KernelCache;
 use super::error::{FileError, Result};
 use super::holdings::Holder;
-use super::leases::LockChange;
+use super::kernel::Notifier;
+use super::leases::{Leases, LockChange};
 use super::open::{OpenFile, Opener};
+use super::open_files::OpenFiles;
 use super::process::Lineage;
-use super::publish::Cause;
-use super::queue::Kind;
-use super::state::Files;
+use super::publish::{Cause, Publisher};
+use super::queue::{CommitQueue, Kind};
 use super::tables::{FileLock, Locker, Tables, Wanted};
+use super::tree::Tree;
+use super::waiters::Waiters;
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::WAL_INDEX_IN_USE;
 
@@ -80,7 +84,45 @@ async fn unless<T>(
     }
 }
 
-impl Files {
+/// Answers the requests of programs for locks. [`Leases`] knows who has them.
+pub struct FileLocks {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    open_files: Arc<OpenFiles>,
+    leases: Arc<Leases>,
+    publisher: Arc<Publisher>,
+    cache: Arc<KernelCache>,
+    notifier: Arc<Notifier>,
+    waiters: Waiters,
+}
+
+impl FileLocks {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        open_files: &Arc<OpenFiles>,
+        leases: &Arc<Leases>,
+        publisher: &Arc<Publisher>,
+        cache: &Arc<KernelCache>,
+        notifier: &Arc<Notifier>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            open_files: Arc::clone(open_files),
+            leases: Arc::clone(leases),
+            publisher: Arc::clone(publisher),
+            cache: Arc::clone(cache),
+            notifier: Arc::clone(notifier),
+            waiters: Waiters::default(),
+        }
+    }
+
+    /// Whether some locker of this node holds a lock, or believes so.
+    pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
+        self.leases.has_lock(which)
+    }
+
     /// The conflicting lock, as far as this node knows.
     pub fn conflict(
         &self,
@@ -89,12 +131,6 @@ impl Files {
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
         self.tree.read(|tables| tables.conflict(locker, range, kind))
-    }
-
-    /// Whether some locker of this node holds a lock, or believes so.
-    pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
-        let holdings = self.holdings.lock();
-        holdings.holders.iter().chain(&holdings.lost).any(|(locker, holder)| which(locker, holder))
     }
 
     /// Takes or changes a lock. While another one is in the way, it waits until `give_up` ends with an error number.
@@ -109,7 +145,7 @@ impl Files {
             other.file == locker.file && earlier.is_left_by(&holder)
         };
         self.unlock(is_its_own, thread).await?;
-        let held = self.holdings.lock().holders.get(&locker).copied();
+        let held = self.leases.holder(locker);
         if let Some(held) = held.filter(|_| request.kind == LockKind::Shared) {
             self.publish_under(&[(locker, held)], thread).await?;
         }
@@ -145,7 +181,7 @@ impl Files {
             }
             let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
             let attempt =
-                self.change_locks(move |tables| attempt(tables, &request, overtakes)).await;
+                self.leases.change_locks(move |tables| attempt(tables, &request, overtakes)).await;
             match attempt.map_err(|error| no_lock(&error))? {
                 Attempt::Granted => return Ok(()),
                 Attempt::MappedElsewhere => {
@@ -155,7 +191,8 @@ impl Files {
                 Attempt::NotYet => {
                     let since = *free_since.get_or_insert_with(Instant::now);
                     let left = PRECEDENCE_TIMEOUT.saturating_sub(since.elapsed());
-                    unless(give_up.as_mut(), self.until_changed(self.position(), left)).await?;
+                    unless(give_up.as_mut(), self.tree.until_changed(self.tree.position(), left))
+                        .await?;
                 }
                 Attempt::Conflict => {
                     free_since = None;
@@ -163,10 +200,10 @@ impl Files {
                     self.unlock(|other, _| locker.is_flock && *other == locker, request.thread)
                         .await?;
                     unless(give_up.as_mut(), async {
-                        let mut seen = self.position();
+                        let mut seen = self.tree.position();
                         while self.conflict(locker, range, kind)?.is_some() {
-                            self.until_changed(seen, WATCH_TIMEOUT).await;
-                            seen = self.position();
+                            self.tree.until_changed(seen, WATCH_TIMEOUT).await;
+                            seen = self.tree.position();
                         }
                         Ok::<_, FileError>(())
                     })
@@ -178,8 +215,8 @@ impl Files {
 
     /// Refreshes the locked file, and the other files that its holder has open.
     async fn show_newest(&self, locker: Locker, holder: Holder) -> Result<()> {
-        self.until_cache_is_current().await?;
-        let open_files = self.open_files();
+        self.cache.until_cache_is_current().await?;
+        let open_files = self.open_files.all();
         let versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
         let newest: Vec<_> = self.tree.read(|tables| {
@@ -190,14 +227,14 @@ impl Files {
                 .handle
                 .is_some_and(|handle| open.draft.lock().state.handles.contains_key(&handle));
             if has_handle && open.instance.file == locker.file {
-                self.refresh(open.instance).await?;
+                self.publisher.refresh(open.instance).await?;
                 continue;
             }
             let is_behind = newest.is_some_and(|entry| entry.version > version)
                 || open.cache.lock().is_behind();
             if is_behind && is_opened_for(open, &holder, |_| true) {
                 // A file that cannot be refreshed is fenced or overdue, and its own calls say so.
-                let _ = self.refresh(open.instance).await;
+                let _ = self.publisher.refresh(open.instance).await;
             }
         }
         Ok(())
@@ -205,14 +242,14 @@ impl Files {
 
     /// Has the kernel write the mappings of the locked files, and those of their holders.
     async fn collect_mappings(&self, held: &[(Locker, Holder)]) -> Result<()> {
-        for open in self.open_files() {
+        for open in self.open_files.all() {
             let is_used = |(locker, holder): &(Locker, Holder)| {
                 locker.file == open.instance.file
                     || is_opened_for(&open, holder, |opener| opener.may_map)
             };
             let may_be_mapped = open.draft.lock().state.may_be_mapped();
             if may_be_mapped && held.iter().any(is_used) {
-                self.drop_cache(&open).await?;
+                self.notifier.drop_cache(&open).await?;
             }
         }
         Ok(())
@@ -220,14 +257,14 @@ impl Files {
 
     /// Publishes the locked files, and all that was written under these locks.
     async fn publish_guarded(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
-        let mut guarded = self.open_files();
+        let mut guarded = self.open_files.all();
         guarded.retain(|open| {
             let state = &open.draft.lock().state;
             held.iter().any(|(locker, _)| {
                 locker.file == open.instance.file || state.edits.guards.contains(locker)
             })
         });
-        join_all(guarded.iter().map(|open| self.publish(open, Cause::Call(thread))))
+        join_all(guarded.iter().map(|open| self.publisher.publish(open, Cause::Call(thread))))
             .await
             .into_iter()
             .collect()
@@ -240,7 +277,7 @@ impl Files {
 
     /// Releases a part of a locker's record locks.
     pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
-        let holder = self.holdings.lock().holders.get(&locker).copied();
+        let holder = self.leases.holder(locker);
         let keeps_some = |tables: &Tables<'_>| tables.has_lock_outside(locker, range);
         let Some(holder) = holder.filter(|_| self.tree.read(keeps_some).unwrap_or(true)) else {
             return self.unlock(|other, _| *other == locker, thread).await;
@@ -253,7 +290,7 @@ impl Files {
             }
             Ok(LockChange { value: keeps_some, granted: None })
         };
-        if self.change_locks(release).await.map_err(|error| no_lock(&error))? {
+        if self.leases.change_locks(release).await.map_err(|error| no_lock(&error))? {
             return Ok(());
         }
         self.unlock(|other, _| *other == locker, thread).await
@@ -266,21 +303,14 @@ impl Files {
         which: impl Fn(&Locker, &Holder) -> bool,
         thread: u32,
     ) -> Result<()> {
-        let held: Vec<_> = {
-            let holders = &self.holdings.lock().holders;
-            holders
-                .iter()
-                .filter(|(locker, holder)| which(locker, holder))
-                .map(|(locker, holder)| (*locker, *holder))
-                .collect()
-        };
+        let held = self.leases.holders(&which);
         let collected = if held.is_empty() { Ok(()) } else { self.collect_mappings(&held).await };
-        self.holdings.lock().release(which, &self.tree.folder);
+        self.leases.release(which);
         if held.is_empty() {
             return Ok(());
         }
         let published = self.publish_guarded(&held, thread).await;
-        if let Err(error) = self.renew_lease().await {
+        if let Err(error) = self.leases.renew_lease().await {
             tracing::warn!(%error, "cannot release a lock now; the release is retried");
         }
         collected.and(published)

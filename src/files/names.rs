@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use super::error::FileError::{self, Errno};
 use super::error::Result;
+use super::hiding::COMPANIONS;
 use super::publish::Cause;
 use super::queue::Kind;
-use super::state::{COMPANIONS, Files};
+use super::state::Files;
 use super::tables::{Entry, FileId, Permissions, Tables, join};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::Except;
@@ -90,9 +91,9 @@ impl Files {
         let base = |suffix: &'static str| Some((path.strip_suffix(suffix.as_bytes())?, suffix));
         Ok(match COMPANIONS.into_iter().chain([POSITION]).find_map(base) {
             Some((base, suffix)) => {
-                self.database_at(base)?.map(|name| Found::Companion(name, suffix))
+                self.tree.database_at(base)?.map(|name| Found::Companion(name, suffix))
             }
-            None => self.database_at(path)?.map(Found::Database),
+            None => self.tree.database_at(path)?.map(Found::Database),
         })
     }
 
@@ -124,7 +125,7 @@ impl Files {
     pub fn list(&self, folder: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
         let (path, mut entries) =
             self.tree.read(|tables| Ok((tables.path(folder)?, tables.children(folder)?)))?;
-        let mut databases = self.databases_below(&path)?;
+        let mut databases = self.tree.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
         let names: BTreeSet<_> = databases.iter().map(|name| name.split().1.as_bytes()).collect();
         let is_hidden = |name: &[u8]| {
@@ -171,7 +172,9 @@ impl Files {
     ) -> Result<Option<Entry>> {
         match self.find_to_change(tables, parent, name)? {
             Found::Nothing => Ok(None),
-            Found::Entry(entry) if self.databases_below(&tables.path(entry.id)?)?.is_empty() => {
+            Found::Entry(entry)
+                if self.tree.databases_below(&tables.path(entry.id)?)?.is_empty() =>
+            {
                 Ok(Some(entry))
             }
             Found::Entry(_) => Err(Errno(errno)),
@@ -198,7 +201,7 @@ impl Files {
 
     /// A program on this node has removed the file, with all that was written to it.
     fn forget_drafts(&self, file: FileId) {
-        for open in self.instances(file) {
+        for open in self.open_files.of_file(file) {
             let mut draft = open.draft.lock();
             draft.state.is_nameless = true;
             draft.note();
@@ -220,10 +223,10 @@ impl Files {
             match self.find(parent, name)? {
                 Found::Entry(entry) if is_moved => {
                     // Otherwise other nodes would see the new name with the old content.
-                    for open in self.instances(entry.id) {
-                        self.publish(&open, Cause::Call(thread)).await?;
+                    for open in self.open_files.of_file(entry.id) {
+                        self.publisher.publish(&open, Cause::Call(thread)).await?;
                     }
-                    databases.extend(self.databases_below(&self.tree.path(entry.id)?)?);
+                    databases.extend(self.tree.databases_below(&self.tree.path(entry.id)?)?);
                 }
                 Found::Database(name) if is_moved => databases.push(name),
                 Found::Entry(_) | Found::Nothing | Found::Companion(_, POSITION) => {}

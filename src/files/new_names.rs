@@ -1,6 +1,6 @@
-//! Creates files whose name is committed together with their first content.
+//! The names of new files, each of which is committed together with its first content.
 //!
-//! Rule 86: only a node that is the sole writer of a directory does that, because no other node can take the name. Until
+//! Rule 86: only a node that is the sole writer of a directory has such names, because no other node can take the name. Until
 //! the name is committed, every transaction of this node begins by inserting it. So reads on this node see it, and any
 //! commit includes it. The file has a draft from the start, which is published like any other.
 
@@ -10,26 +10,16 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::error::{FileError, Result};
-use super::instance::Instance;
-use super::names::{Found, NewEntry};
-use super::open::{Draft, OpenFile, Opener};
-use super::queue::Kind;
-use super::state::Files;
 use super::tables::{Entry, FileId, Tables, join};
-use super::tree::Tree;
 
 const NAME: &str = "new-names";
 
 /// Each of them slows all reads of the tree. With more, a new name gets a commit of its own, which includes the others.
 const UNCOMMITTED_MAX: usize = 8;
-
-/// How many ids one commit draws for later files.
-const RESERVED_IDS: i64 = 256;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct NewName {
@@ -97,8 +87,21 @@ impl NewNames {
         self.all.values().cloned().collect()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub fn needs_ids(&self) -> bool {
+        self.reserved.is_empty()
+    }
+
+    /// A commit has drawn these ids for later files.
+    pub fn reserve(&mut self, ids: Range<FileId>) {
+        self.reserved = ids;
+    }
+
     /// Returns the entry with its id. `None`: the name needs a commit of its own.
-    fn add(&mut self, entry: Entry, epoch: u64) -> Option<Entry> {
+    pub fn add(&mut self, entry: Entry, epoch: u64) -> Option<Entry> {
         if self.all.len() >= UNCOMMITTED_MAX || self.file.is_none() {
             return None;
         }
@@ -116,94 +119,6 @@ impl NewNames {
         {
             tracing::debug!(%error, "the next daemon will insert names that are committed");
         }
-    }
-}
-
-impl Tree {
-    /// Shows a transaction the names that are not committed yet. One that is refused is left out, and the publication of
-    /// its draft reports that.
-    pub(super) fn insert_new_names(
-        &self,
-        tables: &mut Tables<'_>,
-        names: &[NewName],
-    ) -> Result<()> {
-        let me = self.databases.shared().group.me();
-        let epoch_at = |path: &[u8]| Some(self.grant_of(path).filter(|it| it.node == me)?.epoch);
-        names.iter().try_for_each(|name| match name.insert(tables, epoch_at) {
-            Err(FileError::Errno(_) | FileError::Refused { .. }) => Ok(()),
-            inserted => inserted,
-        })
-    }
-}
-
-impl Files {
-    /// Creates a file and opens it for writing, without a commit of its own. Returns `None` if that is not possible, and
-    /// the caller has to [`make`](Self::make) the file.
-    pub async fn create_ahead(
-        &self,
-        (parent, name): (FileId, &[u8]),
-        new: &NewEntry,
-        (handle, opener): (u64, Opener),
-        thread: u32,
-    ) -> Result<Option<Instance>> {
-        if let Some(instance) = self.created_before(new.request, handle) {
-            return self.commit_new_names().await.map(|()| Some(instance));
-        }
-        let path = join(&self.tree.path(parent)?, name);
-        let Some(epoch) = self.tree.own_epoch(&path) else { return Ok(None) };
-        if new.request.is_resent || !self.tree.databases.hears_majority() {
-            return Ok(None);
-        }
-        self.tree.check_writable()?;
-        if self.tree.new_names.lock().reserved.is_empty() {
-            let reserve = |tables: &Tables<'_>| tables.next_numbers(RESERVED_IDS);
-            let reserved = self.queue.submit(Kind::Small, reserve).await?;
-            self.tree.new_names.lock().reserved = reserved;
-        }
-        // The kernel has locked the directory, so the name stays free.
-        let entry = self.tree.read(|tables| {
-            let is_free = matches!(self.find_in(tables, parent, name)?, Found::Nothing);
-            if !is_free || tables.check_insert(parent, name).is_err() {
-                return Ok(None);
-            }
-            Ok(Some(Entry {
-                parent,
-                name: name.to_vec(),
-                permissions: tables.inherit(parent, new.permissions)?,
-                mtime_ns: tables.now_ns,
-                ctime_ns: tables.now_ns,
-                stamp: self.stamp_of(new.request),
-                ..Entry::default()
-            }))
-        })?;
-        let Some(entry) = entry.and_then(|entry| self.tree.new_names.lock().add(entry, epoch))
-        else {
-            return Ok(None);
-        };
-        let instance = Instance { file: entry.id, number: 0 };
-        let mut draft =
-            Draft::new(&self.draft_folder, self.tree.format(), instance, entry, Vec::new());
-        draft.state.has_new_name = true;
-        draft.state.handles.insert(handle, true);
-        draft.state.users.openers.insert(handle, opener);
-        draft.state.users.path = path;
-        self.open.lock().insert(instance, Arc::new(OpenFile::new(draft)));
-        // From now on, a close, a sync and the writeback all publish the draft, and with it the name.
-        if self.truncate(instance, 0, thread).await.is_err() {
-            self.open_file(instance)?.draft.lock().note();
-            if let Err(error) = self.commit_new_names().await {
-                return self.release(instance, handle).await.and(Err(error));
-            }
-        }
-        Ok(Some(instance))
-    }
-
-    /// Returns when a quorum has the names of all files that were created before the call.
-    pub async fn commit_new_names(&self) -> Result<()> {
-        if self.tree.new_names.lock().all.is_empty() {
-            return Ok(());
-        }
-        self.queue.submit(Kind::NewName, |_| Ok(())).await
     }
 }
 

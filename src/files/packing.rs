@@ -11,6 +11,7 @@ use super::tables::{
     FileId, Format, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose,
     pieces_of_range,
 };
+use super::tree::Tree;
 use litefs_py_base::members::FilesUpgrade;
 use litefs_py_blocks::{BLOCK_BYTES, Content};
 
@@ -47,7 +48,7 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
 impl Files {
     /// Packs the files that are due. One that fails does not keep the others waiting. Blocks.
     pub(super) fn pack(&self) -> Result<()> {
-        if !self.leads() || self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
+        if !self.tree.leads() || self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
             return Ok(());
         }
         while self.tree.read(|tables| tables.unexamined_up_to())? > 0 {
@@ -76,22 +77,22 @@ impl Files {
         let loose: Vec<_> =
             pieces.chunks(RANGE_PIECES).enumerate().filter(|(_, range)| is_loose(range)).collect();
         for batch in loose.chunks(WINDOW_RANGES) {
-            if !self.leads() || self.is_stopped() {
+            if !self.tree.leads() || self.tree.is_stopped() {
                 return Err(FileError::stopping());
             }
             let start = |(range, old): &(usize, &[PieceId])| {
                 let (ids, len) =
                     (old.to_vec(), BLOCK_BYTES.min(size - *range as u64 * BLOCK_BYTES));
-                let read = move |files: &Self| {
+                let read = move |tree: &Tree| {
                     let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
                     for (count, id) in (1..).zip(&ids) {
-                        bytes.extend(files.tree.read(|tables| tables.piece(*id))?);
+                        bytes.extend(tree.read(|tables| tables.piece(*id))?);
                         bytes.resize(count * PIECE_BYTES as usize, 0);
                     }
                     bytes.truncate(len as usize);
                     Ok(Content::of_bytes(bytes))
                 };
-                (*range, old.to_vec(), self.start_block(read))
+                (*range, old.to_vec(), self.sender.start_block(read))
             };
             let mut packed: Vec<Packed> = Vec::new();
             for (range, old, task) in batch.iter().map(start).collect::<Vec<_>>() {
@@ -106,7 +107,7 @@ impl Files {
     /// Takes the next step from format 1 to format 2, and says how far that is. The caller is the leader, and makes
     /// sure that the members stay the same.
     pub async fn upgrade(&self) -> Result<FilesUpgrade> {
-        if !self.exists() {
+        if !self.tree.exists() {
             return Ok(FilesUpgrade::Done);
         }
         if self.tree.read(|tables| Ok(tables.format()))? < Format::Two {

@@ -7,6 +7,8 @@ use tokio::sync::Semaphore;
 
 use super::error::{FileError, Result};
 
+const THREADS: usize = 4;
+
 #[derive(Clone)]
 pub struct Pool {
     runtime: Handle,
@@ -14,8 +16,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    pub fn new(runtime: &Handle, threads: usize) -> Self {
-        Self { runtime: runtime.clone(), threads: Arc::new(Semaphore::new(threads)) }
+    pub fn new(runtime: &Handle) -> Self {
+        Self { runtime: runtime.clone(), threads: Arc::new(Semaphore::new(THREADS)) }
     }
 
     pub async fn run<T: Send + 'static>(

@@ -9,12 +9,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::MutexGuard;
 
 use super::error::{FileError, Result};
+use super::instance::Instance;
+use super::kernel::Notifier;
+use super::leases::Leases;
 use super::merge::{Difference, Upload};
-use super::open::{Change, DraftState, OpenFile, Sent};
+use super::open::{Change, Draft, DraftState, OpenFile, Sent};
 use super::process::is_killed;
-use super::queue::Kind;
-use super::state::Files;
-use super::tables::{Entry, FileId, HOLE, PIECE_BYTES, PieceId, Tables, now_ns};
+use super::queue::{CommitQueue, Kind};
+use super::salvage::{copy_tree_pieces, follow_packing, salvage};
+use super::sending::Sender;
+use super::tables::{
+    Entry, FileId, HOLE, Locker, PIECE_BYTES, Permissions, PieceId, Tables, now_ns,
+};
+use super::tree::Tree;
 
 /// Appends of up to this size are published in one transaction, so no other node's append comes between them.
 const APPEND_BYTES_MAX: u64 = 2 << 20;
@@ -30,7 +37,7 @@ const SPLIT_APPEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Why a draft is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     /// This thread closes, syncs, renames or unlocks.
     Call(u32),
     /// No program has asked for it.
@@ -91,14 +98,75 @@ fn was_removed(tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<
     Ok(tables.entry(file)?.map_or(!has_new_name, |entry| entry.is_removed()))
 }
 
-impl Files {
+/// Commits drafts, and gives them the versions that other nodes have committed. It has the writer's lock of a file
+/// meanwhile, so a draft does not change while it is on its way.
+pub struct Publisher {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    sender: Arc<Sender>,
+    leases: Arc<Leases>,
+    notifier: Arc<Notifier>,
+    /// The permissions of `lost+found`.
+    defaults: Permissions,
+}
+
+impl Publisher {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        sender: &Arc<Sender>,
+        leases: &Arc<Leases>,
+        notifier: &Arc<Notifier>,
+        defaults: Permissions,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            sender: Arc::clone(sender),
+            leases: Arc::clone(leases),
+            notifier: Arc::clone(notifier),
+            defaults,
+        }
+    }
+
     /// Returns when a quorum has what was written. Rule 34: after an error the draft stays, and is tried again.
-    pub(super) async fn publish(&self, open: &Arc<OpenFile>, cause: Cause) -> Result<()> {
+    pub(crate) async fn publish(
+        self: &Arc<Self>,
+        open: &Arc<OpenFile>,
+        cause: Cause,
+    ) -> Result<()> {
         if !open.draft.lock().state.is_unpublished() {
             return Ok(());
         }
         let writer = self.between_writes(open, cause).await;
         self.publish_as(&writer, open, cause).await
+    }
+
+    /// Shows the newest version through this instance, with what programs on this node have written on top of it.
+    pub async fn refresh(self: &Arc<Self>, instance: Instance) -> Result<()> {
+        let open = self.leases.usable(instance)?;
+        let newer = |draft: &Draft| {
+            self.tree.read(|tables| {
+                let entry = tables.named(instance.file)?;
+                let entry = entry.filter(|entry| entry.version > draft.state.entry.version);
+                entry.map(|entry| Ok((entry, tables.pieces(instance.file)?))).transpose()
+            })
+        };
+        let version = open.draft.lock().state.entry.version;
+        if self.tree.named(instance.file)?.is_some_and(|entry| entry.version > version) {
+            self.publish(&open, Cause::Writeback).await?;
+            let _writer = open.writer.lock().await;
+            let mut draft = open.draft.lock();
+            if draft.state.change == Change::None
+                && !draft.state.handles.is_empty()
+                && let Some((entry, pieces)) = newer(&draft)?
+            {
+                let earlier = draft.rebase(entry, pieces);
+                self.notifier.changed_beneath_kernel(&open, &draft, Some(earlier));
+            }
+        }
+        let is_cached = open.cache.lock().is_behind();
+        if is_cached { self.notifier.drop_cache(&open).await } else { Ok(()) }
     }
 
     /// Takes the writer's lock at a moment when the draft ends with a whole `write`.
@@ -112,13 +180,13 @@ impl Files {
                 return writer;
             }
             drop(writer);
-            self.sleep(SPLIT_APPEND_POLL_INTERVAL).await;
+            self.tree.sleep(SPLIT_APPEND_POLL_INTERVAL).await;
         }
     }
 
     /// Like [`Self::publish`], for whoever has the writer's lock.
-    pub(super) async fn publish_as(
-        &self,
+    pub(crate) async fn publish_as(
+        self: &Arc<Self>,
         _writer: &MutexGuard<'_, ()>,
         open: &Arc<OpenFile>,
         cause: Cause,
@@ -136,11 +204,11 @@ impl Files {
             self.send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late })).await;
         if outcome.as_ref().is_err_and(|error| error.errno() == libc::ENOSPC) {
             // A name needs less room, and with it the file can be removed on any node.
-            let _ = self.commit_new_names().await;
+            let _ = self.queue.commit_new_names().await;
         }
         let mut draft = open.draft.lock();
         // The new version has another change time. A request for that waits for the draft.
-        self.drop_attributes(open.instance);
+        self.notifier.drop_attributes(open.instance);
         match outcome {
             Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced }) => {
                 if let Some(path) = replaced {
@@ -151,7 +219,7 @@ impl Files {
                 }
                 let earlier = draft.rebase(entry, pieces);
                 if is_merged {
-                    self.changed_beneath_kernel(open, &draft, Some(earlier));
+                    self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
                 }
                 Ok(())
             }
@@ -168,7 +236,7 @@ impl Files {
                 draft.state.users.has_lost_writes = true;
                 if let Some(Version { entry, pieces }) = newest {
                     let earlier = draft.rebase(entry, pieces);
-                    self.changed_beneath_kernel(open, &draft, Some(earlier));
+                    self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
                 } else {
                     draft.state.is_nameless = true;
                     draft.fence();
@@ -177,10 +245,8 @@ impl Files {
             }
             Err(error) => {
                 // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
-                let holdings = self.holdings.lock();
-                let is_released = |guard| !holdings.holders.contains_key(guard);
+                let is_released = |guard: &Locker| self.leases.holder(*guard).is_none();
                 let is_waited_for = draft.state.edits.guards.iter().any(is_released);
-                drop(holdings);
                 let is_temporary =
                     error.is_unavailable() || matches!(error, FileError::VotersChanged);
                 draft.state.is_fenced |= is_waited_for && !is_temporary;
@@ -189,7 +255,7 @@ impl Files {
                 draft.state.has_found_no_room |=
                     error.errno() == libc::ENOSPC && (!draft.state.is_overdue || is_named());
                 if !draft.state.is_overdue && !draft.state.has_found_no_room {
-                    self.copy_tree_pieces(&mut draft);
+                    copy_tree_pieces(&self.tree, &mut draft);
                 }
                 draft.make_durable()?;
                 Err(error)
@@ -197,7 +263,7 @@ impl Files {
         }
     }
 
-    async fn send(&self, attempt: Arc<Attempt>) -> Result<Outcome> {
+    async fn send(self: &Arc<Self>, attempt: Arc<Attempt>) -> Result<Outcome> {
         let (open, state) = (&attempt.open, &attempt.state);
         let file = state.entry.id;
         let has_new_name = state.has_new_name;
@@ -226,9 +292,10 @@ impl Files {
                 outcome => return outcome,
             }
             open.draft.lock().sent = Sent::default();
-            self.follow_packing(open)?;
-            let (files, open) = (self.shared()?, Arc::clone(open));
-            lost = self.block_pool.run(move || files.salvage(&open)).await??;
+            follow_packing(&self.tree, open)?;
+            let tree = Arc::clone(&self.tree);
+            let open = Arc::clone(open);
+            lost = self.tree.block_pool.run(move || salvage(&tree, &open)).await??;
         }
         if !lost.is_empty() {
             open.draft.lock().give_up_pieces(&lost)?;
@@ -254,20 +321,21 @@ impl Files {
             return Ok(None);
         };
         let path = tables.path(entry.id)?;
-        let is_hidden = entry.is_tombstone() || self.database_at(&path)?.is_some();
+        let is_hidden = entry.is_tombstone() || self.tree.database_at(&path)?.is_some();
         Ok((!is_hidden && self.tree.check_grant(&path).is_ok()).then_some(entry))
     }
 
     /// Adds what was appended to the newest version, whoever made that. `None`: the draft has to be set aside.
-    async fn append(&self, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
+    async fn append(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
         let size = attempt.state.entry.size;
         let kind =
             Kind::Content(size.saturating_sub(attempt.state.base_size).min(APPEND_BYTES_MAX));
         loop {
             let attempt = Arc::clone(attempt);
-            let step = self.change(kind, move |files, tables| {
+            let me = Arc::clone(self);
+            let step = self.queue.change(kind, move |tables| {
                 let own = &attempt.state.entry;
-                let Some(mut entry) = files.target(tables, &attempt)? else { return Ok(None) };
+                let Some(mut entry) = me.target(tables, &attempt)? else { return Ok(None) };
                 let mut end =
                     tables.appended(own.id, own.stamp)?.unwrap_or(attempt.state.base_size);
                 let is_merged = entry.version != own.version;
@@ -275,11 +343,10 @@ impl Files {
                     if attempt.loses_against(&entry, tables.now_ns) {
                         return Ok(None);
                     }
-                    let bytes =
-                        attempt.open.draft.lock().read(&files.tree, end, APPEND_BYTES_MAX)?;
+                    let bytes = attempt.open.draft.lock().read(&me.tree, end, APPEND_BYTES_MAX)?;
                     end += bytes.len() as u64;
                     attempt.give_attributes(&mut entry);
-                    let epoch = files.tree.own_epoch(&tables.path(own.id)?);
+                    let epoch = me.tree.own_epoch(&tables.path(own.id)?);
                     tables.append(&mut entry, &bytes, (own.stamp, end), epoch)?;
                 }
                 let version = Version { entry, pieces: tables.pieces(own.id)? };
@@ -292,8 +359,8 @@ impl Files {
         }
     }
 
-    async fn replace(&self, attempt: &Arc<Attempt>) -> Result<Outcome> {
-        let (state, upload) = (&attempt.state, self.send_ahead(&attempt.open).await?);
+    async fn replace(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Outcome> {
+        let (state, upload) = (&attempt.state, self.sender.send_ahead(&attempt.open).await?);
         let difference = {
             let mut draft = attempt.open.draft.lock();
             let (cut, base_size, size) = (state.edits.cut, state.base_size, state.entry.size);
@@ -302,10 +369,10 @@ impl Files {
         let is_only_a_name = state.has_new_name && state.entry.size == 0;
         let kind = if is_only_a_name { Kind::NewName } else { Kind::Content(upload.bytes()) };
         let attempt = Arc::clone(attempt);
-        self.change(kind, move |files, tables| {
-            files.make_version(tables, &attempt, &upload, &difference)
-        })
-        .await
+        let me = Arc::clone(self);
+        self.queue
+            .change(kind, move |tables| me.make_version(tables, &attempt, &upload, &difference))
+            .await
     }
 
     fn make_version(

@@ -139,6 +139,31 @@ impl CommitQueue {
         self.0.arrived.notify_one();
         async { answered.await.unwrap_or_else(|_| Err(FileError::stopping())) }
     }
+
+    /// Like [`Self::submit`], but `work` also runs again if it needs a block that has to be fetched.
+    pub async fn change<T: Send + 'static>(
+        &self,
+        kind: Kind,
+        work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let work = Arc::new(Mutex::new(work));
+        let mut fetched = Vec::new();
+        loop {
+            let work = Arc::clone(&work);
+            match self.submit(kind, move |tables| work.lock()(tables)).await {
+                Err(error) => self.0.tree.fetch_missing(error, &mut fetched).await?,
+                done => return done,
+            }
+        }
+    }
+
+    /// Every transaction includes the new names, so an empty one commits them.
+    pub async fn commit_new_names(&self) -> Result<()> {
+        if self.0.tree.new_names.lock().is_empty() {
+            return Ok(());
+        }
+        self.submit(Kind::NewName, |_| Ok(())).await
+    }
 }
 
 impl Drop for CommitQueue {

@@ -2,51 +2,56 @@
 
 use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
+
 use super::error::Result;
-use super::tables::{Entry, FileId, PIECE_BYTES, PieceId, ROOT, Tables, join};
-use super::tree::Tree;
+use super::tables::{Entry, FileId, PieceId};
 use litefs_py_base::Position;
 
 /// How many answers of each kind are kept.
 const RECENT_MAX: usize = 2048;
 
-/// The pieces of larger files are not kept.
-const VERSION_BYTES_MAX: u64 = 64 * PIECE_BYTES;
-
 /// A file's entry, and its pieces in the same version.
-type Version = (Entry, Vec<PieceId>);
+pub type Version = (Entry, Vec<PieceId>);
+
+/// A position of the tree, and a generation of the new names.
+type Moment = (Position, u64);
 
 #[derive(Default)]
-pub struct Recent {
-    /// The answers were read at this position and this generation of the new names, or later.
-    as_of: (Position, u64),
-    entries: BTreeMap<FileId, Option<Entry>>,
-    versions: BTreeMap<FileId, Option<Version>>,
-    children: BTreeMap<(FileId, Vec<u8>), Option<Entry>>,
-    paths: BTreeMap<FileId, Vec<u8>>,
+pub struct Answers {
+    pub entries: BTreeMap<FileId, Option<Entry>>,
+    pub versions: BTreeMap<FileId, Option<Version>>,
+    pub children: BTreeMap<(FileId, Vec<u8>), Option<Entry>>,
+    pub paths: BTreeMap<FileId, Vec<u8>>,
 }
 
-impl Tree {
-    fn remember<K: Ord, V: Clone>(
+/// The answers were read at that moment, or later.
+#[derive(Default)]
+pub struct Recent(Mutex<(Moment, Answers)>);
+
+impl Recent {
+    /// The answer that is known for `now`, or else that of `read`, which runs without the lock.
+    pub fn get_or_read<K: Ord, V: Clone>(
         &self,
-        answers: fn(&mut Recent) -> &mut BTreeMap<K, V>,
+        now: Moment,
+        kind: fn(&mut Answers) -> &mut BTreeMap<K, V>,
         key: K,
-        read: impl Fn(&Tables<'_>) -> Result<V>,
+        read: impl FnOnce() -> Result<V>,
     ) -> Result<V> {
-        let as_of = (self.position(), self.new_names.lock().generation);
         {
-            let recent = &mut *self.recent.lock();
-            if recent.as_of != as_of {
-                *recent = Recent { as_of, ..Recent::default() };
+            let (as_of, answers) = &mut *self.0.lock();
+            if *as_of != now {
+                *as_of = now;
+                *answers = Answers::default();
             }
-            if let Some(answer) = answers(recent).get(&key) {
+            if let Some(answer) = kind(answers).get(&key) {
                 return Ok(answer.clone());
             }
         }
-        let answer = self.read(read)?;
-        let recent = &mut *self.recent.lock();
-        if recent.as_of == as_of {
-            let answers = answers(recent);
+        let answer = read()?;
+        let (as_of, answers) = &mut *self.0.lock();
+        if *as_of == now {
+            let answers = kind(answers);
             if answers.len() >= RECENT_MAX {
                 answers.clear();
             }
@@ -54,43 +59,32 @@ impl Tree {
         }
         Ok(answer)
     }
+}
 
-    pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
-        self.remember(|recent| &mut recent.entries, id, |tables| tables.entry(id))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn path(recent: &Recent, generation: u64, read: impl FnOnce() -> &'static str) -> Vec<u8> {
+        let now = (Position::EMPTY, generation);
+        recent.get_or_read(now, |answers| &mut answers.paths, 7, || Ok(read().into())).unwrap()
     }
 
-    pub fn version(&self, id: FileId) -> Result<Option<Version>> {
-        let read = |tables: &Tables<'_>, bytes_max| {
-            let entry = tables.entry(id)?.filter(|entry| entry.size <= bytes_max);
-            entry.map(|entry| Ok((entry, tables.pieces(id)?))).transpose()
-        };
-        let small = |tables: &Tables<'_>| read(tables, VERSION_BYTES_MAX);
-        match self.remember(|recent| &mut recent.versions, id, small)? {
-            None => self.read(|tables| read(tables, u64::MAX)),
-            found => Ok(found),
-        }
+    #[test]
+    fn an_answer_is_kept_until_the_tree_changes() {
+        let recent = Recent::default();
+        assert_eq!(path(&recent, 1, || "old"), b"old");
+        assert_eq!(path(&recent, 1, || "unread"), b"old");
+        assert_eq!(path(&recent, 2, || "new"), b"new");
     }
 
-    /// An entry that still has a name.
-    pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
-        Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
-    }
-
-    pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
-        let key = (parent, name.to_vec());
-        self.remember(|recent| &mut recent.children, key, |tables| tables.child(parent, name))
-    }
-
-    /// Like [`Self::path`], but the files of a directory share one answer.
-    pub fn path_of(&self, entry: &Entry) -> Result<Vec<u8>> {
-        Ok(join(&self.path(entry.parent)?, &entry.name))
-    }
-
-    /// The path of the root directory does not depend on the tree.
-    pub fn path(&self, id: FileId) -> Result<Vec<u8>> {
-        if id == ROOT {
-            return Ok(Vec::new());
-        }
-        self.remember(|recent| &mut recent.paths, id, |tables| tables.path(id))
+    #[test]
+    fn a_slow_read_does_not_replace_the_answer_of_a_newer_tree() {
+        let recent = Recent::default();
+        path(&recent, 1, || {
+            path(&recent, 2, || "new");
+            "old"
+        });
+        assert_eq!(path(&recent, 2, || "unread"), b"new");
     }
 }

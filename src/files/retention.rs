@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::error::Result;
 use super::queue::Kind;
+use super::salvage::blocks_of_drafts;
 use super::state::Files;
 use super::tables::{Format, Tables};
 use litefs_py_base::NodeId;
@@ -31,7 +32,7 @@ pub struct BlockRows {
 impl Files {
     /// Removes the blocks that have expired in the tree. Blocks.
     pub(super) fn sweep_blocks(&self, last: &mut LastSweep) -> Result<()> {
-        if !self.exists() {
+        if !self.tree.exists() {
             return Ok(());
         }
         let (blocks, removed) =
@@ -39,7 +40,7 @@ impl Files {
         if last.is_some_and(|(then, at)| then == removed && at.elapsed() < FULL_SWEEP_PERIOD) {
             return Ok(());
         }
-        let (mut is_complete, of_drafts) = (true, self.blocks_of_drafts());
+        let (mut is_complete, of_drafts) = (true, blocks_of_drafts(&self.open_files));
         for group in blocks.store.groups()? {
             let mut names = blocks.store.list(group)?;
             let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
@@ -127,6 +128,6 @@ impl Files {
 
     fn has_format_two(&self) -> Result<bool> {
         let read = || self.tree.read(|tables| Ok(tables.format() >= Format::Two));
-        Ok(self.exists() && (self.tree.format() >= Format::Two || read()?))
+        Ok(self.tree.exists() && (self.tree.format() >= Format::Two || read()?))
     }
 }

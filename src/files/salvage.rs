@@ -7,66 +7,76 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::Result;
 use super::open::{Draft, OpenFile};
-use super::state::Files;
+use super::open_files::OpenFiles;
 use super::tables::{HOLE, PieceId, block_of};
+use super::tree::Tree;
 use litefs_py_blocks::BlockId;
 
 /// How many pieces of the tree one draft copies. A failing `close` waits for that.
 const COPIED_PIECES_MAX: usize = 256;
 
-impl Files {
-    /// The blocks that unpublished drafts need.
-    pub(super) fn blocks_of_drafts(&self) -> BTreeSet<BlockId> {
-        let mut blocks = BTreeSet::new();
-        for open in self.open_files() {
-            let draft = open.draft.lock();
-            if draft.state.is_unpublished() {
-                blocks.extend(draft.pieces.iter().filter_map(|id| Some(block_of(*id)?.0)));
-            }
+/// The blocks that unpublished drafts need.
+pub fn blocks_of_drafts(open_files: &OpenFiles) -> BTreeSet<BlockId> {
+    let mut blocks = BTreeSet::new();
+    for open in open_files.all() {
+        let draft = open.draft.lock();
+        if draft.state.is_unpublished() {
+            blocks.extend(draft.pieces.iter().filter_map(|id| Some(block_of(*id)?.0)));
         }
-        blocks
     }
+    blocks
+}
 
-    /// Copies the pieces that a draft shares with the tree into its spool, as far as that is possible.
-    pub(super) fn copy_tree_pieces(&self, draft: &mut Draft) {
-        let pieces = draft.pieces.clone().into_iter().enumerate();
-        let in_tree = pieces.filter(|(_, id)| *id > HOLE && block_of(*id).is_none());
-        for (index, _) in in_tree.take(COPIED_PIECES_MAX) {
-            if let Err(error) = draft.make_local(&self.tree, index) {
-                tracing::debug!(%error, "a draft has no copy of an unchanged piece");
-            }
-        }
-    }
+/// Rule 67: lets a draft use the blocks into which its version was packed. Returns false if that version is not the
+/// newest one any more. The caller has the writer's lock.
+pub fn follow_packing(tree: &Tree, open: &OpenFile) -> Result<bool> {
+    let (file, version) = (open.instance.file, open.draft.lock().state.entry.version);
+    let pieces = tree.read(|tables| {
+        let entry = tables.entry(file)?.filter(|entry| entry.version == version);
+        entry.map(|_| tables.pieces(file)).transpose()
+    })?;
+    Ok(pieces.map(|pieces| open.draft.lock().follow_packing(pieces)).transpose()?.is_some())
+}
 
-    /// Copies what a draft needs of expired blocks into its spool. Returns the indices of the expired pieces that this
-    /// node does not have. The caller has the writer's lock. Blocks.
-    pub(super) fn salvage(&self, open: &OpenFile) -> Result<Vec<usize>> {
-        let pieces = open.draft.lock().pieces.clone();
-        let expired = self.tree.read(|tables| {
-            let mut expired = Vec::<(usize, PieceId)>::new();
-            for (index, id) in pieces.iter().enumerate().filter(|(_, id)| **id > HOLE) {
-                expired.extend(tables.uses(*id)?.is_none().then_some((index, *id)));
-            }
-            Ok(expired)
-        })?;
-        let (mut lost, mut by_block) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-        for (index, id) in expired {
-            match block_of(id) {
-                Some((block, within)) => by_block.entry(block).or_default().push((index, within)),
-                None => lost.push(index),
-            }
+/// Copies the pieces that a draft shares with the tree into its spool, as far as that is possible.
+pub fn copy_tree_pieces(tree: &Tree, draft: &mut Draft) {
+    let pieces = draft.pieces.clone().into_iter().enumerate();
+    let in_tree = pieces.filter(|(_, id)| *id > HOLE && block_of(*id).is_none());
+    for (index, _) in in_tree.take(COPIED_PIECES_MAX) {
+        if let Err(error) = draft.make_local(tree, index) {
+            tracing::debug!(%error, "a draft has no copy of an unchanged piece");
         }
-        for (block, places) in by_block {
-            if let Some(content) = self.tree.blocks.store.read_expired(block)? {
-                let copies = places.iter().map(|(index, within)| (*index, content.piece(*within)));
-                let mut draft = open.draft.lock();
-                draft.store_copies(&copies.collect::<Vec<_>>())?;
-                // The sweep may remove the block as soon as the draft is unlocked.
-                draft.sync()?;
-            } else {
-                lost.extend(places.iter().map(|(index, _)| index));
-            }
-        }
-        Ok(lost)
     }
+}
+
+/// Copies what a draft needs of expired blocks into its spool. Returns the indices of the expired pieces that this
+/// node does not have. The caller has the writer's lock. Blocks.
+pub fn salvage(tree: &Tree, open: &OpenFile) -> Result<Vec<usize>> {
+    let pieces = open.draft.lock().pieces.clone();
+    let expired = tree.read(|tables| {
+        let mut expired = Vec::<(usize, PieceId)>::new();
+        for (index, id) in pieces.iter().enumerate().filter(|(_, id)| **id > HOLE) {
+            expired.extend(tables.uses(*id)?.is_none().then_some((index, *id)));
+        }
+        Ok(expired)
+    })?;
+    let (mut lost, mut by_block) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    for (index, id) in expired {
+        match block_of(id) {
+            Some((block, within)) => by_block.entry(block).or_default().push((index, within)),
+            None => lost.push(index),
+        }
+    }
+    for (block, places) in by_block {
+        if let Some(content) = tree.blocks.store.read_expired(block)? {
+            let copies = places.iter().map(|(index, within)| (*index, content.piece(*within)));
+            let mut draft = open.draft.lock();
+            draft.store_copies(&copies.collect::<Vec<_>>())?;
+            // The sweep may remove the block as soon as the draft is unlocked.
+            draft.sync()?;
+        } else {
+            lost.extend(places.iter().map(|(index, _)| index));
+        }
+    }
+    Ok(lost)
 }

@@ -9,20 +9,24 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::executor::block_on;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::error::{FileError, Result};
 use super::merge::Upload;
 use super::open::{Draft, LOCAL, OpenFile, Sending, Sent, SentBlock};
-use super::queue::{BATCH_BYTES, Kind};
-use super::state::Files;
+use super::queue::{BATCH_BYTES, CommitQueue, Kind};
 use super::tables::{
     Format, PIECE_BYTES, Piece, PieceId, RANGE_PIECES, Tables, is_worth_a_block, pieces_of_range,
 };
+use super::tree::Tree;
 use litefs_py_blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
 
 /// A writer waits while this many ranges of its file are being sent.
-pub(super) const WINDOW_RANGES: usize = 4;
+pub const WINDOW_RANGES: usize = 4;
+
+/// How many blocks are sent at the same time. Each one is in memory meanwhile.
+const SENDING_MAX: usize = 8;
 
 /// How many pieces of a range the cluster lacks, and how many the range has.
 fn unsent_pieces(draft: &Draft, range: usize) -> (usize, usize) {
@@ -32,26 +36,43 @@ fn unsent_pieces(draft: &Draft, range: usize) -> (usize, usize) {
     (indices.clone().filter(is_unsent).count(), indices.len())
 }
 
-pub(super) async fn outcome(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
+pub async fn outcome(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
     task.await.map_err(|_| FileError::stopping())?
 }
 
-impl Files {
+/// Sends blocks and pieces, and limits how many blocks are in memory for that.
+pub struct Sender {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    slots: Semaphore,
+}
+
+impl Sender {
+    pub fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            slots: Semaphore::new(SENDING_MAX),
+        }
+    }
+
     /// Begins to make a block of what `read` gives, and to send it to the nodes. `read` runs on a thread that may
     /// block.
-    pub(super) fn start_block(
-        &self,
-        read: impl Fn(&Self) -> Result<Content> + Send + Sync + 'static,
+    pub fn start_block(
+        self: &Arc<Self>,
+        read: impl Fn(&Tree) -> Result<Content> + Send + Sync + 'static,
     ) -> JoinHandle<Result<SentBlock>> {
-        let (me, read) = (self.shared(), Arc::new(read));
+        let me = Arc::clone(self);
+        let read = Arc::new(read);
         self.tree.databases.shared().runtime.spawn(async move {
-            let (me, mut fetched) = (me?, Vec::new());
-            let _slot = me.sending_slots.acquire().await;
+            let mut fetched = Vec::new();
+            let _slot = me.slots.acquire().await;
             loop {
-                let (files, read) = (Arc::clone(&me), Arc::clone(&read));
-                match me.block_pool.run(move || read(&files)).await? {
+                let tree = Arc::clone(&me.tree);
+                let read = Arc::clone(&read);
+                match me.tree.block_pool.run(move || read(&tree)).await? {
                     Ok(content) => return me.send_block(content).await,
-                    Err(error) => me.fetch_missing(error, &mut fetched).await?,
+                    Err(error) => me.tree.fetch_missing(error, &mut fetched).await?,
                 }
             }
         })
@@ -86,20 +107,20 @@ impl Files {
     }
 
     /// Postpones the expiry of those among these blocks that no file uses.
-    pub(super) async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
+    pub async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
         let renew =
             move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.renew_block(*id));
         self.queue.submit(Kind::Small, renew).await
     }
 
-    fn start_range(&self, open: &Arc<OpenFile>, range: usize, is_early: bool) {
+    fn start_range(self: &Arc<Self>, open: &Arc<OpenFile>, range: usize, is_early: bool) {
         let mut draft = open.draft.lock();
         let start = range as u64 * BLOCK_BYTES;
         let (end, source) = (draft.state.entry.size.min(start + BLOCK_BYTES), Arc::clone(open));
-        let task = self.start_block(move |files| {
+        let task = self.start_block(move |tree| {
             let chunk = |offset: u64| {
                 let len = CHUNK_BYTES.min(end - offset);
-                let mut bytes = source.draft.lock().read(&files.tree, offset, len)?;
+                let mut bytes = source.draft.lock().read(tree, offset, len)?;
                 // The file may have been cut meanwhile. Those pieces of the block are not used then.
                 bytes.resize(len as usize, 0);
                 Ok(bytes.into())
@@ -132,7 +153,11 @@ impl Files {
     }
 
     /// Begins to send those of these ranges that a program has written completely. The caller has the writer's lock.
-    pub(super) async fn send_filled(&self, open: &Arc<OpenFile>, ranges: Vec<usize>) -> Result<()> {
+    pub async fn send_filled(
+        self: &Arc<Self>,
+        open: &Arc<OpenFile>,
+        ranges: Vec<usize>,
+    ) -> Result<()> {
         for range in ranges {
             let is_ready = {
                 let draft = open.draft.lock();
@@ -146,7 +171,7 @@ impl Files {
         Ok(())
     }
 
-    async fn send_ranges(&self, open: &Arc<OpenFile>) -> Result<()> {
+    async fn send_ranges(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<()> {
         let count = open.draft.lock().pieces.len().div_ceil(RANGE_PIECES);
         // The second round sends the ranges whose early attempt has failed, or is outdated.
         for _ in 0..2 {
@@ -167,7 +192,7 @@ impl Files {
     }
 
     /// Sends what the cluster lacks of a draft, except for the last few pieces. The caller has the writer's lock.
-    pub(super) async fn send_ahead(&self, open: &Arc<OpenFile>) -> Result<Upload> {
+    pub async fn send_ahead(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<Upload> {
         if self.tree.format() >= Format::Two {
             let sent = self.send_ranges(open).await;
             // A later attempt must not fail with the errors of this one.
@@ -185,7 +210,7 @@ impl Files {
     }
 
     /// Sends this many bytes of a stream, except for the last few pieces. Blocks.
-    pub(super) fn send_stream(&self, mut stream: impl Read, size: u64) -> Result<Upload> {
+    pub fn send_stream(self: &Arc<Self>, mut stream: impl Read, size: u64) -> Result<Upload> {
         let pieces = vec![LOCAL; size.div_ceil(PIECE_BYTES) as usize];
         let mut read = move |len| {
             let mut bytes = Vec::with_capacity(len as usize);

@@ -1,46 +1,31 @@
-//! What the operations on files share.
+//! Puts the parts of the files together.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use std::{fmt, fs, io};
 
-use futures::executor::block_on;
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-
-use super::cached_entries::CachedEntries;
+use super::caching::KernelCache;
 use super::error::{FileError, Result};
-use super::holdings::{Holdings, Lease};
-use super::instance::Instance;
+use super::fetching::Fetcher;
+use super::holdings::Lease;
+use super::kernel::Notifier;
+use super::leases::Leases;
+use super::link_counts::LinkCounts;
+use super::locking::FileLocks;
 use super::new_names::NewNames;
-use super::open::{Draft, DraftFolder, OpenFile};
+use super::open_files::OpenFiles;
 use super::pool::Pool;
+use super::publish::Publisher;
 use super::queue::{CommitQueue, Kind};
-use super::tables::{EXPIRY, Entry, FileId, Permissions, PieceId, Subject, Tables};
+use super::sending::Sender;
+use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject, Tables};
 use super::tree::{SizeLimit, Tree};
-use super::waiters::Waiters;
-use litefs_py_base::durable;
-use litefs_py_base::engine::BlockStatus;
-use litefs_py_base::{DatabaseName, Position};
-use litefs_py_blocks::{Absence, BlockError, BlockId, Blocks, Quorums};
-use litefs_py_commit::file_api::DatabaseFiles;
-use litefs_py_commit::{AllDatabases, Except};
-
-/// The suffixes of the files that SQLite keeps beside a database.
-pub(super) const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
-
-/// The threads of each pool.
-const POOL_THREADS: usize = 4;
-
-/// How many blocks are sent at the same time. Each one is in memory meanwhile.
-const SENDING_MAX: usize = 8;
-
-/// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+use super::unfit::LastUnfit;
+use litefs_py_base::{Position, durable};
+use litefs_py_blocks::Blocks;
+use litefs_py_commit::AllDatabases;
 
 /// The times that tests shorten.
 #[derive(Clone, Copy)]
@@ -56,96 +41,29 @@ impl Default for Timing {
     }
 }
 
-/// The kernel's cache of ordinary files. Only [`Self::drop_attributes`] never waits for requests of the mount.
-pub trait Kernel: Send + Sync {
-    /// Makes the kernel ask for the attributes of an instance again.
-    fn drop_attributes(&self, instance: Instance);
-
-    /// Makes the kernel write the changed pages of an instance, and drop all its pages. `size` is the file's new size.
-    fn drop_cache(&self, instance: Instance, size: Option<u64>);
-
-    /// Makes the kernel start writing the changed pages of all files.
-    fn write_back(&self) -> io::Result<()>;
-}
-
-/// How far this node has got with fetching blocks.
-#[derive(Default)]
-pub(super) struct Fetched {
-    /// This node has had all blocks that were published up to this number, except for those below.
-    pub cursor: i64,
-    /// The blocks that could not be fetched or repaired.
-    pub failed: BTreeSet<BlockId>,
-    /// Those among them that nobody has provided.
-    pub absent: BTreeMap<BlockId, Absence>,
-    /// The paths of the files that use those.
-    pub unreadable_files: BTreeSet<String>,
-    /// The position of the tree at the last round that left nothing to do.
-    pub settled: Option<Position>,
-}
-
-impl Fetched {
-    pub fn forget(&mut self, block: BlockId) {
-        self.failed.remove(&block);
-        self.absent.remove(&block);
-    }
-
-    /// Without an absence, the block has failed for another reason, such as this node's disk.
-    pub fn note_failure(&mut self, block: BlockId, absence: Option<Absence>) {
-        self.forget(block);
-        self.failed.insert(block);
-        self.absent.extend(absence.map(|absence| (block, absence)));
-        self.settled = None;
-    }
-
-    /// Whether another node may have a block that this one has failed to get.
-    pub fn lacks_blocks_of_others(&self) -> bool {
-        let is_elsewhere = |id| self.absent.get(id).is_none_or(|why| *why == Absence::Unreachable);
-        self.failed.iter().any(is_elsewhere)
-    }
-}
-
-/// The last file that was found to be no database. SQLite asks again and again.
-#[derive(Default)]
-pub(super) struct LastUnfit {
-    /// The versions of its parts, and why.
-    pub last: Option<(Vec<i64>, String)>,
-    pub logged: FileId,
-}
-
+/// The directories and ordinary files of a node. It answers the calls on names and content, and owns no lock itself: all
+/// that changes is in its parts. Each part uses only parts that are listed before it.
+///
+/// The node [loads](Self::load) it before the mount, and [starts](Self::start) its background jobs, which end with the node.
 pub struct Files {
-    pub(super) me: Weak<Self>,
     pub(super) tree: Arc<Tree>,
-    pub(super) queue: CommitQueue,
+    pub(super) queue: Arc<CommitQueue>,
+    pub open_files: Arc<OpenFiles>,
+    pub notifier: Arc<Notifier>,
+    pub cache: Arc<KernelCache>,
+    pub fetcher: Fetcher,
+    pub(super) sender: Arc<Sender>,
+    pub(super) leases: Arc<Leases>,
+    pub publisher: Arc<Publisher>,
+    pub locks: FileLocks,
+    pub(super) link_counts: LinkCounts,
+    pub(super) unfit: LastUnfit,
     /// The permissions from the settings, for entries that no program has created.
     pub(super) defaults: Permissions,
-    pub(super) lease: Lease,
-    /// It is taken before any draft.
-    pub(super) open: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
-    pub(super) draft_folder: Arc<DraftFolder>,
-    /// It is taken after any draft.
-    pub(super) holdings: Mutex<Holdings>,
-    /// Held while the tree's locks are changed. It has the time at which the last renewal of the lease began.
-    pub(super) locking: tokio::sync::Mutex<Option<Instant>>,
-    pub(super) waiters: Waiters,
-    /// The link count of a directory, as of its change time.
-    pub(super) folder_links: Mutex<BTreeMap<FileId, (i64, u32)>>,
-    pub(super) unfit: Mutex<LastUnfit>,
-    pub(super) cached_entries: CachedEntries,
-    /// The version that the kernel may have cached of each instance that is closed (Rule 70). It is taken after any
-    /// draft.
-    pub(super) cached_versions: Mutex<BTreeMap<Instance, i64>>,
-    pub(super) sending_slots: Semaphore,
-    /// What the last round of fetching has found.
-    pub(super) block_status: Mutex<BlockStatus>,
-    pub(super) fetched: Mutex<Fetched>,
-    pub kernel: OnceLock<Arc<dyn Kernel>>,
-    /// For calls that wait for the kernel.
-    pub kernel_pool: Pool,
     /// For calls that copy databases, or ask other nodes.
-    pub slow_pool: Pool,
+    slow_pool: Pool,
     pub listing_pool: Pool,
-    /// For reading blocks from the disk, and for making blocks of drafts.
-    pub(super) block_pool: Pool,
+    me: Weak<Self>,
 }
 
 impl fmt::Debug for Files {
@@ -166,65 +84,42 @@ impl Files {
     ) -> io::Result<Arc<Self>> {
         durable::make_folder(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
-        let (draft_folder, mut drafts) = Draft::load_all(&folder, is_resumed)?;
-        let mut holdings = Holdings::load(&folder, is_resumed);
-        holdings.confirmed = (lease.clock)();
-        if !is_resumed {
-            for draft in &mut drafts {
-                draft.state.handles.clear();
-                draft.state.users.openers.clear();
-                draft.state.is_fenced |= !draft.state.is_overdue;
-                draft.note();
-            }
-        }
-        let open = drafts
-            .into_iter()
-            .map(|draft| (draft.instance(), Arc::new(OpenFile::inherited(draft))));
         let runtime = databases.shared().runtime.clone();
+        let open_files = Arc::new(OpenFiles::load(&folder, is_resumed)?);
         let new_names = NewNames::load(&folder, is_resumed)?;
         let tree = Arc::new(Tree::new(databases, blocks, folder, expiry, new_names));
-        let queue = CommitQueue::start(Arc::clone(&tree))?;
+        let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);
+        let notifier = Arc::new(Notifier::new(Pool::new(&runtime)));
+        let cache = Arc::new(KernelCache::new(&tree, &open_files, &notifier));
+        let fetcher = Fetcher::new(&tree);
+        let sender = Arc::new(Sender::new(&tree, &queue));
+        let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, is_resumed));
+        let publisher =
+            Arc::new(Publisher::new(&tree, &queue, &sender, &leases, &notifier, defaults));
+        let locks =
+            FileLocks::new(&tree, &queue, &open_files, &leases, &publisher, &cache, &notifier);
         let files = Arc::new_cyclic(|me| Self {
-            me: Weak::clone(me),
             tree,
             queue,
+            open_files,
+            notifier,
+            cache,
+            fetcher,
+            sender,
+            leases,
+            publisher,
+            locks,
+            link_counts: LinkCounts::default(),
+            unfit: LastUnfit::default(),
             defaults,
-            lease,
-            open: Mutex::new(open.collect()),
-            draft_folder,
-            holdings: Mutex::new(holdings),
-            locking: tokio::sync::Mutex::default(),
-            waiters: Waiters::default(),
-            folder_links: Mutex::default(),
-            unfit: Mutex::default(),
-            cached_entries: CachedEntries::default(),
-            cached_versions: Mutex::default(),
-            sending_slots: Semaphore::new(SENDING_MAX),
-            block_status: Mutex::default(),
-            fetched: Mutex::default(),
-            block_pool: Pool::new(&runtime, POOL_THREADS),
-            kernel: OnceLock::new(),
-            kernel_pool: Pool::new(&runtime, POOL_THREADS),
-            slow_pool: Pool::new(&runtime, POOL_THREADS),
-            listing_pool: Pool::new(&runtime, POOL_THREADS),
+            slow_pool: Pool::new(&runtime),
+            listing_pool: Pool::new(&runtime),
+            me: Weak::clone(me),
         });
         // Best effort: the previous daemon may have ended while it converted a file.
         let _ = fs::remove_dir_all(files.scratch());
         fs::create_dir_all(files.scratch())?;
         Ok(files)
-    }
-
-    /// Whether anything was ever committed to the tree.
-    pub(super) fn exists(&self) -> bool {
-        self.position() != Position::EMPTY
-    }
-
-    pub(super) fn leads(&self) -> bool {
-        self.tree.databases.shared().group.leadership().borrow().ready
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        self.tree.databases.shared().stopped.load(Ordering::Acquire)
     }
 
     /// Runs `work` on the newest tree, and returns when a quorum has what it changed. It runs again if another node
@@ -234,49 +129,16 @@ impl Files {
         kind: Kind,
         work: impl Fn(&Self, &Tables<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (work, mut fetched) = (Arc::new(Mutex::new(work)), Vec::new());
-        loop {
-            let (me, work) = (self.shared()?, Arc::clone(&work));
-            match self.queue.submit(kind, move |tables| work.lock()(&me, tables)).await {
-                Err(error) => self.fetch_missing(error, &mut fetched).await?,
-                done => return done,
-            }
-        }
+        let me = self.shared()?;
+        self.queue.change(kind, move |tables| work(&me, tables)).await
     }
 
-    /// Fetches the block that an operation has missed, so that it can be repeated. Any other error is returned.
-    /// `fetched`: the blocks that were fetched for this operation before.
-    pub(super) async fn fetch_missing(
-        &self,
-        error: FileError,
-        fetched: &mut Vec<BlockId>,
-    ) -> Result<()> {
-        match error {
-            FileError::Block(BlockError::Missing(block)) if !fetched.contains(&block.id) => {
-                fetched.push(block.id);
-                Ok(self.tree.blocks.fetch(block, self.quorums()).await.map(drop)?)
-            }
-            error => Err(error),
-        }
+    /// Works with any executor.
+    pub async fn sleep(&self, time: Duration) {
+        self.tree.sleep(time).await;
     }
 
-    /// Reads a piece, and fetches its block if that is needed. Blocks.
-    pub(super) fn fetch_piece(&self, id: PieceId) -> Result<Vec<u8>> {
-        let mut fetched = Vec::new();
-        loop {
-            match self.tree.read(|tables| tables.piece(id)) {
-                Err(error) => block_on(self.fetch_missing(error, &mut fetched))?,
-                piece => return piece,
-            }
-        }
-    }
-
-    pub fn quorums(&self) -> Quorums {
-        let group = &self.tree.databases.shared().group;
-        Quorums { others: group.others(), voters: group.quorum_set() }
-    }
-
-    pub(super) fn shared(&self) -> Result<Arc<Self>> {
+    fn shared(&self) -> Result<Arc<Self>> {
         self.me.upgrade().ok_or_else(FileError::stopping)
     }
 
@@ -288,58 +150,22 @@ impl Files {
         self.slow_pool.run(move || work(&me)).await?
     }
 
-    /// Works with any executor, because the node's runtime keeps the time.
-    pub async fn sleep(&self, time: Duration) {
-        let slept = self
-            .tree
-            .databases
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::sleep(time).await });
-        if slept.await.is_err() {
-            // The runtime has ended. Callers that wait in a loop must not spin until the process does.
-            std::thread::sleep(time);
-        }
-    }
-
-    /// Waits until the tree has moved on from `seen`, but no longer than `timeout`.
-    pub(super) async fn until_changed(&self, seen: Position, timeout: Duration) {
-        self.tree.databases.until_at(&self.tree.name, seen.txid.0 + 1, timeout).await;
-    }
-
     /// Rule 49: waits for a change of this that another node has announced.
     pub async fn await_announced(&self, subject: Subject<'_>) {
-        if let Some((txid, timeout)) = self.announced(subject) {
+        if let Some((txid, timeout)) = self.tree.announced(subject) {
             self.tree.databases.until_at(&self.tree.name, txid, timeout).await;
         }
     }
 
-    /// The transaction that is about to change this, and for how much longer it may be waited for.
-    pub fn announced(&self, subject: Subject<'_>) -> Option<(u64, Duration)> {
-        let pending = self.tree.databases.announcements.pending(subject.key(), Instant::now());
-        pending.filter(|(txid, _)| self.position().txid.0 < *txid)
-    }
-
-    /// Waits until this node shows all that was published before the call, if a quorum can say what that is.
-    pub async fn catch_up(&self) {
-        if self.tree.databases.hears_majority() {
-            self.tree.databases.catch_up(&self.tree.name, CATCH_UP_TIMEOUT).await;
-        }
-    }
-
-    /// Like [`Self::catch_up`], for a program that is about to change this file.
+    /// Waits until this node shows all that was published before the call, for a program that is about to change this file.
     pub async fn catch_up_with(&self, file: FileId) {
         if !self.tree.is_sole_writer(file) {
-            self.catch_up().await;
+            self.tree.catch_up().await;
         }
     }
 
     pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
         *self.tree.size_limit.lock() = limit;
-    }
-
-    pub(super) fn open_files(&self) -> Vec<Arc<OpenFile>> {
-        self.open.lock().values().cloned().collect()
     }
 
     pub(super) fn scratch(&self) -> PathBuf {
@@ -353,58 +179,6 @@ impl Files {
 
     pub fn entry_at(&self, path: &[u8]) -> Result<Option<Entry>> {
         self.tree.read(|tables| tables.at(path))
-    }
-
-    pub(super) fn open_file(&self, instance: Instance) -> Result<Arc<OpenFile>> {
-        self.open.lock().get(&instance).cloned().ok_or(FileError::Errno(libc::ESTALE))
-    }
-
-    pub(super) fn instances(&self, file: FileId) -> Vec<Arc<OpenFile>> {
-        let all = Instance { file, number: 0 }..=Instance { file, number: u16::MAX };
-        self.open.lock().range(all).map(|(_, open)| Arc::clone(open)).collect()
-    }
-
-    /// The database that hides this path.
-    pub(super) fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
-        let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::of_path(path).ok());
-        let Some(database) =
-            name.filter(|name| !name.is_tree()).and_then(|name| self.tree.databases.find(&name))
-        else {
-            return Ok(None);
-        };
-        // Until its first commit, the other nodes see an empty file. They may have filled or removed that, or have put
-        // a file beside it.
-        let has_changed = |tables: &Tables<'_>| {
-            for suffix in COMPANIONS {
-                if tables.at(&[path, suffix.as_bytes()].concat())?.is_some() {
-                    return Ok(true);
-                }
-            }
-            let is_taken =
-                |entry: Entry| entry.size > 0 || entry.hard_links > 0 || entry.is_tombstone();
-            Ok(tables.file_at(path)?.is_none_or(is_taken))
-        };
-        let is_outdated = database.incarnation().is_none()
-            && !database.is_open()
-            && self.tree.read(has_changed)?
-            && self.tree.databases.discard_empty(&database.name, Except::Nobody);
-        Ok((!is_outdated).then(|| database.name.clone()))
-    }
-
-    /// Rule 50: whether the entry has gone with its database.
-    pub(super) fn is_deleted(&self, tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
-        Ok(entry.is_tombstone() && self.database_at(&tables.path(entry.id)?)?.is_none())
-    }
-
-    /// The databases in this directory, and in the directories below it.
-    pub(super) fn databases_below(&self, folder: &[u8]) -> Result<Vec<DatabaseName>> {
-        let Ok(folder) = str::from_utf8(folder) else { return Ok(Vec::new()) };
-        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-        let names = self.tree.databases.names_with(&prefix);
-        names
-            .iter()
-            .filter_map(|name| self.database_at(name.as_str().as_bytes()).transpose())
-            .collect()
     }
 
     pub(super) fn folder_defaults(&self) -> Permissions {

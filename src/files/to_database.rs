@@ -3,7 +3,6 @@
 //! That takes two entries of the log. The database is made first and the file's content is dropped second. The database
 //! hides the file meanwhile, so a node may die between the two.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -12,7 +11,6 @@ use std::time::Duration;
 
 use super::error::{FileError, Result};
 use super::instance::Instance;
-use super::open::Change;
 use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
@@ -111,21 +109,21 @@ impl Files {
         instance: Instance,
         caller: Caller,
     ) -> Result<Option<DatabaseName>> {
-        let (open, file) = (self.open_file(instance)?, instance.file);
+        let (open, file) = (self.open_files.get(instance)?, instance.file);
         // Some connection is using it as an ordinary file.
         let is_locked = move |tables: &Tables<'_>| {
             Ok(tables.locked_ranges(file)?.into_iter().any(is_of_sqlite))
         };
-        if self.has_lock(|locker, _| locker.file == file && !locker.is_flock)
+        if self.leases.has_lock(|locker, _| locker.file == file && !locker.is_flock)
             && self.tree.read(is_locked)?
         {
             return Ok(None);
         }
-        self.publish(&open, Cause::Call(caller.thread)).await?;
+        self.publisher.publish(&open, Cause::Call(caller.thread)).await?;
         let path =
             move |tables: &Tables<'_>| tables.named(file)?.map(|_| tables.path(file)).transpose();
         if let Some(name) =
-            self.tree.read(path)?.map(|path| self.database_at(&path)).transpose()?.flatten()
+            self.tree.read(path)?.map(|path| self.tree.database_at(&path)).transpose()?.flatten()
         {
             return Ok(Some(name));
         }
@@ -150,7 +148,7 @@ impl Files {
             let Some(main) = parts[0].clone().filter(|main| main.id == file) else {
                 return Err(FileError::Errno(libc::EAGAIN));
             };
-            if files.database_at(asked.as_str().as_bytes())?.is_some() {
+            if files.tree.database_at(asked.as_str().as_bytes())?.is_some() {
                 return Ok(None);
             }
             files.tree.check_grant_of(tables, file)?;
@@ -177,7 +175,7 @@ impl Files {
         match self.blocking(move |files| files.import(&imported, &taken)).await {
             Ok(Some(unfit)) => return Ok(self.leave_ordinary(file, &path, &unfit)),
             // The error does not count if another node has imported the database first.
-            Err(error) if self.database_at(&path)?.is_none() => return Err(error),
+            Err(error) if self.tree.database_at(&path)?.is_none() => return Err(error),
             _ => {}
         }
         let dropped = name.clone();
@@ -192,8 +190,8 @@ impl Files {
     /// Publishes what programs on this node have written to the parts. Fails while a program elsewhere copies them.
     async fn publish_parts(&self, name: &DatabaseName, thread: u32) -> Result<()> {
         for entry in self.tree.read(|tables| parts(tables, name))?.into_iter().flatten() {
-            for open in self.instances(entry.id) {
-                self.publish(&open, Cause::Call(thread)).await?;
+            for open in self.open_files.of_file(entry.id) {
+                self.publisher.publish(&open, Cause::Call(thread)).await?;
             }
         }
         let asked = name.clone();
@@ -214,8 +212,7 @@ impl Files {
         path: &[u8],
         Unfit(why): &Unfit,
     ) -> Option<DatabaseName> {
-        // SQLite asks again with each transaction.
-        if std::mem::replace(&mut self.unfit.lock().logged, file) != file {
+        if self.unfit.is_news(file) {
             let path = String::from_utf8_lossy(path);
             tracing::warn!(%path, "SQLite uses this file as an ordinary file, which is slow: {why}");
         }
@@ -225,7 +222,7 @@ impl Files {
     /// Whether a program on this node is in the middle of copying this database.
     pub(super) fn is_written(&self, name: &DatabaseName) -> bool {
         let entries = self.tree.read(|tables| parts(tables, name)).unwrap_or_default();
-        entries.iter().flatten().flat_map(|entry| self.instances(entry.id)).any(|open| {
+        entries.iter().flatten().flat_map(|entry| self.open_files.of_file(entry.id)).any(|open| {
             let state = &open.draft.lock().state;
             state.is_unpublished() && !state.is_fenced
         })
@@ -234,10 +231,8 @@ impl Files {
     /// Imports the parts as a database, or says why they are not one. Blocks.
     fn import(&self, name: &DatabaseName, parts: &Parts) -> Result<Option<Unfit>> {
         let versions: Vec<_> = parts.iter().flatten().map(|entry| entry.version).collect();
-        if let Some((_, why)) =
-            self.unfit.lock().last.as_ref().filter(|(known, _)| *known == versions)
-        {
-            return Ok(Some(Unfit(why.clone())));
+        if let Some(why) = self.unfit.reason_for(&versions) {
+            return Ok(Some(Unfit(why)));
         }
         // Two copies here, the transaction, and the database.
         check_room(
@@ -250,7 +245,7 @@ impl Files {
             self.copy_out(parts, &folder.join("database")).and_then(|copied| match copied {
                 Ok(file) => Ok(self.tree.databases.import_file(name, &file).map(|()| None)?),
                 Err(unfit) => {
-                    self.unfit.lock().last = Some((versions, unfit.0.clone()));
+                    self.unfit.note(versions, &unfit.0);
                     Ok(Some(unfit))
                 }
             });
@@ -271,7 +266,7 @@ impl Files {
                 _ => Err(FileError::Errno(libc::EAGAIN)),
             })?;
             let (file, mut end) = (File::create_new(beside(path, suffix))?, [0; 8]);
-            write_out(&file, entry.size, &pieces, |id| self.fetch_piece(id))?;
+            write_out(&file, entry.size, &pieces, |id| self.tree.fetch_piece(id))?;
             file.read_at(&mut end, entry.size.saturating_sub(8))?;
             // The daemon's SQLite would open and delete whatever path that is (`pager_delsuper`).
             if *suffix == "-journal" && end == JOURNAL_MAGIC {
@@ -373,40 +368,6 @@ impl Files {
         {
             databases.until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
         }
-    }
-
-    /// Gives up the instance that is the database from now on: `preferred`, or else the newest one that is open. `take`
-    /// gets it with its handles, and with whether each may write. Rule 54: a fenced instance never becomes a database.
-    pub fn hand_over(
-        &self,
-        entry: &Entry,
-        preferred: Option<Instance>,
-        is_taken: impl Fn(Instance) -> bool,
-        take: impl FnOnce(Instance, &BTreeMap<u64, bool>) -> Result<()>,
-    ) -> Result<Instance> {
-        let mut all = self.open.lock();
-        let unchanged =
-            all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
-                let draft = open.draft.lock();
-                (draft.state.change == Change::None && !draft.state.is_fenced).then_some(draft)
-            });
-        let newest = unchanged
-            .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version));
-        let handed = newest.map(|mut draft| {
-            draft.discard();
-            draft.state.users.openers.clear();
-            (draft.instance(), std::mem::take(&mut draft.state.handles))
-        });
-        let mut others = (0..=u16::MAX).map(|number| Instance { file: entry.id, number });
-        let free = || {
-            Some((
-                others.find(|instance| !is_taken(*instance) && !all.contains_key(instance))?,
-                BTreeMap::new(),
-            ))
-        };
-        let (instance, handles) = handed.or_else(free).ok_or(FileError::Errno(libc::ENFILE))?;
-        all.remove(&instance);
-        take(instance, &handles).map(|()| instance)
     }
 
     /// The entry that a database hides. One that was imported, or is older than the tree, gets it now.

@@ -12,8 +12,9 @@ use tokio::sync::oneshot;
 
 use super::attributes::database_mtime_ns;
 use super::error::{FileError, Result};
+use super::hiding::COMPANIONS;
 use super::queue::Kind;
-use super::state::{COMPANIONS, Files};
+use super::state::Files;
 use super::tables::{TOMBSTONE, Tables};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
@@ -44,7 +45,7 @@ impl Files {
                 );
                 return Err(FileError::refused(libc::EBUSY, why));
             }
-            self.sleep(POLL_INTERVAL).await;
+            self.tree.sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -65,7 +66,7 @@ impl Files {
                 if self.turn_into_file(name, except, companions).await? {
                     continue 'names;
                 }
-                self.sleep(POLL_INTERVAL).await;
+                self.tree.sleep(POLL_INTERVAL).await;
             }
             return Err(FileError::refused(
                 libc::EBUSY,
@@ -116,7 +117,8 @@ impl Files {
             };
         let (position, size) = (export.position.unwrap_or_default(), export.bytes);
         self.tree.read(|tables| tables.format().check_size(size))?;
-        let (upload, database) = (self.send_stream(export.file, size)?, Arc::clone(database));
+        let (upload, database) =
+            (self.sender.send_stream(export.file, size)?, Arc::clone(database));
         block_on(self.change(Kind::Content(upload.bytes()), move |files, tables| {
             if database.is_deleted()
                 || !database.shows(u64::MAX)
@@ -169,7 +171,7 @@ impl Files {
             .map_err(|_| FileError::stopping())?
             .map_err(|error| FileError::Errno(error.0))?;
         let remove = move |files: &Self, tables: &Tables<'_>| match entry(&removed, tables)? {
-            Some(entry) if files.is_deleted(tables, &entry)? => tables.remove(&entry, false),
+            Some(entry) if files.tree.is_deleted(tables, &entry)? => tables.remove(&entry, false),
             _ => Ok(()),
         };
         // If this fails, the mark stays until the name or its directory is changed again.

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::new_names::{NewName, NewNames};
+use super::pool::Pool;
 use super::recent::Recent;
 use super::tables::{Format, Tables, now_ns};
 use litefs_py_base::{DatabaseName, Position};
@@ -30,6 +31,8 @@ const STATEMENTS_MAX: usize = 128;
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     pub blocks: Arc<Blocks>,
+    /// For reading blocks from the disk, and for making blocks of drafts.
+    pub block_pool: Pool,
     pub name: DatabaseName,
     /// How long content stays after its last use.
     pub expiry: Duration,
@@ -40,7 +43,7 @@ pub struct Tree {
     has_blocks: AtomicBool,
     idle: Mutex<Vec<OwnConnection>>,
     pub(super) new_names: Mutex<NewNames>,
-    pub(super) recent: Mutex<Recent>,
+    pub(super) recent: Recent,
 }
 
 pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
@@ -82,6 +85,7 @@ impl Tree {
         new_names: NewNames,
     ) -> Self {
         Self {
+            block_pool: Pool::new(&databases.shared().runtime),
             databases,
             blocks,
             expiry,
@@ -91,7 +95,7 @@ impl Tree {
             size_limit: Mutex::default(),
             idle: Mutex::default(),
             new_names: Mutex::new(new_names),
-            recent: Mutex::default(),
+            recent: Recent::default(),
         }
     }
 
@@ -101,6 +105,19 @@ impl Tree {
 
     pub fn position(&self) -> Position {
         self.databases.position_of(&self.name)
+    }
+
+    /// Whether anything was ever committed to the tree.
+    pub fn exists(&self) -> bool {
+        self.position() != Position::EMPTY
+    }
+
+    pub fn leads(&self) -> bool {
+        self.databases.shared().group.leadership().borrow().ready
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.databases.shared().stopped.load(Ordering::Acquire)
     }
 
     /// The format that the last transaction has found.
@@ -199,6 +216,17 @@ impl Tree {
                 format!("{node} runs a version without mount.files; upgrade it first"),
             )),
         }
+    }
+
+    /// Shows a transaction the names that are not committed yet. One that is refused is left out, and the publication of
+    /// its draft reports that.
+    fn insert_new_names(&self, tables: &mut Tables<'_>, names: &[NewName]) -> Result<()> {
+        let me = self.databases.shared().group.me();
+        let epoch_at = |path: &[u8]| Some(self.grant_of(path).filter(|it| it.node == me)?.epoch);
+        names.iter().try_for_each(|name| match name.insert(tables, epoch_at) {
+            Err(FileError::Errno(_) | FileError::Refused { .. }) => Ok(()),
+            inserted => inserted,
+        })
     }
 
     /// One transaction of SQLite. What it writes is lost, unless `take` takes it. If there is no tree yet, `work` finds

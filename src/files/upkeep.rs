@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use futures::executor::block_on;
 
 use super::error::{FileError, Result};
-use super::fetching::{Fetcher, ScrubBudget};
+use super::fetching::Rounds;
 use super::open::OpenFile;
 use super::queue::Kind;
+use super::salvage::follow_packing;
+use super::scrubbing::Scrubber;
 use super::state::Files;
 use super::tables::{ExpiryTimers, HOLE, Tables, block_of};
 use super::writeback::MAPPINGS_PERIOD;
@@ -26,8 +28,9 @@ const EXPIRED_AT_ONCE: usize = 256;
 impl Files {
     /// The threads end with the node. `scrub_interval`: how often all blocks are read; zero for never.
     pub fn start(self: &Arc<Self>, scrub_interval: Duration) -> io::Result<()> {
-        let (me, tidy_period) = (Arc::downgrade(self), self.tree.expiry / 12);
-        let revoke = Box::new(move |keys: &[u64]| me.upgrade()?.revoke_cached(keys));
+        let tidy_period = self.tree.expiry / 12;
+        let cache = Arc::downgrade(&self.cache);
+        let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
         // It is set once.
         let _ = self.tree.databases.announcements.on_hearing.set(revoke);
         let me = Arc::downgrade(self);
@@ -40,18 +43,21 @@ impl Files {
             .spawn(panics::watch(|| block_on(Self::write_back(me))))?;
         self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;
         let mut seen = BTreeMap::new();
-        self.every(self.lease.time * 2 / 15, "files-leases", move |files| {
-            block_on(files.maintain_leases(&mut seen))
+        self.every(self.leases.period(), "files-leases", move |files| {
+            block_on(files.leases.maintain_leases(&mut seen))
         })?;
         self.every(tidy_period, "files-keep", Self::keep_open_versions)?;
         self.every(tidy_period, "files-pack", Self::pack)?;
-        let (mut fetcher, mut last_sweep, mut budget) =
-            (Fetcher::default(), None, ScrubBudget::default());
-        self.every(FETCH_PERIOD, "files-fetch", move |files| files.fetch_blocks(&mut fetcher))?;
+        let mut rounds = Rounds::default();
+        self.every(FETCH_PERIOD, "files-fetch", move |files| {
+            files.fetcher.fetch_blocks(&mut rounds)
+        })?;
+        let mut last_sweep = None;
         self.every(tidy_period, "files-sweep", move |files| files.sweep_blocks(&mut last_sweep))?;
         if !scrub_interval.is_zero() {
+            let mut scrubber = Scrubber::default();
             self.every(tidy_period.min(scrub_interval), "files-scrub", move |files| {
-                files.scrub_blocks(scrub_interval, &mut budget)
+                scrubber.scrub(&files.tree, files.fetcher.block_status().bytes, scrub_interval)
             })?;
         }
         let mut asked = BTreeMap::new();
@@ -74,7 +80,7 @@ impl Files {
         let me = Arc::downgrade(self);
         let run = move || {
             let mut has_failed = false;
-            while let Some(files) = me.upgrade().filter(|files| !files.is_stopped()) {
+            while let Some(files) = me.upgrade().filter(|files| !files.tree.is_stopped()) {
                 let began = Instant::now();
                 // After a panic, whose message is already in the log, the job is retried like one that has failed.
                 let ended = catch_unwind(AssertUnwindSafe(|| job(&files)));
@@ -108,7 +114,7 @@ impl Files {
             if is_settled || database.name.is_tree() || database.commit_time().is_some() {
                 continue;
             }
-            if !databases.hears_majority() || self.is_stopped() {
+            if !databases.hears_majority() || self.tree.is_stopped() {
                 break;
             }
             if databases.ask_commit_time(&database)? {
@@ -132,10 +138,10 @@ impl Files {
                 }
             };
             if !sent.is_empty() {
-                block_on(self.renew_blocks(sent))?;
+                block_on(self.sender.renew_blocks(sent))?;
             }
             let Ok(writer) = open.writer.try_lock() else { return Ok(()) };
-            if self.follow_packing(open)? && self.tree.named(open.instance.file)?.is_some() {
+            if follow_packing(&self.tree, open)? && self.tree.named(open.instance.file)?.is_some() {
                 return Ok(());
             }
             let pieces = open.draft.lock().pieces.clone();
@@ -152,17 +158,17 @@ impl Files {
                     None => self.tree.read(|tables| tables.uses(id))? == Some(0),
                 };
                 if expires {
-                    self.fetch_piece(id)?;
+                    self.tree.fetch_piece(id)?;
                     open.draft.lock().make_local(&self.tree, index)?;
                 }
             }
             drop(writer);
             if renews && !blocks.is_empty() {
-                block_on(self.renew_blocks(blocks.into_keys().collect()))?;
+                block_on(self.sender.renew_blocks(blocks.into_keys().collect()))?;
             }
             Ok(())
         };
-        let kept: Vec<Result<()>> = self.open_files().iter().map(|open| keep(open)).collect();
+        let kept: Vec<Result<()>> = self.open_files.all().iter().map(|open| keep(open)).collect();
         kept.into_iter().collect()
     }
 
@@ -173,13 +179,13 @@ impl Files {
     )]
     fn expire(&self, timers: &mut ExpiryTimers) -> Result<()> {
         // Without a quorum nobody could renew.
-        if !self.exists() || !self.tree.databases.hears_majority() {
+        if !self.tree.exists() || !self.tree.databases.hears_majority() {
             *timers = ExpiryTimers::default();
             return Ok(());
         }
         let unused = self.tree.read(|tables| tables.unused_rows())?;
         let expired = timers.update(&unused, Instant::now(), self.tree.expiry);
-        for rows in expired.chunks(EXPIRED_AT_ONCE).take_while(|_| self.leads()) {
+        for rows in expired.chunks(EXPIRED_AT_ONCE).take_while(|_| self.tree.leads()) {
             let rows = rows.to_vec();
             let delete =
                 move |tables: &Tables<'_>| rows.iter().try_for_each(|row| tables.expire(*row));
@@ -194,13 +200,13 @@ impl Files {
         reason = "the method is for one lifetime only"
     )]
     fn tidy(&self, checked: &mut BTreeSet<DatabaseName>) -> Result<()> {
-        if !self.leads() {
+        if !self.tree.leads() {
             return Ok(());
         }
         while self.tree.read(|tables| tables.has_pages_to_give_back())? {
             block_on(self.queue.submit(Kind::Small, |tables| tables.give_pages_back()))?;
         }
-        let all: BTreeSet<_> = self.databases_below(b"")?.into_iter().collect();
+        let all: BTreeSet<_> = self.tree.databases_below(b"")?.into_iter().collect();
         // A backup may have a database that is newer than its tree.
         let made: Vec<_> = all.difference(checked).map(|name| self.make_folder_of(name)).collect();
         made.into_iter().collect::<Result<()>>().map(|()| *checked = all)
@@ -228,7 +234,7 @@ impl Files {
         let path = database.as_str();
         for (end, _) in path.match_indices('/') {
             let folder = &path.as_bytes()[..end];
-            if self.database_at(folder)?.is_some()
+            if self.tree.database_at(folder)?.is_some()
                 || self.entry_at(folder)?.is_some_and(|entry| !entry.is_folder())
             {
                 return Ok(true);

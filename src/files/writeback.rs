@@ -46,15 +46,15 @@ impl Files {
     /// Publishes the drafts that are due, until the node stops. A large file delays no other one.
     pub(super) async fn write_back(me: std::sync::Weak<Self>) {
         let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
-        while let Some(files) = me.upgrade().filter(|files| !files.is_stopped()) {
+        while let Some(files) = me.upgrade().filter(|files| !files.tree.is_stopped()) {
             let (mut period, mut waiting) =
-                (pin!(files.sleep(WRITEBACK_PERIOD)), files.open_files());
+                (pin!(files.tree.sleep(WRITEBACK_PERIOD)), files.open_files.all());
             loop {
                 while busy.len() < RUNNING_MAX
                     && let Some(open) = waiting.pop()
                 {
                     if !is_due(&open.draft.lock()) {
-                        files.close_if_unused(open.instance);
+                        files.open_files.close_if_unused(open.instance);
                     } else if busy.insert(open.instance) {
                         running.push(Arc::clone(&files).write_back_one(open));
                     }
@@ -72,15 +72,15 @@ impl Files {
         let (began, was_overdue) = (Instant::now(), open.draft.lock().state.is_overdue);
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
         if (!was_overdue || self.tree.databases.hears_majority())
-            && let Err(error) = self.publish(&open, Cause::Writeback).await
+            && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
         {
             if !was_overdue {
                 tracing::warn!(%error, "a file cannot be written back; the node keeps it and tries again");
             }
-            self.sleep(began.elapsed() * REST_FACTOR).await;
+            self.tree.sleep(began.elapsed() * REST_FACTOR).await;
         }
-        self.close_if_unused(open.instance);
+        self.open_files.close_if_unused(open.instance);
         open.instance
     }
 
@@ -89,17 +89,19 @@ impl Files {
         if let Err(error) = self.write_back_mappings() {
             tracing::warn!(%error, "what programs have stored through mappings may be lost");
         }
-        let open_files = self.open_files();
-        block_on(join_all(open_files.iter().map(|open| self.publish(open, Cause::Writeback))));
+        let open_files = self.open_files.all();
+        block_on(join_all(
+            open_files.iter().map(|open| self.publisher.publish(open, Cause::Writeback)),
+        ));
     }
 
     /// Has the kernel write the pages that programs have changed through mappings.
     pub(super) fn write_back_mappings(&self) -> Result<()> {
         let may_be_mapped = |open: &Arc<OpenFile>| open.draft.lock().state.may_be_mapped();
-        match self.kernel.get() {
-            Some(kernel) if self.open_files().iter().any(may_be_mapped) => Ok(kernel.write_back()?),
-            _ => Ok(()),
+        if self.open_files.all().iter().any(may_be_mapped) {
+            self.notifier.write_back()?;
         }
+        Ok(())
     }
 
     /// Lets the tree catch up with a fast writer. If that fails, the draft takes the write all the same.
@@ -118,11 +120,11 @@ impl Files {
         };
         // The next `close` or `fsync` meets the same error, or reports what was set aside.
         if publishes {
-            let _ = self.publish_as(writer, open, Cause::Writeback).await;
-        } else if self.send_filled(open, filled).await.is_ok()
+            let _ = self.publisher.publish_as(writer, open, Cause::Writeback).await;
+        } else if self.sender.send_filled(open, filled).await.is_ok()
             && open.draft.lock().sent.unsent_bytes >= UNSENT_BYTES_MAX
         {
-            let _ = self.send_ahead(open).await;
+            let _ = self.sender.send_ahead(open).await;
         }
     }
 
@@ -138,7 +140,7 @@ impl Files {
             (state.is_overdue && state.is_unpublished())
                 .then(|| String::from_utf8_lossy(&path()).into_owned())
         };
-        self.open_files().iter().filter_map(one).collect()
+        self.open_files.all().iter().filter_map(one).collect()
     }
 
     /// The age of the oldest write that only this node has. It is zero if there is none.
@@ -147,7 +149,7 @@ impl Files {
             let state = &open.draft.lock().state;
             state.is_unpublished().then_some(state.edits.first_ns)
         };
-        let oldest_ns = self.open_files().iter().filter_map(first_ns).min();
+        let oldest_ns = self.open_files.all().iter().filter_map(first_ns).min();
         oldest_ns.map_or(Duration::ZERO, |oldest_ns| {
             Duration::from_nanos((now_ns() - oldest_ns).max(1_000_000).cast_unsigned())
         })

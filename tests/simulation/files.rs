@@ -195,12 +195,12 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         files.sleep(Duration::from_secs(1)).await;
         libc::EINTR
     };
-    match block_on(files.lock(request, give_up)) {
+    match block_on(files.locks.lock(request, give_up)) {
         Err(FileError::Errno(libc::EINTR)) => return Ok(()),
         locked => locked?,
     }
     let counted = with_open(files, &counter, true, |instance| {
-        block_on(files.refresh(instance))?;
+        block_on(files.publisher.refresh(instance))?;
         let value = number_in(&block_on(files.read(instance, 0, 8))?, 0) + 1;
         threads::sleep(app::chance().below(SECOND / 2));
         // Compare with the time before the write. A node that is paused after its commit answers after later holders.
@@ -214,7 +214,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         COUNTED.fetch_max(value, Ordering::Relaxed);
         Ok(())
     });
-    block_on(files.unlock(|other, _| *other == locker, UNSEEN)).and(counted)
+    block_on(files.locks.unlock(|other, _| *other == locker, UNSEEN)).and(counted)
 }
 
 /// Creates the file, or finds it if it exists.
@@ -239,7 +239,7 @@ fn with_open<T>(
     writes: bool,
     work: impl FnOnce(Instance) -> Result<T>,
 ) -> Result<T> {
-    let (instance, handle) = (files.instance_of(entry, |_| false)?, app::number());
+    let (instance, handle) = (files.open_files.instance_of(entry, |_| false)?, app::number());
     files.open(instance, handle, writes, Opener::default())?;
     let done = work(instance);
     block_on(files.release(instance, handle)).and(done)

@@ -156,7 +156,7 @@ impl Guard {
         block_on(files.begin_epoch(NAME)).ok()?;
         let directory = self.make(ROOT, NAME, libc::S_IFDIR)?;
         let entry = self.make(directory.id, "web/counts", libc::S_IFREG)?;
-        let file = files.instance_of(&entry, |_| false).ok()?;
+        let file = files.open_files.instance_of(&entry, |_| false).ok()?;
         files.open(file, app::number(), true, Opener::default()).ok()?;
         let bytes = block_on(files.read(file, 0, u32::MAX)).ok()?;
         let numbers: Vec<u64> =

@@ -46,7 +46,7 @@ pub(crate) struct Folders {
 impl Folders {
     pub fn new(shared: Arc<Shared>, files: Arc<Files>, connection: &Arc<Connection>) -> Self {
         let cache = FileCache::new(connection, shared.path.clone());
-        let _ = files.kernel.set(Arc::new(cache));
+        files.notifier.attach(Arc::new(cache));
         Self {
             shared,
             files,
@@ -142,7 +142,8 @@ impl Call<'_> {
     }
 
     fn stat(&self, entry: Entry) -> Result<(Instance, Stat)> {
-        let instance = self.files.instance_of(&entry, |instance| self.is_database(instance))?;
+        let instance =
+            self.files.open_files.instance_of(&entry, |instance| self.is_database(instance))?;
         Ok((instance, self.files.stat_of(instance, Some(entry))?))
     }
 
@@ -161,7 +162,10 @@ impl Call<'_> {
         asked: Asked,
     ) -> Result<(FileAttr, CacheTimes)> {
         let (instance, stat) = self.stat(entry)?;
-        Ok((of_entry(instance, &stat), self.files.allow_caching(instance, &stat, position, asked)))
+        Ok((
+            of_entry(instance, &stat),
+            self.files.cache.allow_caching(instance, &stat.entry, position, asked),
+        ))
     }
 
     pub fn attributes(&self, instance: Instance) -> Result<FileAttr> {

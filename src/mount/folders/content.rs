@@ -17,7 +17,8 @@ impl Call<'_> {
             Operation::Open { flags } => {
                 let handle = self.open(instance, flags).await?;
                 // An inode that was made for a database has its own pages.
-                let keeps = files.keeps_cache(instance) && self.request.node == node_of(instance);
+                let keeps =
+                    files.cache.keeps_cache(instance) && self.request.node == node_of(instance);
                 return Ok(Answer::Opened(handle, keeps));
             }
             Operation::Write { handle, offset, data, flags, is_mapped, clears_set_id, .. } => {
@@ -62,7 +63,8 @@ impl Call<'_> {
             return self.attributes(instance).map(Answer::Attributes);
         }
         let (position, stat) = (self.files.position(), self.files.stat(instance)?);
-        let times = self.files.allow_caching(instance, &stat, position, Asked::Attributes);
+        let times =
+            self.files.cache.allow_caching(instance, &stat.entry, position, Asked::Attributes);
         Ok(Answer::CachedAttributes(of_entry(instance, &stat), times.attributes))
     }
 
@@ -73,7 +75,7 @@ impl Call<'_> {
 
     fn note_opened(&self, instance: Instance) {
         if self.request.node == node_of(instance) {
-            self.files.note_opened(instance);
+            self.files.cache.note_opened(instance);
         }
     }
 
@@ -94,14 +96,14 @@ impl Call<'_> {
             files.catch_up_with(instance.file).await;
         }
         // file-before-row: a node that catches up has missed the announcements that end cached names.
-        let checks_name = flags.writes() || files.has_older_name_cached(instance.file);
+        let checks_name = flags.writes() || files.cache.has_older_name_cached(instance.file);
         if checks_name && !is_retry && files.is_superseded(instance)? {
             return self.retry_open();
         }
         files.open(instance, handle.0, writes, opener)?;
         if needs_newest {
             // Without a quorum the program gets what this node has, and its `close` fails.
-            let _ = files.refresh(instance).await;
+            let _ = files.publisher.refresh(instance).await;
         }
         if flags.truncates()
             && let Err(error) = self.empty(instance).await
@@ -122,7 +124,7 @@ impl Call<'_> {
         }
         let new = NewAttributes { mode: Some(without), ..NewAttributes::default() };
         self.files.set_attributes(instance, new).await?;
-        self.files.drop_attributes(instance);
+        self.files.notifier.drop_attributes(instance);
         Ok(())
     }
 
@@ -164,7 +166,7 @@ impl Call<'_> {
                 files.catch_up_with(instance.file).await;
                 files.open(instance, handle, true, Opener::default())?;
                 let truncate = async {
-                    files.refresh(instance).await?;
+                    files.publisher.refresh(instance).await?;
                     files.truncate(instance, size, thread).await?;
                     files.sync(instance, thread).await
                 };

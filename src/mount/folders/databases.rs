@@ -65,10 +65,15 @@ impl Call<'_> {
         };
         let entry = self.files.entry_at(name.as_str().as_bytes())?.filter(files::Entry::is_file);
         let instance = entry.map(|entry| {
-            self.files.hand_over(&entry, preferred, |other| self.is_database(other), take)
+            self.files.open_files.hand_over(
+                &entry,
+                preferred,
+                |other| self.is_database(other),
+                take,
+            )
         });
         let (shared, node) = (Arc::clone(&self.folders.shared), instance.transpose()?.map(node_of));
-        self.files.kernel_pool.run(move || shared.inodes.set_main(&known, node, true)).await
+        self.files.notifier.pool().run(move || shared.inodes.set_main(&known, node, true)).await
     }
 
     /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends
@@ -80,8 +85,10 @@ impl Call<'_> {
             return errno(libc::ESTALE);
         };
         let own = instance_of(node).filter(|instance| instance.file == entry.id);
-        let instance = own
-            .map_or_else(|| self.files.instance_of(&entry, |other| self.is_database(other)), Ok)?;
+        let instance = own.map_or_else(
+            || self.files.open_files.instance_of(&entry, |other| self.is_database(other)),
+            Ok,
+        )?;
         let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: true };
         let handles = known.files.main_handles();
         handles.iter().try_for_each(|handle| self.files.open(instance, handle.0, true, opener))?;

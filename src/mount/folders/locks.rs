@@ -23,7 +23,7 @@ fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
 impl Call<'_> {
     /// Rule 127: whether another process has locked the file through a handle that it may have closed already.
     fn may_await_release(&self, asking: Locker) -> bool {
-        self.files.has_lock(|locker, holder| {
+        self.files.locks.has_lock(|locker, holder| {
             locker.file == asking.file
                 && *locker != asking
                 && holder.handle.is_some_and(is_unflushed)
@@ -34,10 +34,10 @@ impl Call<'_> {
         let (locker, range, kind) = parts(file, asked)?;
         let may_end = self.may_await_release(locker);
         let deadline = Instant::now() + RELEASE_TIMEOUT;
-        let mut held = self.files.conflict(locker, range, kind)?;
+        let mut held = self.files.locks.conflict(locker, range, kind)?;
         while held.is_some() && may_end && Instant::now() < deadline {
             tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
-            held = self.files.conflict(locker, range, kind)?;
+            held = self.files.locks.conflict(locker, range, kind)?;
         }
         let (range, kind, pid) =
             held.map_or((range, LockKind::Unlock, 0), |held| (held.range, held.kind, held.pid));
@@ -68,7 +68,12 @@ impl Call<'_> {
     pub async fn set_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
         let ((locker, range, kind), thread) = (parts(file, asked)?, self.request.thread);
         if kind == LockKind::Unlock {
-            return self.files.unlock_range(locker, range, thread).await.map(|()| Answer::Done);
+            return self
+                .files
+                .locks
+                .unlock_range(locker, range, thread)
+                .await
+                .map(|()| Answer::Done);
         }
         let awaits_release = asked.is_flock || self.may_await_release(locker);
         let give_up = async {
@@ -91,17 +96,20 @@ impl Call<'_> {
             number: self.request.number(),
             thread,
         };
-        self.files.lock(request, give_up).await.map(|()| Answer::Done)
+        self.files.locks.lock(request, give_up).await.map(|()| Answer::Done)
     }
 
     /// Releases the record locks of a process that has closed the file.
     pub async fn unlock_owner(&self, file: FileId, owner: LockOwner) -> Result<()> {
         let locker = Locker { file, is_flock: false, owner: owner.0.cast_signed() };
-        self.files.unlock(|other, _| *other == locker, self.request.thread).await
+        self.files.locks.unlock(|other, _| *other == locker, self.request.thread).await
     }
 
     /// Releases the locks of a handle that the last process has closed.
     pub async fn unlock_handle(&self, handle: FileHandle) -> Result<()> {
-        self.files.unlock(|_, holder| holder.handle == Some(handle.0), self.request.thread).await
+        self.files
+            .locks
+            .unlock(|_, holder| holder.handle == Some(handle.0), self.request.thread)
+            .await
     }
 }

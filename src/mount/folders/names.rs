@@ -61,10 +61,12 @@ impl Call<'_> {
                 let (attributes, times) = self.show_cached(entry, position, Asked::Lookup)?;
                 Ok(Answer::Entry(attributes, times))
             }
-            Found::Nothing => match self.files.absence_time(folder, name.as_bytes(), position) {
-                Some(time) => Ok(Answer::Absent(time)),
-                None => errno(libc::ENOENT),
-            },
+            Found::Nothing => {
+                match self.files.cache.absence_time(folder, name.as_bytes(), position) {
+                    Some(time) => Ok(Answer::Absent(time)),
+                    None => errno(libc::ENOENT),
+                }
+            }
         }
     }
 
@@ -75,7 +77,7 @@ impl Call<'_> {
                     self.turn_into_file_if_closed(&database).await?;
                 }
                 let (instance, attributes) = self.make(folder, name, mode, target).await?;
-                Ok(Answer::Entry(attributes, self.files.allow_caching_new(instance)))
+                Ok(Answer::Entry(attributes, self.files.cache.allow_caching_new(instance)))
             }
             Operation::Create { name, flags, mode } => self.create(folder, name, flags, mode).await,
             Operation::Unlink { name } => self.unlink(folder, name).await,

@@ -23,7 +23,7 @@ impl Folders {
     /// The kernel forgets an inode. Returns the number under which its references are counted.
     pub fn forget(&self, node: INodeNo) -> INodeNo {
         if let Some(instance) = instance_of(node) {
-            self.files.forget(instance);
+            self.files.open_files.forget(instance);
         }
         let was_alias = self.aliases.write().remove(&node).is_some();
         if was_alias { node } else { self.resolve(node) }
@@ -54,7 +54,7 @@ impl Folders {
                     && main().is_none_or(|known| known.main.get() == Some(&request.node))
             }
             Operation::Release { handle, .. } => {
-                !self.files.has_lock(|_, holder| holder.handle == Some(handle.0))
+                !self.files.locks.has_lock(|_, holder| holder.handle == Some(handle.0))
             }
             _ => false,
         };

@@ -206,7 +206,7 @@ impl Cluster for LedCluster {
 
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
         let files = self.files()?;
-        match files.fetch_block(block) {
+        match files.fetcher.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
             // Rule 119. A leader that is cut off leaves the block to its successor.

@@ -138,7 +138,7 @@ impl OwnHealth {
     /// It never waits for the disk.
     pub fn message(&self) -> Message {
         let config = self.config.running();
-        let blocks = self.files.get().map(|files| files.block_status());
+        let blocks = self.files.get().map(|files| files.fetcher.block_status());
         let standing = Standing {
             digests: shared_digests(&config),
             has_files: config.has_files(),
@@ -192,7 +192,7 @@ impl OwnHealth {
         let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
             .or_else(|| (!self.raft.may_vote()).then(joining));
         let blocks = match self.files.get() {
-            Some(files) => files.count_blocks().map_err(NoCondition::failed)?,
+            Some(files) => files.fetcher.count_blocks().map_err(NoCondition::failed)?,
             None => BlockStatus::default(),
         };
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);

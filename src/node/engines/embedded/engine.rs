@@ -306,7 +306,11 @@ impl EmbeddedEngine {
             backups: self.services.backups.status(),
             unpublished_files: local.unpublished_files,
             unpublished_age_ms: local.unpublished_age.as_millis() as u64,
-            blocks: self.files.as_deref().map(Files::block_status).unwrap_or_default(),
+            blocks: self
+                .files
+                .as_deref()
+                .map(|files| files.fetcher.block_status())
+                .unwrap_or_default(),
             webhooks: self.services.webhooks.status(),
             config_differences: self.services.health.config_differences(&digests, raft.leader),
             data_differences: self.services.health.data_differences(),
@@ -392,7 +396,11 @@ impl Engine for EmbeddedEngine {
                 .await
                 .map_err(|error| Unavailable(error.to_string()))?;
             if let Some(files) = &self.files {
-                files.until_cache_is_current().await.map_err(|why| Unavailable(why.to_string()))?;
+                files
+                    .cache
+                    .until_cache_is_current()
+                    .await
+                    .map_err(|why| Unavailable(why.to_string()))?;
             }
             Ok(BarrierPassed { index })
         })

@@ -44,7 +44,7 @@ impl Transfers for EmbeddedEngine {
                 // If this fails, the leader makes the directories within seconds.
                 let (maker, made) = (Arc::clone(&files), name.clone());
                 let _ = tokio::task::spawn_blocking(move || maker.make_folder_of(&made)).await;
-                files.until_name_is_seen(name.as_str().as_bytes()).await;
+                files.cache.until_name_is_seen(name.as_str().as_bytes()).await;
             }
             Ok(imported)
         })

@@ -1,0 +1,56 @@
+//! Which entries of the tree the databases hide.
+
+use super::error::Result;
+use super::tables::{Entry, Tables};
+use super::tree::Tree;
+use litefs_py_base::DatabaseName;
+use litefs_py_commit::Except;
+use litefs_py_commit::file_api::DatabaseFiles;
+
+/// The suffixes of the files that SQLite keeps beside a database.
+pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
+
+impl Tree {
+    /// The database that hides this path.
+    pub fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
+        let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::of_path(path).ok());
+        let Some(database) =
+            name.filter(|name| !name.is_tree()).and_then(|name| self.databases.find(&name))
+        else {
+            return Ok(None);
+        };
+        // Until its first commit, the other nodes see an empty file. They may have filled or removed that, or have put
+        // a file beside it.
+        let has_changed = |tables: &Tables<'_>| {
+            for suffix in COMPANIONS {
+                if tables.at(&[path, suffix.as_bytes()].concat())?.is_some() {
+                    return Ok(true);
+                }
+            }
+            let is_taken =
+                |entry: Entry| entry.size > 0 || entry.hard_links > 0 || entry.is_tombstone();
+            Ok(tables.file_at(path)?.is_none_or(is_taken))
+        };
+        let is_outdated = database.incarnation().is_none()
+            && !database.is_open()
+            && self.read(has_changed)?
+            && self.databases.discard_empty(&database.name, Except::Nobody);
+        Ok((!is_outdated).then(|| database.name.clone()))
+    }
+
+    /// Rule 50: whether the entry has gone with its database.
+    pub fn is_deleted(&self, tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
+        Ok(entry.is_tombstone() && self.database_at(&tables.path(entry.id)?)?.is_none())
+    }
+
+    /// The databases in this directory, and in the directories below it.
+    pub fn databases_below(&self, folder: &[u8]) -> Result<Vec<DatabaseName>> {
+        let Ok(folder) = str::from_utf8(folder) else { return Ok(Vec::new()) };
+        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+        let names = self.databases.names_with(&prefix);
+        names
+            .iter()
+            .filter_map(|name| self.database_at(name.as_str().as_bytes()).transpose())
+            .collect()
+    }
+}

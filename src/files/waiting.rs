@@ -1,0 +1,72 @@
+//! Waits until this node has a newer tree, or a block that the tree names.
+
+use std::time::{Duration, Instant};
+
+use futures::executor::block_on;
+
+use super::error::{FileError, Result};
+use super::tables::{PieceId, Subject};
+use super::tree::Tree;
+use litefs_py_base::Position;
+use litefs_py_blocks::{BlockError, BlockId, Quorums};
+
+/// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Tree {
+    /// Works with any executor, because the node's runtime keeps the time.
+    pub async fn sleep(&self, time: Duration) {
+        let slept =
+            self.databases.shared().runtime.spawn(async move { tokio::time::sleep(time).await });
+        if slept.await.is_err() {
+            // The runtime has ended. Callers that wait in a loop must not spin until the process does.
+            std::thread::sleep(time);
+        }
+    }
+
+    /// Waits until the tree has moved on from `seen`, but no longer than `timeout`.
+    pub async fn until_changed(&self, seen: Position, timeout: Duration) {
+        self.databases.until_at(&self.name, seen.txid.0 + 1, timeout).await;
+    }
+
+    /// The transaction that is about to change this, and for how much longer it may be waited for.
+    pub fn announced(&self, subject: Subject<'_>) -> Option<(u64, Duration)> {
+        let pending = self.databases.announcements.pending(subject.key(), Instant::now());
+        pending.filter(|(txid, _)| self.position().txid.0 < *txid)
+    }
+
+    /// Waits until this node shows all that was published before the call, if a quorum can say what that is.
+    pub async fn catch_up(&self) {
+        if self.databases.hears_majority() {
+            self.databases.catch_up(&self.name, CATCH_UP_TIMEOUT).await;
+        }
+    }
+
+    /// Fetches the block that an operation has missed, so that it can be repeated. Any other error is returned.
+    /// `fetched`: the blocks that were fetched for this operation before.
+    pub async fn fetch_missing(&self, error: FileError, fetched: &mut Vec<BlockId>) -> Result<()> {
+        match error {
+            FileError::Block(BlockError::Missing(block)) if !fetched.contains(&block.id) => {
+                fetched.push(block.id);
+                Ok(self.blocks.fetch(block, self.quorums()).await.map(drop)?)
+            }
+            error => Err(error),
+        }
+    }
+
+    /// Reads a piece, and fetches its block if that is needed. Blocks.
+    pub fn fetch_piece(&self, id: PieceId) -> Result<Vec<u8>> {
+        let mut fetched = Vec::new();
+        loop {
+            match self.read(|tables| tables.piece(id)) {
+                Err(error) => block_on(self.fetch_missing(error, &mut fetched))?,
+                piece => return piece,
+            }
+        }
+    }
+
+    pub fn quorums(&self) -> Quorums {
+        let group = &self.databases.shared().group;
+        Quorums { others: group.others(), voters: group.quorum_set() }
+    }
+}
