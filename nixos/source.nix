@@ -11,6 +11,7 @@ let
     ../src
     ../images/packaging/litefs-py.service
     ../images/packaging/litefs-py-apps.service
+    ../images/packaging/litefs-py-covers.service
     ../images/packaging/litefs-py-seed.path
     ../images/packaging/litefs-py-seed.service
     ../images/packaging/litefs-py-stop.service

@@ -365,6 +365,8 @@ in
           environment.LITEFS_PY_CONFIG = cfg.configFile;
           stopIfChanged = false;
         };
+        # Its work is done once, at boot.
+        systemd.services.litefs-py-covers.restartIfChanged = false;
       })
     ]
   );

@@ -182,7 +182,10 @@ def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tm
 def test_a_card_has_the_link_and_the_problems_of_its_application(cluster, visit):
     """The test changes the node's answers, because its machine has no floating address."""
     node, changed = cluster.leader(), {}
-    texts = ["web: it is not protected on n1: <i>x", "web2: n2 is no standby: it is old"]
+    texts = {
+        "web": "web: it is not protected on n1: <i>x",
+        "web2": "web2: n2 is no standby: it is old",
+    }
 
     def answer(route):
         status = node.ask("/cluster")[1]
@@ -191,7 +194,8 @@ def test_a_card_has_the_link_and_the_problems_of_its_application(cluster, visit)
             application["options"]["address"] = changed["address"]
         status["quorum"]["ok"] = changed["has_quorum"]
         status["safety"]["problems"] = [
-            {"area": "applications", "level": "at_risk", "text": text} for text in texts
+            {"area": "applications", "level": "at_risk", "application": name, "text": text}
+            for name, text in texts.items()
         ]
         route.fulfill(json=status)
 

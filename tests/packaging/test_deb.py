@@ -20,6 +20,7 @@ FILES = {
     "/usr/bin/litefs-py": "-rwxr-xr-x",
     "/usr/lib/systemd/system/litefs-py.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-apps.service": "-rw-r--r--",
+    "/usr/lib/systemd/system/litefs-py-covers.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-seed.path": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-seed.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-stop.service": "-rw-r--r--",

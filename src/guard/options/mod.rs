@@ -84,15 +84,15 @@ pub struct Options {
     #[arg(long, value_name = "COMMAND", conflicts_with = "health")]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub health_command: Option<OsString>,
-    /// The pause between two health checks. The default is 10s.
+    /// The pause between two health checks. [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub health_interval: Option<Duration>,
-    /// How long a health check may take. The default is 30s.
+    /// How long a health check may take. [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub health_timeout: Option<Duration>,
-    /// After this many failed health checks in a row, the application is stopped and moves. The default is 3.
+    /// After this many failed health checks in a row, the application is stopped and moves. [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = u32::parse)]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub health_failures: Option<u32>,
@@ -117,16 +117,16 @@ pub struct Options {
     #[serde(with = "switch", skip_serializing_if = "Not::not")]
     pub keep_running: bool,
     /// How long the application may run without an answer from the cluster. A failover takes a little longer than this.
-    /// The default is 4s.
+    /// [default: 4s]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub lease: Option<Duration>,
-    /// How long the application may take to become healthy. The default is 2m, or what an added service's unit allows.
+    /// How long the application may take to become healthy. An added service keeps what its unit allows. [default: 2m]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
-    /// How long the application may take to exit after SIGTERM, before it is killed. The default is 10s, or what an added
-    /// service's unit allows.
+    /// How long the application may take to exit after SIGTERM, before it is killed. An added service keeps what its
+    /// unit allows. [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub stop_timeout: Option<Duration>,

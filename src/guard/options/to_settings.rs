@@ -236,3 +236,32 @@ impl Options {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, FromArgMatches};
+
+    use super::*;
+
+    /// Clap applies no default, because only what was typed is stored. So the help repeats each one.
+    #[test]
+    fn the_help_names_the_defaults_that_apply() {
+        let command = Options::augment_args(clap::Command::new("run").no_binary_name(true));
+        let words = command.get_arguments().filter_map(|argument| {
+            let help = argument.get_help()?.to_string();
+            let (_, default) = help.split_once("[default: ")?;
+            Some(format!("--{}={}", argument.get_long()?, default.trim_end_matches(']')))
+        });
+        let matches = command.clone().try_get_matches_from(words).unwrap();
+        let applied = Options {
+            health_interval: Some(HEALTH_INTERVAL),
+            health_timeout: Some(HEALTH_TIMEOUT),
+            health_failures: Some(HEALTH_FAILURES),
+            lease: Some(LEASE),
+            start_timeout: Some(START_TIMEOUT),
+            stop_timeout: Some(STOP_TIMEOUT),
+            ..Options::default()
+        };
+        assert_eq!(Options::from_arg_matches(&matches).unwrap(), applied);
+    }
+}
