@@ -32,6 +32,8 @@ impl Version {
 pub struct Committed {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, Version>,
+    /// Rule 135: the next entry has records of files that the tree lacks. The other databases may be further.
+    pub lacks_records: bool,
 }
 
 /// The leader puts no transaction into its log until all clones of this are dropped, or some milliseconds have passed.
@@ -55,7 +57,8 @@ pub trait Cluster: Send + Sync {
     /// Whether somebody accepts connections at this address.
     fn is_listening(&self, address: &str) -> bool;
 
-    /// Begins a pause, and returns when the transactions that were under way can be read. The pause may end early, so
+    /// Begins a pause, and returns when the transactions that were under way can be read, and the tree has all records.
+    /// The pause may end early, so
     /// the positions that are read say whether it has worked.
     fn pause(&self) -> Pause;
 

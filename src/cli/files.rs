@@ -19,7 +19,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Convert files written by version 0.1.0 to format 2 while the cluster runs. You can interrupt the command and run
+    /// Convert files written by earlier versions to format 3 while the cluster runs. You can interrupt the command and run
     /// it again. Afterwards, no node can be downgraded.
     Upgrade(CommonArgs),
 }
@@ -29,10 +29,10 @@ pub fn run(Args { command: Command::Upgrade(common) }: &Args) -> Result<(), Fail
         let told =
             ask(common, Method::POST, "/files/upgrade", None).inspect_err(|_| show_progress(""))?;
         let (is_done, text) = match &told {
-            Told::Files { upgrade: FilesUpgrade::Done } => (true, "The files have format 2.".to_owned()),
+            Told::Files { upgrade: FilesUpgrade::Done } => (true, "The files have format 3.".to_owned()),
             Told::Files { upgrade: FilesUpgrade::DoneWithoutRebuild } => (
                 true,
-                "The files have format 2. The tree is too large to be rebuilt, so it reuses its free space, and does not \
+                "The files have format 3. The tree is too large to be rebuilt, so it reuses its free space, and does not \
                  give it back to the disk."
                     .to_owned(),
             ),

@@ -70,6 +70,8 @@ fn blocks(blocks: &BlockStatus) -> String {
     let mut text = String::new();
     if blocks.format == 1 {
         text += "the files have format 1; litefs-py files upgrade makes large files faster, and adds hard links\n";
+    } else if blocks.format == 2 {
+        text += "the files have format 2; litefs-py files upgrade makes small writes of applications faster and smaller\n";
     }
     for (member, bytes) in &blocks.missing_bytes_by_member {
         let (bytes, all) = (size(*bytes), size(blocks.bytes));

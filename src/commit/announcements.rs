@@ -13,7 +13,8 @@ use tokio::task::JoinHandle;
 
 use super::consensus::rpc::Request;
 use super::database::Shared;
-use litefs_py_base::NodeId;
+use super::databases::AllDatabases;
+use litefs_py_base::{DatabaseName, NodeId};
 
 /// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
@@ -21,8 +22,17 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
 /// How long an announcement holds readers back (readers-go-on). Its change may never be committed.
 const LIFETIME: Duration = Duration::from_millis(500);
 
+/// A change of the files that is on its way through the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Announced {
+    /// The transaction of the tree with this TXID.
+    Transaction(u64),
+    /// The records of a node in a directory, up to this number.
+    Records { node: NodeId, directory: String, number: i64 },
+}
+
 struct Announcement {
-    txid: u64,
+    change: Announced,
     keys: Vec<u64>,
     until: Instant,
 }
@@ -39,26 +49,36 @@ pub struct Announcements {
 }
 
 impl Announcements {
-    /// Notes that the transaction `txid` of the tree will change these keys. `shown` is the last transaction that this
-    /// node shows.
-    pub(super) fn hear(&self, txid: u64, keys: Vec<u64>, shown: u64, now: Instant) {
+    /// Notes that these keys are about to change.
+    pub(super) fn hear(
+        &self,
+        change: Announced,
+        keys: Vec<u64>,
+        is_shown: impl Fn(&Announced) -> bool,
+        now: Instant,
+    ) {
         let mut heard = self.heard.lock();
-        heard.retain(|one| one.txid > shown && one.until > now);
-        heard.push(Announcement { txid, keys, until: now + LIFETIME });
+        heard.retain(|one| one.until > now && !is_shown(&one.change));
+        heard.push(Announcement { change, keys, until: now + LIFETIME });
     }
 
-    /// The last transaction that was announced to change this key, and for how much longer it may be waited for.
-    pub fn pending(&self, key: u64, now: Instant) -> Option<(u64, Duration)> {
+    /// The last change of this key that was announced and is not shown, and for how much longer it may be waited for.
+    pub(super) fn pending(
+        &self,
+        key: u64,
+        is_shown: impl Fn(&Announced) -> bool,
+        now: Instant,
+    ) -> Option<(Announced, Duration)> {
         let heard = self.heard.lock();
-        let last = heard.iter().filter(|one| one.keys.contains(&key)).max_by_key(|one| one.txid)?;
-        Some((last.txid, last.until.checked_duration_since(now)?))
+        let last = heard.iter().rfind(|one| one.keys.contains(&key) && !is_shown(&one.change))?;
+        Some((last.change.clone(), last.until.checked_duration_since(now)?))
     }
 
     /// Sends an announcement. The task ends when all nodes that usually answer have received it.
     pub(super) fn send(
         self: &Arc<Self>,
         shared: &Shared,
-        txid: u64,
+        change: Announced,
         keys: Vec<u64>,
     ) -> Option<JoinHandle<()>> {
         let mut nodes = shared.group.others();
@@ -66,7 +86,13 @@ impl Announcements {
         if nodes.is_empty() || keys.is_empty() {
             return None;
         }
-        let request = Request::Announce { txid, keys }.encode().ok()?;
+        let request = match change {
+            Announced::Transaction(txid) => Request::Announce { txid, keys },
+            Announced::Records { directory, number, .. } => {
+                Request::AnnounceRecords { directory, number, keys }
+            }
+        };
+        let request = request.encode().ok()?;
         let tell = |node: NodeId| {
             let (me, group, request) =
                 (Arc::clone(self), Arc::clone(&shared.group), request.clone());
@@ -86,6 +112,51 @@ impl Announcements {
     }
 }
 
+impl AllDatabases {
+    /// The change of this key that a reader has to wait for, and for how much longer.
+    pub fn announced(&self, key: u64) -> Option<(Announced, Duration)> {
+        self.announcements.pending(key, |change| self.shows_announced(change), Instant::now())
+    }
+
+    /// The TXID that the tree needs for showing the change. `None`: its records have not arrived.
+    fn txid_of(&self, change: &Announced) -> Option<u64> {
+        match change {
+            Announced::Transaction(txid) => Some(*txid),
+            Announced::Records { node, directory, number } => {
+                let last = self.shared().batches.last_of(*node, directory)?;
+                (last.number >= *number).then_some(last.tree_txid)
+            }
+        }
+    }
+
+    pub(super) fn shows_announced(&self, change: &Announced) -> bool {
+        let shown = self.position_of(&DatabaseName::of_tree()).txid.0;
+        self.txid_of(change).is_some_and(|txid| txid <= shown)
+    }
+
+    /// Waits until this node shows the change, but no longer than `timeout`.
+    pub async fn until_announced_is_shown(self: &Arc<Self>, change: Announced, timeout: Duration) {
+        let me = Arc::clone(self);
+        let shown = async move {
+            let mut applied = me.applied();
+            loop {
+                if let Some(txid) = me.txid_of(&change) {
+                    return me.until_at(&DatabaseName::of_tree(), txid, timeout).await;
+                }
+                if applied.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        // The caller reads what this node has, whatever the outcome is.
+        let _ = self
+            .shared()
+            .runtime
+            .spawn(async move { tokio::time::timeout(timeout, shown).await })
+            .await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -93,14 +164,22 @@ mod tests {
     /// Rule 49.
     #[test]
     fn only_what_was_announced_is_waited_for() {
-        let (announcements, now) = (Announcements::default(), Instant::now());
-        let pending =
-            |at| [1, 2, 3].map(|key| announcements.pending(key, at).map(|(txid, _)| txid));
-        announcements.hear(7, vec![1, 2], 5, now);
-        announcements.hear(8, vec![2], 5, now);
-        assert_eq!(pending(now), [Some(7), Some(8), None]);
-        announcements.hear(9, vec![3], 7, now);
-        assert_eq!(pending(now), [None, Some(8), Some(9)]);
-        assert_eq!(pending(now + 2 * LIFETIME), [None; 3]);
+        let announcements = Announcements::default();
+        let now = Instant::now();
+        let up_to = |shown| move |it: &Announced| matches!(it, Announced::Transaction(txid) if *txid <= shown);
+        let hear =
+            |txid, keys| announcements.hear(Announced::Transaction(txid), keys, up_to(5), now);
+        let pending = |shown, at| {
+            [1, 2, 3].map(|key| match announcements.pending(key, up_to(shown), at) {
+                Some((Announced::Transaction(txid), _)) => Some(txid),
+                _ => None,
+            })
+        };
+        hear(7, vec![1, 2]);
+        hear(8, vec![2]);
+        assert_eq!(pending(5, now), [Some(7), Some(8), None]);
+        hear(9, vec![3]);
+        assert_eq!(pending(7, now), [None, Some(8), Some(9)]);
+        assert_eq!(pending(7, now + 2 * LIFETIME), [None; 3]);
     }
 }

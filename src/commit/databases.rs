@@ -241,8 +241,14 @@ impl AllDatabases {
     fn command(&self, entry: EntryId, command: &Command, effect: Effect) {
         let verdict = effect.verdict();
         let fresh = !matches!(effect, Effect::Duplicate(_));
-        if let (Command::Commit(commit), Verdict::Accepted { incarnation, .. }, true) =
-            (command, verdict, fresh)
+        if matches!(effect, Effect::Accepted { .. }) {
+            self.shared.batches.apply(entry.index, command);
+        }
+        if matches!(command, Command::Folded { .. }) {
+            self.shared.batches.drop_folded(self.position_of(&DatabaseName::of_tree()).txid.0);
+        }
+        if let (Some(commit), Verdict::Accepted { incarnation, .. }, true) =
+            (command.commit(), verdict, fresh)
         {
             self.knows(&commit.database, entry.index);
             if let Some(database) = self.find(&commit.database) {

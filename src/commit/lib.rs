@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod announcements;
+mod batches;
 mod closing;
 mod consensus;
 mod counters;
@@ -26,19 +27,24 @@ mod notice;
 mod ordinary_files;
 mod own_database;
 mod own_epochs;
+mod records;
 mod retry;
 mod service;
 mod settings;
 mod stop;
 mod transfer;
 
+pub use announcements::Announced;
+pub use batches::ReceivedBatch;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
 pub use consensus::rpc::WriteCall;
 pub use database::{Database, Shared};
 pub use databases::AllDatabases;
 pub use ordinary_files::Except;
+pub use own_database::Turn;
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
+pub use records::{EarlierRecords, RecordSource};
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};
 pub use stop::before_stopping;

@@ -73,8 +73,20 @@ impl AllDatabases {
 
     /// The names of the members that run a version without blocks, and of those that do not answer.
     pub fn members_without_blocks(&self) -> Result<(Vec<String>, Vec<String>), TransferError> {
-        let (answers, mut silent) =
-            (self.ask_others(Request::KnowsBlocks)?, self.shared().group.others());
+        self.members_without(Request::KnowsBlocks)
+    }
+
+    /// Like [`Self::members_without_blocks`], for records.
+    pub fn members_without_records(&self) -> Result<(Vec<String>, Vec<String>), TransferError> {
+        self.members_without(Request::KnowsRecords)
+    }
+
+    fn members_without(
+        &self,
+        request: Request,
+    ) -> Result<(Vec<String>, Vec<String>), TransferError> {
+        let answers = self.ask_others(request)?;
+        let mut silent = self.shared().group.others();
         silent.retain(|node| answers.iter().all(|(answered, _)| answered != node));
         let earlier = answers.iter().filter(|(_, answer)| answer.is_none());
         Ok((

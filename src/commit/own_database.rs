@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
+use super::announcements::Announced;
 use super::consensus::propose::Event;
 use super::consensus::stage::StagedPayload;
 use super::database::Database;
@@ -30,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// readers-go-on: the kernel keeps a directory locked while a name in it is changed, and SQLite looks into the
 /// directory for each new connection. So a change fails when no quorum has answered for this long.
 const SILENCE_MAX: Duration = Duration::from_millis(2500);
-const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Rule 15: how long a recall waits for a node's transaction. A disk that hangs during a turn holds up the other nodes'
 /// changes for this long, so it is far shorter than the lease of their file locks.
@@ -38,6 +39,11 @@ const TURN_MAX: Duration = Duration::from_secs(2);
 
 /// This node has the cluster's write lock, and shows all that was committed before.
 pub struct Turn(Option<Arc<Database>>);
+
+impl Turn {
+    /// For a transaction that must not wait for the lock. It is refused if another one comes first.
+    pub const NONE: Self = Self(None);
+}
 
 impl Drop for Turn {
     fn drop(&mut self) {
@@ -47,7 +53,7 @@ impl Drop for Turn {
     }
 }
 
-fn unavailable(why: impl std::fmt::Display) -> TransferError {
+pub(super) fn unavailable(why: impl std::fmt::Display) -> TransferError {
     TransferError::Unavailable(format!("{why}; try again"))
 }
 
@@ -219,7 +225,7 @@ impl AllDatabases {
                 payload,
             })
         };
-        let announced = self.announcements.send(shared, new.txid.0, keys);
+        let announced = self.announcements.send(shared, Announced::Transaction(new.txid.0), keys);
         let Verdict::Accepted { index, .. } = self.verdict_on(make, timeout)? else {
             return Ok(false);
         };

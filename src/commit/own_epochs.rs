@@ -38,6 +38,7 @@ impl Shared {
             all.all().filter_map(|(_, application)| self.epoch_here(application)).collect()
         };
         let old = self.applications.send_replace(Arc::clone(new));
+        self.batches.note_new_grants();
         if !epochs(&old).is_subset(&epochs(new)) {
             self.outlast_kernel_cache();
         }

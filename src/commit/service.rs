@@ -9,12 +9,13 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
+use super::announcements::Announced;
 use super::databases::AllDatabases;
 use super::settings::LOCK_CALL_TIME;
 use crate::consensus::arbiter::{Arbiter, Holder};
 use crate::consensus::group::{GroupError, SharedGroup};
 use crate::consensus::rpc::{Answer, Request, RpcError};
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::{Command, Payload};
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
@@ -73,24 +74,16 @@ impl Service {
                     Answer::Waiting
                 }
             }
-            Request::KnowsResize | Request::KnowsBlocks => Answer::Ok,
+            Request::KnowsResize | Request::KnowsBlocks | Request::KnowsRecords => Answer::Ok,
             Request::Usage { database } => {
                 let databases = Arc::clone(&self.databases);
                 let usage =
                     tokio::task::spawn_blocking(move || databases.usage_here(&database)).await;
                 Answer::Usage(usage?)
             }
-            Request::Announce { txid, keys } => {
-                let shown = self.databases.position_of(&DatabaseName::of_tree()).txid.0;
-                let announcements = &self.databases.announcements;
-                announcements.hear(txid, keys.clone(), shown, std::time::Instant::now());
-                if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {
-                    tokio::time::sleep_until(until.into()).await;
-                }
-                if let Some(left) = self.databases.shared().cache_time_left() {
-                    tokio::time::sleep(left).await;
-                }
-                Answer::Ok
+            Request::Announce { txid, keys } => self.hear(Announced::Transaction(txid), keys).await,
+            Request::AnnounceRecords { directory, number, keys } => {
+                self.hear(Announced::Records { node: from, directory, number }, keys).await
             }
             Request::CommitTime { database } => Answer::CommitTime(
                 self.databases.find(&database).and_then(|found| found.commit_time()),
@@ -98,6 +91,21 @@ impl Service {
             Request::Held { term } => Answer::Held { databases: self.databases.held(term) },
         };
         Ok(answer.encode()?)
+    }
+
+    /// Answers when the kernel no longer has the names that are about to change.
+    async fn hear(&self, change: Announced, keys: Vec<u64>) -> Answer {
+        let databases = &self.databases;
+        let is_shown = |change: &Announced| databases.shows_announced(change);
+        let announcements = &databases.announcements;
+        announcements.hear(change, keys.clone(), is_shown, std::time::Instant::now());
+        if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {
+            tokio::time::sleep_until(until.into()).await;
+        }
+        if let Some(left) = databases.shared().cache_time_left() {
+            tokio::time::sleep(left).await;
+        }
+        Answer::Ok
     }
 
     /// Fetches a staged file in the background. If that takes long, the caller gets `Waiting` and asks again.
@@ -134,7 +142,7 @@ impl Service {
         term: u64,
         command: Command,
     ) -> Result<Answer, ServiceError> {
-        if let Command::Commit(commit) = &command
+        if let Some(commit) = command.commit()
             && let Payload::Staged { sha256, len } = &commit.payload
         {
             self.group.fetch_staged(from, *sha256, *len).await?;

@@ -57,14 +57,14 @@ impl Fact {
     pub fn of(command: &Command, effect: Effect) -> Option<Self> {
         let Effect::Accepted { incarnation, .. } = effect else { return None };
         match command {
-            Command::Commit(commit) => {
+            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
                 let database = Arc::new(commit.database.clone());
                 Some(Self::Position { database, incarnation, position: commit.new })
             }
             Command::Delete { database, .. } | Command::DeleteAt { database, .. } => {
                 Some(Self::Deleted { database: Arc::new(database.clone()), incarnation })
             }
-            Command::Abandon { .. } => None,
+            Command::Abandon { .. } | Command::Records { .. } | Command::Folded { .. } => None,
         }
     }
 

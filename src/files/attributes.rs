@@ -4,8 +4,9 @@ use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::open::Change;
 use super::queue::Kind;
+use super::records::Scope;
 use super::state::Files;
-use super::tables::{Entry, HOLE, PIECE_BYTES, Permissions, PieceId, ROOT, Tables};
+use super::tables::{Action, Entry, HOLE, NewAttributes, PIECE_BYTES, PieceId, ROOT, Tables};
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::file_api::DatabaseFiles;
 
@@ -17,28 +18,6 @@ pub struct Stat {
     pub links: u32,
     /// The size without the holes.
     pub stored_bytes: u64,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct NewAttributes {
-    pub mode: Option<u32>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub mtime_ns: Option<i64>,
-}
-
-impl NewAttributes {
-    fn sets_permissions(self) -> bool {
-        Self { mtime_ns: None, ..self } != Self::default()
-    }
-
-    fn apply_to(self, entry: &mut Entry) {
-        let Permissions { mode, uid, gid } = entry.permissions;
-        let mode = self.mode.map_or(mode, |bits| entry.kind() | bits & 0o7777);
-        entry.permissions =
-            Permissions { mode, uid: self.uid.unwrap_or(uid), gid: self.gid.unwrap_or(gid) };
-        entry.mtime_ns = self.mtime_ns.unwrap_or(entry.mtime_ns);
-    }
 }
 
 /// The time of a database's last change, which is the same on all nodes. It is the time of the last commit, unless a
@@ -158,12 +137,19 @@ impl Files {
             files.tree.check_grant_of(tables, old.id)?;
             let mut entry = old.clone();
             if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && new.sets_permissions() {
-                (entry.permissions, entry.stamp) = (files.folder_defaults(), HAS_OWN_PERMISSIONS);
+                // The root directory belongs to no application, so this is never a part of a record.
+                entry.permissions = files.folder_defaults();
+                entry.stamp = HAS_OWN_PERMISSIONS;
+                tables.update(&mut entry)?;
             }
             new.apply_to(&mut entry);
-            if entry == old { Ok(()) } else { tables.update(&mut entry) }
+            if entry == old {
+                Ok(())
+            } else {
+                tables.perform(Action::Attributes { id: entry.id, new })
+            }
         };
-        self.change(Kind::Small, set).await
+        self.perform(Scope::of(&[instance.file], Kind::Small), set).await
     }
 
     pub async fn set_database_attributes(

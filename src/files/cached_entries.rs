@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::instance::Instance;
 use super::tables::{Entry, FileId};
-use litefs_py_base::Position;
+use super::tree::Revision;
 use litefs_py_commit::KERNEL_DELAY;
 
 /// It is long enough for the walks of a few paths, and for `ls -l` to use a part of a listing.
@@ -22,9 +22,9 @@ const PRUNE_MIN: usize = 256;
 
 #[derive(Clone)]
 pub struct Cached {
-    /// The entry as the tree had it at `position`.
+    /// The entry as the tree had it at `revision`.
     pub entry: Entry,
-    pub position: Position,
+    pub revision: Revision,
     attributes_until: Instant,
     pub name_until: Option<Instant>,
 }
@@ -47,7 +47,7 @@ pub fn is_other_name(one: &Entry, other: &Entry) -> bool {
 
 impl CachedEntries {
     /// The kernel is about to get the attributes of an instance, and perhaps its name.
-    pub fn add(&self, instance: Instance, entry: Entry, position: Position, has_name: bool) {
+    pub fn add(&self, instance: Instance, entry: Entry, revision: Revision, has_name: bool) {
         let (mut state, now) = (self.0.lock(), Instant::now());
         if state.all.len() >= PRUNE_MIN.max(2 * state.pruned_len) {
             state.all.retain(|_, cached| cached.attributes_until > now);
@@ -61,7 +61,7 @@ impl CachedEntries {
             }
             old => name_until = name_until.or(old.and_then(|old| old.name_until)),
         }
-        state.all.insert(instance, Cached { entry, position, attributes_until, name_until });
+        state.all.insert(instance, Cached { entry, revision, attributes_until, name_until });
     }
 
     /// What the kernel may still have of one file.
@@ -69,9 +69,9 @@ impl CachedEntries {
         self.running(Instance { file, number: 0 }..=Instance { file, number: u16::MAX }, |_| true)
     }
 
-    /// What the kernel may still have, and was read at another position than this one.
-    pub fn older_than(&self, position: Position) -> Vec<(Instance, Cached)> {
-        self.running(.., |cached| cached.position != position)
+    /// What the kernel may still have, and was read at another revision than this one.
+    pub fn older_than(&self, revision: Revision) -> Vec<(Instance, Cached)> {
+        self.running(.., |cached| cached.revision != revision)
     }
 
     fn running(
@@ -101,11 +101,11 @@ mod tests {
         let (cached, instance) = (CachedEntries::default(), Instance { file: 5, number: 0 });
         let named = |name: &[u8]| Entry { id: 5, name: name.to_vec(), ..Entry::default() };
         let name_until = || cached.0.lock().all[&instance].name_until;
-        cached.add(instance, named(b"old"), Position::EMPTY, true);
+        cached.add(instance, named(b"old"), Revision::empty(0), true);
         let until = name_until();
-        cached.add(instance, named(b"old"), Position::EMPTY, false);
+        cached.add(instance, named(b"old"), Revision::empty(0), false);
         assert!(until.is_some() && name_until() == until && cached.outdated_until().is_none());
-        cached.add(instance, named(b"new"), Position::EMPTY, false);
+        cached.add(instance, named(b"new"), Revision::empty(0), false);
         assert_eq!((name_until(), cached.outdated_until()), (None, until));
     }
 }

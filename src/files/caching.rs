@@ -10,8 +10,8 @@ use super::instance::Instance;
 use super::kernel::Notifier;
 use super::open_files::OpenFiles;
 use super::tables::{Entry, FileId, ROOT, Subject};
+use super::tree::Revision;
 use super::tree::Tree;
-use litefs_py_base::Position;
 use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
 
 /// For how long the kernel may use an answer without asking again.
@@ -60,15 +60,15 @@ impl KernelCache {
         }
     }
 
-    /// For how long the kernel may remember that a directory lacks this name (Rule 87). `position` is that of the tree
+    /// For how long the kernel may remember that a directory lacks this name (Rule 87). `revision` is that of the tree
     /// before the name was looked up.
     pub fn absence_time(
         &self,
         folder: FileId,
         name: &[u8],
-        position: Position,
+        revision: Revision,
     ) -> Option<Duration> {
-        (!is_of_companion(name) && self.is_cached_as_sole_writer(folder, position))
+        (!is_of_companion(name) && self.is_cached_as_sole_writer(folder, revision))
             .then_some(SOLE_WRITER_CACHE_TIME)
     }
 
@@ -80,18 +80,18 @@ impl KernelCache {
     }
 
     /// The answer must not be from before the epoch began.
-    fn is_cached_as_sole_writer(&self, folder: FileId, position: Position) -> bool {
-        self.tree.is_sole_writer(folder) && self.tree.position() == position
+    fn is_cached_as_sole_writer(&self, folder: FileId, revision: Revision) -> bool {
+        self.tree.is_sole_writer(folder) && self.tree.revision() == revision
     }
 
     /// The names of directories are cached, for the walks of paths. That of a file is only cached after a listing, for
-    /// `ls -l`, because another node's change of the file has to wait until that has run out. `position`: that of the
+    /// `ls -l`, because another node's change of the file has to wait until that has run out. `revision`: that of the
     /// tree before the entry was read.
     pub fn allow_caching(
         &self,
         instance: Instance,
         entry: &Entry,
-        position: Position,
+        revision: Revision,
         asked: Asked,
     ) -> CacheTimes {
         // An empty file may be a database, or become one without any change of the tree.
@@ -105,7 +105,7 @@ impl KernelCache {
         // through another inode.
         if entry.hard_links == 0
             && instances.iter().all(|open| open.instance == instance)
-            && self.is_cached_as_sole_writer(entry.parent, position)
+            && self.is_cached_as_sole_writer(entry.parent, revision)
         {
             return SOLE_WRITER_TIMES;
         }
@@ -122,9 +122,9 @@ impl KernelCache {
             Asked::Listing => entry.is_folder() || (instances.is_empty() && entry.hard_links == 0),
         };
         // In this order, an announcement either finds the record, or is found here.
-        self.entries.add(instance, entry.clone(), position, has_name);
+        self.entries.add(instance, entry.clone(), revision, has_name);
         if self.tree.announced(Subject::Entry(entry.id)).is_some()
-            || self.tree.position() != position
+            || self.tree.revision() != revision
         {
             return CacheTimes::default();
         }
@@ -136,9 +136,9 @@ impl KernelCache {
 
     /// Like [`Self::allow_caching`], for an entry that a program has just made. The kernel has its directory locked.
     pub fn allow_caching_new(&self, instance: Instance) -> CacheTimes {
-        let position = self.tree.position();
+        let revision = self.tree.revision();
         let is_cached = self.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
-            entry.is_folder() && self.is_cached_as_sole_writer(entry.parent, position)
+            entry.is_folder() && self.is_cached_as_sole_writer(entry.parent, revision)
         });
         if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
     }
@@ -161,7 +161,7 @@ impl KernelCache {
     /// Rule 18: returns when the kernel shows nothing older than the tree that this node has now. This node may have
     /// missed the announcements.
     pub async fn until_cache_is_current(&self) -> Result<()> {
-        let cached = self.entries.older_than(self.tree.position());
+        let cached = self.entries.older_than(self.tree.revision());
         let mut until = self.entries.outdated_until();
         if !cached.is_empty() {
             let newest: Vec<Option<Entry>> = self.tree.read(|tables| {
@@ -186,7 +186,7 @@ impl KernelCache {
     pub fn has_older_name_cached(&self, file: FileId) -> bool {
         let cached = self.entries.of(file);
         cached.iter().any(|(_, cached)| {
-            cached.name_until.is_some() && cached.position != self.tree.position()
+            cached.name_until.is_some() && cached.revision != self.tree.revision()
         })
     }
 

@@ -262,8 +262,13 @@ impl Files {
             let mut habit = open.appends.lock();
             habit.syncs_each = std::mem::take(&mut habit.since_sync) == 1;
         }
-        let published = self.publisher.publish(&open, Cause::Call(thread)).await;
+        let published = self.publisher.publish(&open, Cause::Sync(thread)).await;
         published.and(report_lost_writes(&open))?;
+        // The file may have been moved since it was opened.
+        let opened_at = || open.draft.lock().state.users.path.clone();
+        self.committer
+            .commit_before(&self.tree.path(instance.file).unwrap_or_else(|_| opened_at()))
+            .await?;
         self.leases.usable(instance).map(drop)
     }
 

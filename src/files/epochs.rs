@@ -40,7 +40,7 @@ impl Files {
     pub async fn publish_directory(&self, directory: &str) -> Result<()> {
         let drafts = self.drafts_in(directory)?;
         join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)))).await;
-        Ok(())
+        self.committer.commit_all().await
     }
 
     /// Rule 54: what is unpublished now goes to `lost+found`, and the handles that are open now never write again.

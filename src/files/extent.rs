@@ -1,18 +1,20 @@
-//! A stretch of a file whose bytes are stored together: one piece in the tree, or consecutive pieces of one block.
+//! A stretch of a file whose bytes are stored together: one piece in the tree, consecutive pieces of one block, or one
+//! of these pieces with its patches.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::tables::{PIECE_BYTES, PieceId, block_of};
+use super::tables::{PIECE_BYTES, Patch, PieceId, block_of};
 use litefs_py_blocks::{Block, Content};
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Extent {
     pub offset: u64,
     pub len: u64,
     pub block: Option<Block>,
     pub(super) first: PieceId,
+    pub(super) patches: Vec<Patch>,
 }
 
 impl Extent {
@@ -35,14 +37,21 @@ impl Extent {
     /// The bytes of the extent, from the content of its block. Zeros follow the end of a block.
     pub fn cut_from(&self, content: &Content) -> Vec<u8> {
         let indices = (self.index()..).take(self.len.div_ceil(PIECE_BYTES) as usize);
-        let mut bytes = indices.map(|index| content.piece(index)).collect::<Vec<_>>().concat();
+        self.finish(indices.map(|index| content.piece(index)).collect::<Vec<_>>().concat())
+    }
+
+    /// The bytes of the extent, from those that are stored beneath its patches.
+    pub(super) fn finish(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+        self.patches.iter().for_each(|patch| patch.apply_to(&mut bytes));
         bytes.resize(self.len as usize, 0);
         bytes
     }
 
     /// Whether the hash of the block proves these bytes right. `None`: the extent is not exactly one block.
     pub fn proves(&self, bytes: &[u8]) -> Option<bool> {
-        let block = self.block.filter(|block| self.index() == 0 && self.len == block.bytes)?;
+        let block = self.block.filter(|block| {
+            self.index() == 0 && self.len == block.bytes && self.patches.is_empty()
+        })?;
         Some(Content::of_bytes(bytes.to_vec()).sha256 == block.sha256)
     }
 }

@@ -1,7 +1,8 @@
 //! Directories, ordinary files and their locks, for a mount with `mount.files`.
 //!
 //! All of them are rows of one SQLite database, the *tree* ([`tables`], [`tree`]). The cluster replicates, checks and
-//! backs it up like any other. A change of [`names`] is one transaction. What programs write stays in a *draft* on this
+//! backs it up like any other. A change of [`names`] is one transaction, or one of the [`records`] of an application's
+//! node. What programs write stays in a *draft* on this
 //! node ([`open`]) until they close or sync the file, or until its [`writeback`]. It is then published as a new version
 //! ([`publish`], [`merge`]). The content of large files is in *blocks* beside the tree ([`sending`], [`packing`],
 //! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
@@ -35,7 +36,6 @@ mod locking;
 mod lookups;
 mod merge;
 mod names;
-mod new_names;
 mod open;
 mod open_files;
 mod packing;
@@ -44,6 +44,8 @@ mod process;
 mod publish;
 mod queue;
 mod recent;
+mod recording;
+mod records;
 mod retention;
 mod salvage;
 mod scrubbing;
@@ -62,7 +64,7 @@ mod waiting;
 mod writeback;
 mod xattrs;
 
-pub use attributes::{NewAttributes, Stat, database_mtime_ns};
+pub use attributes::{Stat, database_mtime_ns};
 pub use caching::{Asked, CacheTimes, KernelCache};
 pub use content::Writing;
 pub use error::FileError;
@@ -78,10 +80,10 @@ pub use open_files::OpenFiles;
 pub use publish::Publisher;
 pub use retention::BlockRows;
 pub use state::{Files, Timing};
-pub use tables::{Entry, FileId, Locker, Permissions, ROOT, Subject};
+pub use tables::{Entry, FileId, Locker, NewAttributes, Permissions, ROOT, Subject};
 pub use to_database::Caller;
 pub use to_file::CLOSE_TIMEOUT;
-pub use tree::{SizeLimit, content_reserve_bytes};
+pub use tree::{Revision, SizeLimit, content_reserve_bytes};
 pub use tree_copy::{BlockSource, TreeCopy};
 pub use unpack::{remove_other_xattrs, set_attributes, set_permissions, set_xattrs, unpack};
 pub use xattrs::is_stored_xattr;

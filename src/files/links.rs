@@ -9,8 +9,9 @@ use super::names::{Found, RequestId};
 use super::open::{OpenFile, Opener, Sent};
 use super::publish::Cause;
 use super::queue::Kind;
+use super::records::Scope;
 use super::state::Files;
-use super::tables::{Entry, FileId, Permissions, Tables};
+use super::tables::{Action, Entry, FileId, Name, Permissions, Tables};
 
 impl Files {
     /// The file that the previous daemon has created and opened for this request.
@@ -76,12 +77,20 @@ impl Files {
                 return Err(Self::no_link());
             }
             match files.find_to_change(tables, parent, &name)? {
-                Found::Nothing => tables.link(&file, parent, &name),
+                Found::Nothing => {
+                    let name = Name::new(parent, &name);
+                    tables.perform(Action::Link {
+                        file: file.id,
+                        row: tables.next_number()?,
+                        name: name.clone(),
+                    })?;
+                    tables.existing(&name)
+                }
                 Found::Entry(entry) if request.is_resent && entry.id == file.id => Ok(entry),
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
-        self.change(Kind::NewName, link).await
+        self.perform(Scope::of(&[parent, instance.file], Kind::NewName), link).await
     }
 
     pub fn no_link() -> FileError {

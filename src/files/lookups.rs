@@ -17,8 +17,7 @@ impl Tree {
         key: K,
         read: impl Fn(&Tables<'_>) -> Result<V>,
     ) -> Result<V> {
-        let now = (self.position(), self.new_names.lock().generation);
-        self.recent.get_or_read(now, kind, key, || self.read(read))
+        self.recent.get_or_read(self.revision(), kind, key, || self.read(read))
     }
 
     pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {

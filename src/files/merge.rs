@@ -92,7 +92,7 @@ impl Difference {
             let (their_id, base_id) =
                 (id_in(theirs, index), self.base.as_ref().map(|base| id_in(base, index)));
             let is_covered = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
-            // Rule 85: the last piece keeps its id when it grows.
+            // A node of version 0.3 or earlier appends to the last piece in place.
             let base_len = self.base_size.saturating_sub(index as u64 * PIECE_BYTES);
             let may_have_grown = base_len < PIECE_BYTES && their_size > self.base_size;
             let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
@@ -177,7 +177,7 @@ mod tests {
         (proptest::option::weighted(0.3, place()), place(), place().prop_map(|len| len + 1))
     }
 
-    /// Rule 85, newest-wins.
+    /// newest-wins, beside a node of version 0.3.
     #[test]
     fn a_piece_that_has_grown_counts_as_changed() {
         let sql = Connection::open_in_memory().unwrap();

@@ -1,4 +1,5 @@
-//! Finds, makes, removes and renames the names of the mount. Rule 31: a quorum has each change before it returns.
+//! Finds, makes, removes and renames the names of the mount. Rule 31: a quorum has each change before it returns,
+//! unless its application has write-behind.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +8,11 @@ use super::error::Result;
 use super::hiding::COMPANIONS;
 use super::publish::Cause;
 use super::queue::Kind;
+use super::records::Scope;
 use super::state::Files;
-use super::tables::{Entry, FileId, Permissions, Tables, join};
-use litefs_py_base::{DatabaseName, Position};
+use super::tables::{Action, Entry, FileId, Name, Permissions, Tables, join};
+use super::tree::Revision;
+use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
 
 /// The mount shows a database's position under this name, unless an ordinary file has it.
@@ -51,17 +54,17 @@ impl Files {
     }
 
     /// Like [`Self::find`], for an answer that a program will see. Rule 50: it is never the entry that a deleted database
-    /// has uncovered in an older tree. The position is that of the tree before the name was looked up.
-    pub async fn look_up(&self, parent: FileId, name: &[u8]) -> Result<(Found, Position)> {
+    /// has uncovered in an older tree. The revision is that of the tree before the name was looked up.
+    pub async fn look_up(&self, parent: FileId, name: &[u8]) -> Result<(Found, Revision)> {
         let databases = &self.tree.databases;
         loop {
             let last_deletion = databases.last_deletion();
             let path = join(&self.tree.path(parent)?, name);
             databases.until_tree_shows_deletion(&path).await?;
-            let position = self.position();
+            let revision = self.revision();
             let found = self.find_at(&path, || self.tree.child(parent, name))?;
             if databases.last_deletion() == last_deletion {
-                return Ok((found, position));
+                return Ok((found, revision));
             }
         }
     }
@@ -107,9 +110,9 @@ impl Files {
         self.tree.check_grant_of_name(tables, parent, name)?;
         match self.find_in(tables, parent, name)? {
             Found::Nothing | Found::Companion(_, POSITION) => {
-                tables
-                    .child(parent, name)?
-                    .map_or(Ok(()), |tombstone| tables.remove(&tombstone, false))?;
+                if let Some(tombstone) = tables.child(parent, name)? {
+                    remove_entry(tables, &tombstone, false)?;
+                }
                 Ok(Found::Nothing)
             }
             found => Ok(found),
@@ -147,19 +150,46 @@ impl Files {
     }
 
     pub async fn make(&self, parent: FileId, name: &[u8], new: NewEntry) -> Result<Entry> {
-        let (stamp, name) = (self.stamp_of(new.request), name.to_vec());
-        let make = move |files: &Self, tables: &Tables<'_>| match files
-            .find_to_change(tables, parent, &name)?
-        {
+        let name = name.to_vec();
+        let make =
+            move |files: &Self, tables: &Tables<'_>| files.make_in(tables, parent, &name, &new);
+        self.perform(Scope::of(&[parent], Kind::NewName), make).await
+    }
+
+    pub(super) fn make_in(
+        &self,
+        tables: &Tables<'_>,
+        parent: FileId,
+        name: &[u8],
+        new: &NewEntry,
+    ) -> Result<Entry> {
+        let stamp = self.stamp_of(new.request);
+        match self.find_to_change(tables, parent, name)? {
             Found::Nothing => {
-                let mut entry =
-                    Entry { stamp, ..tables.insert(parent, &name, new.permissions, &new.target)? };
-                tables.update(&mut entry).map(|()| entry)
+                let id = tables.next_number()?;
+                let name = Name::new(parent, name);
+                let permissions = tables.inherit(parent, new.permissions)?;
+                tables.perform(Action::Make {
+                    id,
+                    name,
+                    permissions,
+                    target: new.target.clone(),
+                    stamp,
+                })?;
+                tables.entry(id)?.ok_or(Errno(libc::EIO))
             }
             Found::Entry(entry) if new.request.is_resent && entry.stamp == stamp => Ok(entry),
             _ => Err(Errno(libc::EEXIST)),
-        };
-        self.change(Kind::NewName, make).await
+        }
+    }
+
+    /// fsync(2) of a directory.
+    pub async fn sync_folder(&self, folder: FileId) -> Result<()> {
+        // The path of a directory that was removed does not matter, unless its record was lost.
+        match self.tree.path(folder) {
+            Err(_) if self.tree.own_records.has_lost_file(folder) => Err(Errno(libc::EIO)),
+            path => self.committer.commit_before(&path.unwrap_or_default()).await,
+        }
     }
 
     /// The entry of a name that is to be removed or renamed. `errno`: the answer if databases lie below it.
@@ -193,7 +223,7 @@ impl Files {
                 .ok_or(Errno(libc::ENOENT))?;
             remove_entry(tables, &entry, as_folder).map(|()| last_name_of(&entry))
         };
-        if let Some(removed) = self.change(Kind::Small, remove).await? {
+        if let Some(removed) = self.perform(Scope::of(&[parent], Kind::Small), remove).await? {
             self.forget_drafts(removed);
         }
         Ok(())
@@ -246,11 +276,13 @@ impl Files {
         // Rule 87: the kernel moves what it has cached along with the name.
         let leaves_own_epoch = self.tree.is_sole_writer(from.0) != self.tree.is_sole_writer(to.0)
             && (self.tree.is_sole_writer(from.0) || matches!(how, Renaming::Exchange(_)));
+        let parents = [from.0, to.0];
         let (from, to) = ((from.0, from.1.to_vec()), (to.0, to.1.to_vec()));
         let rename = move |files: &Self, tables: &Tables<'_>| {
             let entry =
                 files.movable(tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
             let other = files.movable(tables, to.0, &to.1, libc::ENOTEMPTY)?;
+            let rename = Action::Rename { from: Name::of(&entry), to: Name::new(to.0, &to.1) };
             match (how, other) {
                 // rename(2): two names of one file both stay.
                 (Renaming::Replace | Renaming::Exchange(_), Some(other))
@@ -262,19 +294,22 @@ impl Files {
                     let (other, stamp) =
                         (other.ok_or(Errno(libc::ENOENT))?, files.stamp_of(request));
                     if !request.is_resent || other.stamp != stamp {
-                        tables.update(&mut Entry { stamp, ..entry.clone() })?;
-                        tables.exchange(&entry, &other)?;
+                        tables.perform(Action::Exchange {
+                            one: Name::of(&entry),
+                            other: Name::of(&other),
+                            stamp,
+                        })?;
                     }
                     Ok(None)
                 }
                 (Renaming::Replace, Some(other)) => {
                     remove_entry(tables, &other, entry.is_folder())?;
-                    tables.rename(&entry, to.0, &to.1).map(|()| last_name_of(&other))
+                    tables.perform(rename).map(|()| last_name_of(&other))
                 }
-                _ => tables.rename(&entry, to.0, &to.1).map(|()| None),
+                _ => tables.perform(rename).map(|()| None),
             }
         };
-        let replaced = self.change(Kind::Small, rename).await?;
+        let replaced = self.perform(Scope::of(&parents, Kind::Small), rename).await?;
         if leaves_own_epoch {
             self.tree.databases.shared().outlast_kernel_cache();
         }
@@ -290,10 +325,10 @@ fn last_name_of(entry: &Entry) -> Option<FileId> {
     (entry.hard_links == 0).then_some(entry.id)
 }
 
-/// Rule 50: removing a directory also removes the tombstones that deleted databases have left in it.
-fn remove_entry(tables: &Tables<'_>, entry: &Entry, as_folder: bool) -> Result<()> {
-    while let Some(tombstone) = tables.any_child(entry.id)?.filter(Entry::is_tombstone) {
-        tables.remove(&tombstone, false)?;
-    }
-    tables.remove(entry, as_folder)
+fn remove_entry(tables: &Tables<'_>, entry: &Entry, as_directory: bool) -> Result<()> {
+    tables.perform(Action::Remove {
+        name: Name::of(entry),
+        as_directory,
+        last_of: last_name_of(entry),
+    })
 }

@@ -104,15 +104,15 @@ impl Files {
         block_on(self.queue.submit(Kind::Small, move |tables| tables.note_packed(file)))
     }
 
-    /// Takes the next step from format 1 to format 2, and says how far that is. The caller is the leader, and makes
+    /// Takes the next step to the latest format, and says how far that is. The caller is the leader, and makes
     /// sure that the members stay the same.
     pub async fn upgrade(&self) -> Result<FilesUpgrade> {
         if !self.tree.exists() {
             return Ok(FilesUpgrade::Done);
         }
-        if self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
+        if self.tree.read(|tables| Ok(tables.format()))? < Format::Three {
             let (earlier, silent) =
-                self.blocking(|files| Ok(files.tree.databases.members_without_blocks()?)).await?;
+                self.blocking(|files| Ok(files.tree.databases.members_without_records()?)).await?;
             let why = match (earlier.first(), silent.first()) {
                 (Some(node), _) => {
                     Some(format!("{node} runs an earlier version; upgrade it first"))
@@ -121,7 +121,7 @@ impl Files {
                 (None, None) => None,
             };
             why.map_or(Ok(()), |why| Err(FileError::refused(libc::EPERM, why)))?;
-            self.queue.submit(Kind::Alone, |tables| tables.upgrade()).await?;
+            self.queue.submit(Kind::Alone, |tables| tables.upgrade(Format::Three)).await?;
         }
         let look = |tables: &Tables<'_>| {
             let (files, used_bytes) = (tables.old_loose_files()?, tables.used_bytes()?);

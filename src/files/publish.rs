@@ -14,12 +14,15 @@ use super::kernel::Notifier;
 use super::leases::Leases;
 use super::merge::{Difference, Upload};
 use super::open::{Change, Draft, DraftState, OpenFile, Sent};
+use super::open_files::OpenFiles;
 use super::process::is_killed;
 use super::queue::{CommitQueue, Kind};
+use super::recording::SmallChange;
+use super::records::{Promise, Recorder, Scope};
 use super::salvage::{copy_tree_pieces, follow_packing, salvage};
 use super::sending::Sender;
 use super::tables::{
-    Entry, FileId, HOLE, Locker, PIECE_BYTES, Permissions, PieceId, Tables, now_ns,
+    Action, Entry, FileId, HOLE, Locker, NewContent, PIECE_BYTES, PieceId, Tables, now_ns,
 };
 use super::tree::Tree;
 
@@ -38,8 +41,10 @@ const SPLIT_APPEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Why a draft is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// This thread closes, syncs, renames or unlocks.
+    /// This thread closes, renames or unlocks. With write-behind it does not wait for a quorum.
     Call(u32),
+    /// This thread syncs.
+    Sync(u32),
     /// No program has asked for it.
     Writeback,
 }
@@ -71,6 +76,8 @@ struct Attempt {
     state: DraftState,
     cause: Cause,
     is_late: bool,
+    /// No other instance of the file has a writer, whose transaction a record might overtake.
+    is_alone: bool,
 }
 
 impl Attempt {
@@ -93,9 +100,10 @@ impl Attempt {
     }
 }
 
-/// Whether a program has removed the file. Rule 86: one whose new name was refused has never been in the tree.
-fn was_removed(tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<bool> {
-    Ok(tables.entry(file)?.map_or(!has_new_name, |entry| entry.is_removed()))
+/// Whether a program has removed the file. Rule 133: one whose record was lost has never been in the tree.
+fn was_removed(tree: &Tree, tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<bool> {
+    let may_be_lost = has_new_name || tree.own_records.has_lost_file(file);
+    Ok(tables.entry(file)?.map_or(!may_be_lost, |entry| entry.is_removed()))
 }
 
 /// Commits drafts, and gives them the versions that other nodes have committed. It has the writer's lock of a file
@@ -103,29 +111,31 @@ fn was_removed(tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<
 pub struct Publisher {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
+    recorder: Arc<Recorder>,
+    open_files: Arc<OpenFiles>,
     sender: Arc<Sender>,
     leases: Arc<Leases>,
     notifier: Arc<Notifier>,
-    /// The permissions of `lost+found`.
-    defaults: Permissions,
 }
 
 impl Publisher {
     pub(crate) fn new(
         tree: &Arc<Tree>,
         queue: &Arc<CommitQueue>,
+        recorder: &Arc<Recorder>,
+        open_files: &Arc<OpenFiles>,
         sender: &Arc<Sender>,
         leases: &Arc<Leases>,
         notifier: &Arc<Notifier>,
-        defaults: Permissions,
     ) -> Self {
         Self {
             tree: Arc::clone(tree),
             queue: Arc::clone(queue),
+            recorder: Arc::clone(recorder),
+            open_files: Arc::clone(open_files),
             sender: Arc::clone(sender),
             leases: Arc::clone(leases),
             notifier: Arc::clone(notifier),
-            defaults,
         }
     }
 
@@ -175,7 +185,8 @@ impl Publisher {
             let writer = open.writer.lock().await;
             let split = open.draft.lock().split_append;
             if split.is_none_or(|(thread, at)| {
-                cause == Cause::Call(thread) || at.elapsed() > SPLIT_APPEND_TIMEOUT
+                [Cause::Call(thread), Cause::Sync(thread)].contains(&cause)
+                    || at.elapsed() > SPLIT_APPEND_TIMEOUT
             }) {
                 return writer;
             }
@@ -200,11 +211,18 @@ impl Publisher {
         let is_abandoned = (is_old || open.draft.lock().changed_at.is_none())
             && state.users.openers.values().any(|opener| is_killed(opener.pid));
         let is_late = state.is_overdue || is_abandoned || (is_old && cause == Cause::Writeback);
-        let outcome =
-            self.send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late })).await;
+        let is_alone = self.open_files.of_file(state.entry.id).iter().all(|other| {
+            other.instance == open.instance || {
+                let other = &other.draft.lock().state;
+                !other.has_writer() && !other.is_unpublished()
+            }
+        });
+        let outcome = self
+            .send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late, is_alone }))
+            .await;
         if outcome.as_ref().is_err_and(|error| error.errno() == libc::ENOSPC) {
             // A name needs less room, and with it the file can be removed on any node.
-            let _ = self.queue.commit_new_names().await;
+            let _ = self.queue.fold().await;
         }
         let mut draft = open.draft.lock();
         // The new version has another change time. A request for that waits for the draft.
@@ -267,12 +285,16 @@ impl Publisher {
         let (open, state) = (&attempt.open, &attempt.state);
         let file = state.entry.id;
         let has_new_name = state.has_new_name;
-        let is_gone = move |tables: &Tables<'_>| was_removed(tables, file, has_new_name);
+        let tree = Arc::clone(&self.tree);
+        let is_gone = move |tables: &Tables<'_>| was_removed(&tree, tables, file, has_new_name);
         if !state.outlives_its_file()
             && self.tree.named(file)?.is_none()
             && self.queue.submit(Kind::Small, is_gone).await?
         {
             return Ok(Outcome::Nameless);
+        }
+        if let Some(outcome) = self.record(&attempt).await? {
+            return Ok(outcome);
         }
         if state.change == Change::Appended
             && let Some(outcome) = self.append(&attempt).await?
@@ -325,6 +347,53 @@ impl Publisher {
         Ok((!is_hidden && self.tree.check_grant(&path).is_ok()).then_some(entry))
     }
 
+    /// Publishes a small change of the newest version in the directory of a running application. `None`: the draft needs
+    /// a transaction.
+    async fn record(&self, attempt: &Attempt) -> Result<Option<Outcome>> {
+        let state = &attempt.state;
+        let own = &state.entry;
+        let Some(writer) =
+            self.recorder.writer_of(own.id).filter(|_| !attempt.is_late && attempt.is_alone)
+        else {
+            return Ok(None);
+        };
+        let Ok(Some(change)) = SmallChange::of(&self.tree, &mut attempt.open.draft.lock()) else {
+            return Ok(None);
+        };
+        let publish = |tables: &Tables<'_>| {
+            let Some(old) = self.target(tables, attempt)?.filter(|old| old.version == own.version)
+            else {
+                return Ok(None);
+            };
+            let mut entry = Entry { size: own.size, stamp: own.stamp, ..old };
+            attempt.give_attributes(&mut entry);
+            let pieces = change.with_ids(tables)?;
+            entry.version = tables.next_number()?;
+            tables.perform(Action::Content(NewContent {
+                entry: entry.clone(),
+                previous_version: own.version,
+                sets_permissions: state.has_new_permissions,
+                is_appended: state.change == Change::Appended,
+                pieces,
+                path: tables.path(own.id)?,
+            }))?;
+            entry.ctime_ns = tables.now_ns;
+            let version = Version { entry, pieces: tables.pieces(own.id)? };
+            Ok(Some(Outcome::Published { version, is_merged: false, replaced: None }))
+        };
+        let scope = Scope {
+            entries: &[own.id],
+            kind: if own.size == 0 { Kind::NewName } else { Kind::Content(change.bytes() as u64) },
+            promise: if matches!(attempt.cause, Cause::Call(_)) {
+                Promise::Behind
+            } else {
+                Promise::Awaited
+            },
+            above: own.version,
+        };
+        Ok(self.recorder.record(&writer, &scope, &publish).await?.flatten())
+    }
+
     /// Adds what was appended to the newest version, whoever made that. `None`: the draft has to be set aside.
     async fn append(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Option<Outcome>> {
         let size = attempt.state.entry.size;
@@ -346,8 +415,7 @@ impl Publisher {
                     let bytes = attempt.open.draft.lock().read(&me.tree, end, APPEND_BYTES_MAX)?;
                     end += bytes.len() as u64;
                     attempt.give_attributes(&mut entry);
-                    let epoch = me.tree.own_epoch(&tables.path(own.id)?);
-                    tables.append(&mut entry, &bytes, (own.stamp, end), epoch)?;
+                    tables.append(&mut entry, &bytes, (own.stamp, end))?;
                 }
                 let version = Version { entry, pieces: tables.pieces(own.id)? };
                 Ok(Some((end, Outcome::Published { version, is_merged, replaced: None })))
@@ -418,7 +486,7 @@ impl Publisher {
                     &entry,
                     &theirs,
                     &tables.path(entry.id)?,
-                    self.defaults,
+                    self.tree.defaults,
                 )?);
             }
             (merged.pieces, merged.size)
@@ -456,7 +524,7 @@ impl Publisher {
                     entry.size == own.size && (was_appended || tables.pieces(own.id)? == pieces);
                 (state.handles.is_empty() && (is_same || own.size == 0), tables.path(own.id)?)
             }
-            None if was_removed(tables, own.id, state.has_new_name)? => {
+            None if was_removed(&self.tree, tables, own.id, state.has_new_name)? => {
                 (!state.outlives_its_file(), state.users.path.clone())
             }
             None => (state.handles.is_empty() && own.size == 0, state.users.path.clone()),
@@ -464,7 +532,7 @@ impl Publisher {
         if is_needless {
             return Ok(Outcome::Nameless);
         }
-        let path = tables.set_aside(own, &pieces, &path, self.defaults)?;
+        let path = tables.set_aside(own, &pieces, &path, self.tree.defaults)?;
         Ok(Outcome::SetAside { path, newest })
     }
 }

@@ -38,7 +38,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    fn reserve_bytes(self) -> u64 {
+    pub fn reserve_bytes(self) -> u64 {
         match self {
             Self::Small | Self::Locks | Self::Alone => 0,
             Self::NewName => FREE_BYTES_FOR_NAMES,
@@ -157,12 +157,9 @@ impl CommitQueue {
         }
     }
 
-    /// Every transaction includes the new names, so an empty one commits them.
-    pub async fn commit_new_names(&self) -> Result<()> {
-        if self.0.tree.new_names.lock().is_empty() {
-            return Ok(());
-        }
-        self.submit(Kind::NewName, |_| Ok(())).await
+    /// Returns when the tree has all records that this node shows. Every transaction folds them, so an empty one will do.
+    pub async fn fold(&self) -> Result<()> {
+        self.submit(Kind::Small, |_| Ok(())).await
     }
 }
 

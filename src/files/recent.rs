@@ -6,16 +6,13 @@ use parking_lot::Mutex;
 
 use super::error::Result;
 use super::tables::{Entry, FileId, PieceId};
-use litefs_py_base::Position;
+use super::tree::Revision;
 
 /// How many answers of each kind are kept.
 const RECENT_MAX: usize = 2048;
 
 /// A file's entry, and its pieces in the same version.
 pub type Version = (Entry, Vec<PieceId>);
-
-/// A position of the tree, and a generation of the new names.
-type Moment = (Position, u64);
 
 #[derive(Default)]
 pub struct Answers {
@@ -25,23 +22,23 @@ pub struct Answers {
     pub paths: BTreeMap<FileId, Vec<u8>>,
 }
 
-/// The answers were read at that moment, or later.
+/// The answers were read at that revision, or later.
 #[derive(Default)]
-pub struct Recent(Mutex<(Moment, Answers)>);
+pub struct Recent(Mutex<(Option<Revision>, Answers)>);
 
 impl Recent {
     /// The answer that is known for `now`, or else that of `read`, which runs without the lock.
     pub fn get_or_read<K: Ord, V: Clone>(
         &self,
-        now: Moment,
+        now: Revision,
         kind: fn(&mut Answers) -> &mut BTreeMap<K, V>,
         key: K,
         read: impl FnOnce() -> Result<V>,
     ) -> Result<V> {
         {
             let (as_of, answers) = &mut *self.0.lock();
-            if *as_of != now {
-                *as_of = now;
+            if *as_of != Some(now) {
+                *as_of = Some(now);
                 *answers = Answers::default();
             }
             if let Some(answer) = kind(answers).get(&key) {
@@ -50,7 +47,7 @@ impl Recent {
         }
         let answer = read()?;
         let (as_of, answers) = &mut *self.0.lock();
-        if *as_of == now {
+        if *as_of == Some(now) {
             let answers = kind(answers);
             if answers.len() >= RECENT_MAX {
                 answers.clear();
@@ -66,7 +63,7 @@ mod tests {
     use super::*;
 
     fn path(recent: &Recent, generation: u64, read: impl FnOnce() -> &'static str) -> Vec<u8> {
-        let now = (Position::EMPTY, generation);
+        let now = Revision::empty(generation);
         recent.get_or_read(now, |answers| &mut answers.paths, 7, || Ok(read().into())).unwrap()
     }
 

@@ -14,18 +14,19 @@ use super::kernel::Notifier;
 use super::leases::Leases;
 use super::link_counts::LinkCounts;
 use super::locking::FileLocks;
-use super::new_names::NewNames;
 use super::open_files::OpenFiles;
 use super::pool::Pool;
 use super::publish::Publisher;
 use super::queue::{CommitQueue, Kind};
+use super::records::{Committer, OwnRecords, Recorder, Scope, first_unfolded};
 use super::sending::Sender;
 use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject, Tables};
-use super::tree::{SizeLimit, Tree};
+use super::tree::{Revision, SizeLimit, Tree};
 use super::unfit::LastUnfit;
-use litefs_py_base::{Position, durable};
+use litefs_py_base::durable;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
+use litefs_py_logic::cluster::State;
 
 /// The times that tests shorten.
 #[derive(Clone, Copy)]
@@ -48,6 +49,8 @@ impl Default for Timing {
 pub struct Files {
     pub(super) tree: Arc<Tree>,
     pub(super) queue: Arc<CommitQueue>,
+    pub(super) committer: Arc<Committer>,
+    pub(super) recorder: Arc<Recorder>,
     pub open_files: Arc<OpenFiles>,
     pub notifier: Arc<Notifier>,
     pub cache: Arc<KernelCache>,
@@ -58,8 +61,6 @@ pub struct Files {
     pub locks: FileLocks,
     pub(super) link_counts: LinkCounts,
     pub(super) unfit: LastUnfit,
-    /// The permissions from the settings, for entries that no program has created.
-    pub(super) defaults: Permissions,
     /// For calls that copy databases, or ask other nodes.
     slow_pool: Pool,
     pub listing_pool: Pool,
@@ -86,21 +87,38 @@ impl Files {
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
         let runtime = databases.shared().runtime.clone();
         let open_files = Arc::new(OpenFiles::load(&folder, is_resumed)?);
-        let new_names = NewNames::load(&folder, is_resumed)?;
-        let tree = Arc::new(Tree::new(databases, blocks, folder, expiry, new_names));
+        let directory_in = |epoch| {
+            let applications = databases.shared().applications.borrow();
+            let (_, owner) =
+                applications.all().find(|(_, it)| it.grant.is_some_and(|it| it.epoch == epoch))?;
+            Some(owner.options.directory.clone())
+        };
+        let own_records = OwnRecords::load(&folder, is_resumed, directory_in)?;
+        let tree = Arc::new(Tree::new(databases, blocks, folder, expiry, defaults, own_records));
         let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);
+        let committer = Committer::new(&tree, &queue);
+        let recorder = Arc::new(Recorder::new(&tree, &queue, &committer));
         let notifier = Arc::new(Notifier::new(Pool::new(&runtime)));
         let cache = Arc::new(KernelCache::new(&tree, &open_files, &notifier));
         let fetcher = Fetcher::new(&tree);
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, is_resumed));
-        let publisher =
-            Arc::new(Publisher::new(&tree, &queue, &sender, &leases, &notifier, defaults));
+        let publisher = Arc::new(Publisher::new(
+            &tree,
+            &queue,
+            &recorder,
+            &open_files,
+            &sender,
+            &leases,
+            &notifier,
+        ));
         let locks =
             FileLocks::new(&tree, &queue, &open_files, &leases, &publisher, &cache, &notifier);
         let files = Arc::new_cyclic(|me| Self {
             tree,
             queue,
+            committer,
+            recorder,
             open_files,
             notifier,
             cache,
@@ -111,7 +129,6 @@ impl Files {
             locks,
             link_counts: LinkCounts::default(),
             unfit: LastUnfit::default(),
-            defaults,
             slow_pool: Pool::new(&runtime),
             listing_pool: Pool::new(&runtime),
             me: Weak::clone(me),
@@ -133,6 +150,42 @@ impl Files {
         self.queue.change(kind, move |tables| work(&me, tables)).await
     }
 
+    /// Like [`Self::change`], for `work` that uses only [`Tables::perform`]. In the directory of a running application it
+    /// makes a record, and with write-behind it returns before a quorum has that.
+    pub(super) async fn perform<T: Send + 'static>(
+        &self,
+        scope: Scope<'_>,
+        work: impl Fn(&Self, &Tables<'_>) -> Result<T> + Send + Sync + 'static,
+    ) -> Result<T> {
+        let me = self.shared()?;
+        self.recorder.change(scope, move |tables| work(&me, tables)).await
+    }
+
+    /// Whether changes in the directory of this application return before a quorum has them.
+    pub fn set_write_behind(&self, directory: &str, is_on: bool) {
+        self.recorder.set_write_behind(directory, is_on);
+    }
+
+    /// Returns when the tree has all records that this node shows. Blocks.
+    pub fn fold(&self) -> Result<()> {
+        futures::executor::block_on(self.queue.fold())
+    }
+
+    /// Like [`Self::fold`], in one attempt that does not wait for other changes.
+    pub fn fold_now(&self) -> Result<()> {
+        self.tree.fold_now()
+    }
+
+    /// Takes the cluster's state from `state`. Returns it with the first entry whose records its tree may lack. Blocks.
+    pub fn first_unfolded(&self, state: impl Fn() -> Arc<State>) -> (Arc<State>, Option<u64>) {
+        // The marks come first, so that they are not newer than the tree of the state.
+        let is_needed = state().batches().next().is_some();
+        let marks = is_needed.then(|| self.tree.stored_marks().ok()).flatten().unwrap_or_default();
+        let state = state();
+        let index = first_unfolded(state.batches(), &marks).map(|batch| batch.index);
+        (state, index)
+    }
+
     /// Works with any executor.
     pub async fn sleep(&self, time: Duration) {
         self.tree.sleep(time).await;
@@ -152,8 +205,8 @@ impl Files {
 
     /// Rule 49: waits for a change of this that another node has announced.
     pub async fn await_announced(&self, subject: Subject<'_>) {
-        if let Some((txid, timeout)) = self.tree.announced(subject) {
-            self.tree.databases.until_at(&self.tree.name, txid, timeout).await;
+        if let Some((change, timeout)) = self.tree.announced(subject) {
+            self.tree.databases.until_announced_is_shown(change, timeout).await;
         }
     }
 
@@ -172,9 +225,8 @@ impl Files {
         self.tree.folder.join("scratch")
     }
 
-    /// Whatever was read from the tree stays valid as long as this position does not change.
-    pub fn position(&self) -> Position {
-        self.tree.position()
+    pub fn revision(&self) -> Revision {
+        self.tree.revision()
     }
 
     pub fn entry_at(&self, path: &[u8]) -> Result<Option<Entry>> {
@@ -182,7 +234,7 @@ impl Files {
     }
 
     pub(super) fn folder_defaults(&self) -> Permissions {
-        let mode = self.defaults.mode & 0o666;
-        Permissions { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self.defaults }
+        let mode = self.tree.defaults.mode & 0o666;
+        Permissions { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self.tree.defaults }
     }
 }

@@ -322,7 +322,7 @@ impl Files {
                     &entry,
                     &tables.pieces(entry.id)?,
                     &tables.path(entry.id)?,
-                    self.defaults,
+                    self.tree.defaults,
                 )?;
                 tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
             }
@@ -341,7 +341,7 @@ impl Files {
                 && entry.ctime_ns == entry.mtime_ns
             {
                 // The settings decide on a new database of the root directory, unless somebody has run chmod or chown.
-                entry.permissions = self.defaults;
+                entry.permissions = self.tree.defaults;
                 tables.update(&mut entry)?;
             }
         }
@@ -381,7 +381,7 @@ impl Files {
         }
         let (folder, name) = database.split();
         let folder = tables.make_folders(folder.as_bytes(), self.folder_defaults())?;
-        tables.insert(folder, name.as_bytes(), self.defaults, b"")
+        tables.insert(folder, name.as_bytes(), self.tree.defaults, b"")
     }
 
     /// The id by which all nodes `flock` a database.

@@ -1,24 +1,28 @@
 //! Reads and changes the tree.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::new_names::{NewName, NewNames};
 use super::pool::Pool;
 use super::recent::Recent;
-use super::tables::{Format, Tables, now_ns};
+use super::records::{
+    Overlay, OwnRecord, OwnRecords, Promise, Record, Shown, Uncommitted, Writer, set_aside_lost,
+};
+use super::tables::{Format, Marks, Permissions, Tables, now_ns};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks, reserve_on};
-use litefs_py_commit::AllDatabases;
-use litefs_py_store::{OwnConnection, off_worker};
+use litefs_py_commit::{AllDatabases, Turn};
+use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_store::{OwnConnection, OwnPages, off_worker};
 
 /// How long a change waits for its verdict. The kernel may keep a directory locked meanwhile.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
+pub const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the repair of a corrupt page may take, and how often the page is read meanwhile.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,6 +32,25 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const IDLE_MAX: usize = 4;
 const STATEMENTS_MAX: usize = 128;
 
+/// With a larger overlay, a change is a transaction, which folds the records. That still fits into an entry of the log.
+const OVERLAY_BYTES_MAX: u64 = 768 << 10;
+
+/// Whatever was read from the tree stays valid as long as this does not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Revision {
+    position: Position,
+    /// It rises with each change of the records.
+    generation: u64,
+}
+
+#[cfg(test)]
+impl Revision {
+    pub(crate) const fn empty(generation: u64) -> Self {
+        Self { position: Position::EMPTY, generation }
+    }
+}
+
+/// Reads see the stored tree with all records on top of it. A transaction is built on the same, and so folds them.
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     pub blocks: Arc<Blocks>,
@@ -39,10 +62,15 @@ pub struct Tree {
     /// The directory for drafts and locks, which is on the disk of the data directory.
     pub folder: PathBuf,
     pub size_limit: Mutex<Option<SizeLimit>>,
-    /// A transaction has found format 2. The format never goes back.
-    has_blocks: AtomicBool,
+    /// The permissions from the settings, for entries that no program has created.
+    pub defaults: Permissions,
+    /// The format never goes back.
+    format: Mutex<Format>,
+    failed_commits: AtomicU64,
     idle: Mutex<Vec<OwnConnection>>,
-    pub(super) new_names: Mutex<NewNames>,
+    /// It is locked while a connection begins, and while it takes a new record. No `work` runs meanwhile.
+    overlay: Mutex<Overlay>,
+    pub(super) own_records: OwnRecords,
     pub(super) recent: Recent,
 }
 
@@ -82,19 +110,23 @@ impl Tree {
         blocks: Arc<Blocks>,
         folder: PathBuf,
         expiry: Duration,
-        new_names: NewNames,
+        defaults: Permissions,
+        own_records: OwnRecords,
     ) -> Self {
         Self {
             block_pool: Pool::new(&databases.shared().runtime),
             databases,
             blocks,
             expiry,
-            has_blocks: AtomicBool::new(false),
+            defaults,
+            format: Mutex::new(Format::One),
+            failed_commits: AtomicU64::new(0),
             name: DatabaseName::of_tree(),
             folder,
             size_limit: Mutex::default(),
             idle: Mutex::default(),
-            new_names: Mutex::new(new_names),
+            overlay: Mutex::default(),
+            own_records,
             recent: Recent::default(),
         }
     }
@@ -105,6 +137,17 @@ impl Tree {
 
     pub fn position(&self) -> Position {
         self.databases.position_of(&self.name)
+    }
+
+    pub fn revision(&self) -> Revision {
+        let generation =
+            self.databases.shared().batches.generation() + self.own_records.generation();
+        Revision { position: self.position(), generation }
+    }
+
+    /// How many transactions of this daemon have been proposed without getting a verdict.
+    pub fn failed_commits(&self) -> u64 {
+        self.failed_commits.load(Ordering::SeqCst)
     }
 
     /// Whether anything was ever committed to the tree.
@@ -122,7 +165,7 @@ impl Tree {
 
     /// The format that the last transaction has found.
     pub fn format(&self) -> Format {
-        if self.has_blocks.load(Ordering::Acquire) { Format::Two } else { Format::One }
+        *self.format.lock()
     }
 
     pub fn check_writable(&self) -> Result<()> {
@@ -135,8 +178,81 @@ impl Tree {
 
     /// Reads what this node shows.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        let names = self.new_names.lock().list();
-        off_worker(|| self.transaction(&names, &work, |_| (), Format::One)).map(|(value, ())| value)
+        let read = |connection: &mut OwnConnection| {
+            self.begin(&mut self.overlay.lock(), connection)?;
+            self.run(connection, Format::One, &work)
+        };
+        off_worker(|| self.with_connection(&read))
+    }
+
+    /// The marks of the tree without the records on top of it.
+    #[expect(
+        clippy::redundant_closure_for_method_calls,
+        reason = "the method is for one lifetime only"
+    )]
+    pub fn stored_marks(&self) -> Result<Marks> {
+        let read = |connection: &mut OwnConnection| {
+            self.databases.begin_own(&self.name, connection)?;
+            connection.show(&OwnPages::default());
+            self.run(connection, Format::One, |tables| tables.marks())
+        };
+        off_worker(|| self.with_connection(&read))
+    }
+
+    /// Makes a record of what `work` performs, and shows it from now on. It takes its numbers from `numbers`. Returns the
+    /// record's number too. `None`: nothing has happened, and the change needs a transaction. That also reports a lack of
+    /// `reserve_bytes` on the disk (Rule 52).
+    pub fn record<T>(
+        &self,
+        writer: &Writer,
+        numbers: &mut Range<i64>,
+        (promise, reserve_bytes): (Promise, u64),
+        work: &dyn Fn(&Tables<'_>) -> Result<Option<T>>,
+    ) -> Result<Option<(T, i64)>> {
+        let reserved = numbers.clone();
+        let make = |tables: &Tables<'_>| {
+            tables.reserved.replace(Some(reserved.clone()));
+            let Some(value) = work(tables)? else { return Ok(None) };
+            let record = Record {
+                number: tables.next_number()?,
+                time_ns: tables.now_ns,
+                actions: tables.actions.take(),
+            };
+            Ok(Some((value, record, tables.changed.take())))
+        };
+        let record = |connection: &mut OwnConnection| {
+            let (applications, stamp, bytes) = {
+                let mut overlay = self.overlay.lock();
+                (self.begin(&mut overlay, connection)?, overlay.stamp(), overlay.bytes())
+            };
+            let me = self.databases.shared().group.me();
+            if !applications.has_grant(me, &writer.directory, writer.epoch)
+                || bytes > OVERLAY_BYTES_MAX
+            {
+                return Ok(None);
+            }
+            let pages = connection.pages();
+            let Some((value, record, keys)) = self.run(connection, Format::One, make)? else {
+                return Ok(None);
+            };
+            if !record.actions.is_empty() {
+                if connection.pages() > pages
+                    && self.check_growth(connection.pages(), reserve_bytes).is_err()
+                {
+                    return Ok(None);
+                }
+                let own = OwnRecord::new(writer.clone(), &record, promise, keys)?;
+                let mut overlay = self.overlay.lock();
+                // Rule 131: the journal comes first.
+                if self.own_records.add(own).is_err() {
+                    return Ok(None);
+                }
+                overlay.add(connection, stamp, (self.node(), &writer.directory), record.number);
+            }
+            Ok(Some((value, record.number)))
+        };
+        let recorded = off_worker(|| self.with_connection(&record))?;
+        Ok(recorded.inspect(|(_, number)| numbers.start = number + 1))
     }
 
     /// The deadline of a change that is requested now.
@@ -153,41 +269,99 @@ impl Tree {
     ) -> Result<()> {
         self.check_writable()?;
         let deadline = self.deadline();
-        let work = |tables: &Tables<'_>| {
-            tables.extend()?;
-            work(tables).map(|()| tables.changed.take())
+        while !self.try_to_commit(
+            self.databases.take_turn(&self.name, deadline)?,
+            reserve_bytes,
+            work,
+        )? {}
+        Ok(())
+    }
+
+    /// Folds the records in one attempt, without waiting for the cluster's lock or for the commit queue. Blocks.
+    pub fn fold_now(&self) -> Result<()> {
+        self.try_to_commit(Turn::NONE, 0, &|_| Ok(())).map(drop)
+    }
+
+    /// Returns false if another transaction came first.
+    fn try_to_commit(
+        &self,
+        turn: Turn,
+        reserve_bytes: u64,
+        work: &dyn Fn(&Tables<'_>) -> Result<()>,
+    ) -> Result<bool> {
+        let new_format = if self.exists() { Format::One } else { self.format_of_members()? };
+        let build = |connection: &mut OwnConnection| {
+            let shown = {
+                let mut overlay = self.overlay.lock();
+                let applications = self.begin(&mut overlay, connection)?;
+                overlay.shown(applications, self.databases.shared(), &self.own_records)
+            };
+            let (keys, marks) = self.run(connection, new_format, |tables| {
+                tables.extend()?;
+                self.fold(tables, &shown)?;
+                work(tables)?;
+                let marks =
+                    if self.own_records.is_empty() { Marks::default() } else { tables.marks()? };
+                Ok((tables.changed.take(), marks))
+            })?;
+            Ok((
+                shown,
+                keys,
+                marks,
+                connection.has_written().then(|| connection.take_transaction()),
+            ))
         };
-        loop {
-            let turn = self.databases.take_turn(&self.name, deadline)?;
-            let take = |connection: &mut OwnConnection| {
-                connection.has_written().then(|| connection.take_transaction())
-            };
-            let is_new = self.position() == Position::EMPTY;
-            let knows_blocks = is_new && self.databases.members_without_blocks()?.0.is_empty();
-            let new_format = if knows_blocks { Format::Two } else { Format::One };
-            let names = self.new_names.lock().list();
-            let (mut keys, written) = self.transaction(&names, &work, take, new_format)?;
-            let Some(transaction) = written else {
-                self.new_names.lock().settle(&names);
-                return Ok(());
-            };
-            let Some(transaction) = transaction else { continue };
-            if transaction.grows {
-                check_reserve(&self.folder, reserve_bytes)?;
-            }
-            if transaction.grows && reserve_bytes >= CONTENT_RESERVE_BYTES {
-                self.check_size(transaction.pages)?;
-            }
-            if transaction.incarnation.is_none() {
-                self.check_members()?;
-            }
-            keys.sort_unstable();
-            keys.dedup();
-            if self.databases.commit_own(&self.name, turn, &transaction, keys, VERDICT_TIMEOUT)? {
-                self.new_names.lock().settle(&names);
-                return Ok(());
-            }
+        let (shown, mut keys, marks, written) = self.with_connection(&build)?;
+        // Rule 55: with later grants, `work` may have changed a directory whose last records it has not seen.
+        if !Arc::ptr_eq(&shown.applications, &self.databases.shared().applications.borrow()) {
+            return Ok(false);
         }
+        let Some(transaction) = written else { return Ok(true) };
+        let Some(transaction) = transaction else { return Ok(false) };
+        if transaction.grows {
+            self.check_growth(transaction.pages, reserve_bytes)?;
+        }
+        if transaction.incarnation.is_none() {
+            self.check_members()?;
+        }
+        keys.extend(shown.uncommitted.iter().flat_map(Uncommitted::keys));
+        keys.sort_unstable();
+        keys.dedup();
+        let committed =
+            self.databases.commit_own(&self.name, turn, &transaction, keys, VERDICT_TIMEOUT);
+        let is_committed =
+            committed.inspect_err(|_| _ = self.failed_commits.fetch_add(1, Ordering::SeqCst))?;
+        if is_committed {
+            // A reader that has begun on the previous tree still needs these records.
+            let _overlay = self.overlay.lock();
+            self.own_records.drop_folded(self.node(), &marks);
+        }
+        Ok(is_committed)
+    }
+
+    /// The pages of the records are in the transaction already. This adds their marks, and sets the lost ones aside.
+    fn fold(&self, tables: &Tables<'_>, shown: &Shown) -> Result<()> {
+        tables.raise_marks(&shown.marks)?;
+        for lost in &shown.lost {
+            self.own_records.note_loss(lost, set_aside_lost(tables, lost, self.defaults)?);
+        }
+        Ok(())
+    }
+
+    /// The latest format that all members know, as far as they answer.
+    fn format_of_members(&self) -> Result<Format> {
+        Ok(if self.databases.members_without_records()?.0.is_empty() {
+            Format::Three
+        } else if self.databases.members_without_blocks()?.0.is_empty() {
+            Format::Two
+        } else {
+            Format::One
+        })
+    }
+
+    fn check_growth(&self, pages: u32, reserve_bytes: u64) -> Result<()> {
+        check_reserve(&self.folder, reserve_bytes)?;
+        if reserve_bytes >= CONTENT_RESERVE_BYTES { self.check_size(pages) } else { Ok(()) }
     }
 
     /// Rule 52.
@@ -218,46 +392,61 @@ impl Tree {
         }
     }
 
-    /// Shows a transaction the names that are not committed yet. One that is refused is left out, and the publication of
-    /// its draft reports that.
-    fn insert_new_names(&self, tables: &mut Tables<'_>, names: &[NewName]) -> Result<()> {
-        let me = self.databases.shared().group.me();
-        let epoch_at = |path: &[u8]| Some(self.grant_of(path).filter(|it| it.node == me)?.epoch);
-        names.iter().try_for_each(|name| match name.insert(tables, epoch_at) {
-            Err(FileError::Errno(_) | FileError::Refused { .. }) => Ok(()),
-            inserted => inserted,
-        })
+    /// Shows the connection the newest tree with all records. Returns the grants that have decided which those are.
+    fn begin(
+        &self,
+        overlay: &mut Overlay,
+        connection: &mut OwnConnection,
+    ) -> Result<Arc<Applications>> {
+        let shared = self.databases.shared();
+        loop {
+            let applications = Arc::clone(&shared.applications.borrow());
+            self.databases.begin_own(&self.name, connection)?;
+            let sources = (&**shared, &self.own_records);
+            if overlay.show(connection, &applications, sources, &|connection, work| {
+                self.run(connection, Format::One, work)
+            })? {
+                return Ok(applications);
+            }
+        }
     }
 
-    /// One transaction of SQLite. What it writes is lost, unless `take` takes it. If there is no tree yet, `work` finds
-    /// an empty one of `new_format`.
-    fn transaction<T, W>(
+    /// One transaction of SQLite. What it writes stays in the connection. If there is no tree yet, `work` finds an empty one
+    /// of `new_format`.
+    fn run<T>(
         &self,
-        new_names: &[NewName],
-        work: &dyn Fn(&Tables<'_>) -> Result<T>,
-        take: fn(&mut OwnConnection) -> W,
+        connection: &OwnConnection,
         new_format: Format,
-    ) -> Result<(T, W)> {
+        work: impl FnOnce(&Tables<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let read_block = |block: &Block, index| self.blocks.read_piece(block, index);
+        let mut tables = Tables::new(&connection.sql, self.node(), now_ns());
+        tables.read_block = &read_block;
+        tables.expiry_ns = self.expiry.as_nanos() as i64;
+        tables.run("BEGIN", [])?;
+        if connection.position() == Position::EMPTY {
+            tables.create(new_format)?;
+        } else {
+            tables.check_format()?;
+            let mut format = self.format.lock();
+            *format = tables.format().max(*format);
+        }
+        let value = work(&tables)?;
+        tables.run("COMMIT", []).map(|_| value)
+    }
+
+    /// Runs `work` again while a corrupt page that it has read is being repaired.
+    fn with_connection<T>(&self, work: &dyn Fn(&mut OwnConnection) -> Result<T>) -> Result<T> {
         let deadline = Instant::now() + REPAIR_TIMEOUT;
         loop {
             let idle = self.idle.lock().pop();
             let mut connection = idle.map_or_else(OwnConnection::open, Ok)?;
             connection.sql.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-            let exists = self.databases.begin_own(&self.name, &mut connection)?;
-            let read_block = |block: &Block, index| self.blocks.read_piece(block, index);
-            let mut tables = Tables::new(&connection.sql, self.node(), now_ns());
-            (tables.read_block, tables.expiry_ns) = (&read_block, self.expiry.as_nanos() as i64);
-            let done = tables.run("BEGIN", []).and_then(|_| {
-                if exists { tables.check_format() } else { tables.create(new_format) }?;
-                if exists && tables.has_blocks() {
-                    self.has_blocks.store(true, Ordering::Release);
-                }
-                self.insert_new_names(&mut tables, new_names)?;
-                let value = work(&tables)?;
-                tables.run("COMMIT", []).map(|_| value)
-            });
-            let is_reusable = exists && (done.is_ok() || tables.run("ROLLBACK", []).is_ok());
-            let done = done.map(|value| (value, take(&mut connection)));
+            let done = work(&mut connection);
+            let sql = &connection.sql;
+            let is_clean = sql.is_autocommit()
+                || sql.prepare_cached("ROLLBACK").and_then(|mut it| it.execute([])).is_ok();
+            let is_reusable = is_clean && connection.position() != Position::EMPTY;
             if self.databases.end_own(&self.name, &mut connection) && Instant::now() < deadline {
                 std::thread::sleep(REPAIR_POLL_INTERVAL);
                 continue;

@@ -136,9 +136,10 @@ impl TreeCopy {
         for run in pieces.chunk_by(follows) {
             let (first, len) = (run[0], (run.len() as u64 * PIECE_BYTES).min(entry.size - offset));
             if first != HOLE && len > 0 {
+                let (first, patches) = tables.unpatched(first)?;
                 let block =
                     block_of(first).map(|(id, _)| tables.block(id)?.ok_or(FileError::PieceGone));
-                extents.push(Extent { offset, len, block: block.transpose()?, first });
+                extents.push(Extent { offset, len, block: block.transpose()?, first, patches });
             }
             offset += len;
         }
@@ -149,8 +150,6 @@ impl TreeCopy {
         if let Some(block) = &extent.block {
             return Ok(extent.cut_from(&(self.source)(block)?));
         }
-        let mut bytes = self.piece(extent.first)?;
-        bytes.resize(extent.len as usize, 0);
-        Ok(bytes)
+        Ok(extent.finish(self.piece(extent.first)?))
     }
 }

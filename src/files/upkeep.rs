@@ -12,6 +12,7 @@ use super::error::{FileError, Result};
 use super::fetching::Rounds;
 use super::open::OpenFile;
 use super::queue::Kind;
+use super::records::{FOLD_PERIOD, FoldTimer};
 use super::salvage::follow_packing;
 use super::scrubbing::Scrubber;
 use super::state::Files;
@@ -41,6 +42,11 @@ impl Files {
         std::thread::Builder::new()
             .name("files-writeback".into())
             .spawn(panics::watch(|| block_on(Self::write_back(me))))?;
+        self.committer.start()?;
+        let mut timer = FoldTimer::default();
+        self.every(FOLD_PERIOD, "files-fold", move |files| {
+            timer.fold_if_due(&files.tree, &files.queue)
+        })?;
         self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;
         let mut seen = BTreeMap::new();
         self.every(self.leases.period(), "files-leases", move |files| {

@@ -1,6 +1,6 @@
 //! Waits until this node has a newer tree, or a block that the tree names.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::executor::block_on;
 
@@ -9,6 +9,7 @@ use super::tables::{PieceId, Subject};
 use super::tree::Tree;
 use litefs_py_base::Position;
 use litefs_py_blocks::{BlockError, BlockId, Quorums};
+use litefs_py_commit::Announced;
 
 /// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,10 +30,9 @@ impl Tree {
         self.databases.until_at(&self.name, seen.txid.0 + 1, timeout).await;
     }
 
-    /// The transaction that is about to change this, and for how much longer it may be waited for.
-    pub fn announced(&self, subject: Subject<'_>) -> Option<(u64, Duration)> {
-        let pending = self.databases.announcements.pending(subject.key(), Instant::now());
-        pending.filter(|(txid, _)| self.position().txid.0 < *txid)
+    /// The change that is about to come for this, and for how much longer it may be waited for.
+    pub fn announced(&self, subject: Subject<'_>) -> Option<(Announced, Duration)> {
+        self.databases.announced(subject.key())
     }
 
     /// Waits until this node shows all that was published before the call, if a quorum can say what that is.

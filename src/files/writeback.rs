@@ -15,8 +15,10 @@ use super::error::Result;
 use super::instance::Instance;
 use super::open::{Change, Draft, OpenFile};
 use super::publish::Cause;
+use super::recording::is_sparse;
+use super::records::Uncommitted;
 use super::state::Files;
-use super::tables::now_ns;
+use super::tables::{Format, now_ns};
 
 /// Rule 48: a draft is published this long after its first change. With the two periods below, that leaves more than a
 /// second of the promised five for the commit.
@@ -93,6 +95,10 @@ impl Files {
         block_on(join_all(
             open_files.iter().map(|open| self.publisher.publish(open, Cause::Writeback)),
         ));
+        if block_on(self.committer.commit_all()).is_err() {
+            // It reports its own failure.
+            let _ = self.committer.keep();
+        }
     }
 
     /// Has the kernel write the pages that programs have changed through mappings.
@@ -116,7 +122,12 @@ impl Files {
             let is_long =
                 state.change == Change::Appended && appended >= UNPUBLISHED_APPEND_BYTES_MAX;
             filled.retain(|_| state.change != Change::Appended);
-            (is_long || draft.is_scattered(), filled)
+            let is_full = draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.is_empty();
+            let makes_patches = is_full
+                && self.tree.format() >= Format::Three
+                && is_sparse(&mut draft)
+                && self.recorder.writer_of(open.instance.file).is_some();
+            (is_long || makes_patches || draft.is_scattered(), filled)
         };
         // The next `close` or `fsync` meets the same error, or reports what was set aside.
         if publishes {
@@ -128,7 +139,8 @@ impl Files {
         }
     }
 
-    /// The paths of the files that only this node has, because an attempt to publish them failed.
+    /// The paths of the files that only this node has, because an attempt to publish them failed. A directory
+    /// stands for the changes that write-behind has left in it.
     pub fn unpublished(&self) -> Vec<String> {
         let one = |open: &Arc<OpenFile>| {
             let state = &open.draft.lock().state;
@@ -140,7 +152,11 @@ impl Files {
             (state.is_overdue && state.is_unpublished())
                 .then(|| String::from_utf8_lossy(&path()).into_owned())
         };
-        self.open_files.all().iter().filter_map(one).collect()
+        let overdue =
+            self.committer.uncommitted().into_iter().filter(|it| it.age() >= Some(WRITEBACK_DELAY));
+        let mut paths: Vec<_> = self.open_files.all().iter().filter_map(one).collect();
+        paths.extend(overdue.filter(Uncommitted::is_behind).map(|it| it.writer.directory));
+        paths
     }
 
     /// The age of the oldest write that only this node has. It is zero if there is none.
@@ -150,8 +166,10 @@ impl Files {
             state.is_unpublished().then_some(state.edits.first_ns)
         };
         let oldest_ns = self.open_files.all().iter().filter_map(first_ns).min();
-        oldest_ns.map_or(Duration::ZERO, |oldest_ns| {
-            Duration::from_nanos((now_ns() - oldest_ns).max(1_000_000).cast_unsigned())
-        })
+        let of_drafts = oldest_ns
+            .map(|oldest_ns| Duration::from_nanos((now_ns() - oldest_ns).max(0).cast_unsigned()));
+        of_drafts
+            .max(self.committer.age())
+            .map_or(Duration::ZERO, |age| age.max(Duration::from_millis(1)))
     }
 }

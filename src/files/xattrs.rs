@@ -1,9 +1,10 @@
-//! Extended attributes (xattr(7)). A quorum has each change when the call returns.
+//! Extended attributes (xattr(7)).
 
 use super::error::{FileError, Result};
 use super::queue::Kind;
+use super::records::Scope;
 use super::state::Files;
-use super::tables::{FileId, Tables};
+use super::tables::{Action, FileId, Tables};
 
 /// Whether the mount stores attributes of this name. It has no access control lists, capabilities or security labels,
 /// because the kernel would not enforce them.
@@ -38,11 +39,15 @@ impl Files {
         let (name, value) = (name.to_vec(), value.map(<[u8]>::to_vec));
         let set = move |files: &Self, tables: &Tables<'_>| {
             let why = "a file without a name has no extended attributes; link it first";
-            let mut entry =
-                tables.entry(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
+            tables.entry(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
             files.tree.check_grant_of(tables, file)?;
-            tables.set_xattr(&mut entry, (&name, value.as_deref()), must_exist)
+            tables.perform(Action::Xattr {
+                id: file,
+                name: name.clone(),
+                value: value.clone(),
+                must_exist,
+            })
         };
-        self.change(kind, set).await
+        self.perform(Scope::of(&[file], kind), set).await
     }
 }

@@ -93,6 +93,7 @@ pub async fn run(
         is_cut_off: false,
         obstacle: None,
         gaps: Vec::new(),
+        write_behind: settings.write_behind,
         findings: Some(GuardFindings {
             is_proven: proof::exists(&settings),
             with: settings.ties(),

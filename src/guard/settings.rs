@@ -48,6 +48,7 @@ pub struct Settings {
     pub node: String,
     pub mount: PathBuf,
     pub options: ApplicationOptions,
+    pub write_behind: bool,
     pub version: Option<String>,
     pub workload: Workload,
     pub choices: Choices,

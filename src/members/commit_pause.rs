@@ -2,22 +2,36 @@
 //! one entry of the log (Rule 51).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 
 #[derive(Default)]
-pub struct CommitPause(Arc<RwLock<()>>);
+pub struct CommitPause {
+    lock: Arc<RwLock<()>>,
+    /// How many calls of [`Self::admitting_own_tree`] are running.
+    folds: AtomicUsize,
+}
 
 impl CommitPause {
     /// No transaction enters the log until the result is dropped.
     pub async fn begin(&self) -> OwnedRwLockWriteGuard<()> {
-        Arc::clone(&self.0).write_owned().await
+        Arc::clone(&self.lock).write_owned().await
+    }
+
+    /// Lets this node's own transactions of the tree through while `fold` runs.
+    pub fn admitting_own_tree<T>(&self, fold: impl FnOnce() -> T) -> T {
+        self.folds.fetch_add(1, Ordering::SeqCst);
+        let done = fold();
+        self.folds.fetch_sub(1, Ordering::SeqCst);
+        done
     }
 
     /// Waits for the end of a pause. The lock is fair, so transactions keep their order.
-    pub async fn pass(&self) {
-        if self.0.try_read().is_err() {
-            drop(self.0.read().await);
+    pub async fn pass(&self, is_own_tree: bool) {
+        let is_admitted = is_own_tree && self.folds.load(Ordering::SeqCst) > 0;
+        if !is_admitted && self.lock.try_read().is_err() {
+            drop(self.lock.read().await);
         }
     }
 }

@@ -258,9 +258,13 @@ impl Group for NodeGroup {
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let raft = self.raft.running()?;
-            if let Command::Commit(commit) = &command {
+            if let Some(commit) = command.commit() {
                 self.resize_for(raft, commit).await?;
-                self.pause.pass().await;
+            }
+            let is_own_tree = command.id().node == self.me
+                && command.database().is_some_and(DatabaseName::is_tree);
+            if command.commit().is_some() || command.batch().is_some() {
+                self.pause.pass(is_own_tree).await;
             }
             // The applied log shows what became of it (Rule 6).
             Ok(raft.submit(self.me, term, command).await?)

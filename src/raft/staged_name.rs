@@ -16,12 +16,9 @@ pub struct StagedName {
 impl StagedName {
     /// The file that a command names.
     pub fn of(command: &Command) -> Option<Self> {
-        match command {
-            Command::Commit(commit) => match commit.payload {
-                Payload::Staged { sha256, len } => Some(Self { sha256, len }),
-                Payload::Inline(_) => None,
-            },
-            _ => None,
+        match command.commit()?.payload {
+            Payload::Staged { sha256, len } => Some(Self { sha256, len }),
+            Payload::Inline(_) => None,
         }
     }
 }

@@ -80,7 +80,11 @@ pub enum Proposal {
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, command) = match self {
-            Proposal::Command(command @ Command::Commit(_)) => ("commit", command),
+            Proposal::Command(
+                command @ (Command::Commit(_) | Command::RecordsAndCommit { .. }),
+            ) => ("commit", command),
+            Proposal::Command(command @ Command::Records { .. }) => ("records", command),
+            Proposal::Command(command @ Command::Folded { .. }) => ("folded", command),
             Proposal::Command(command @ (Command::Delete { .. } | Command::DeleteAt { .. })) => {
                 ("delete", command)
             }

@@ -94,7 +94,7 @@ pub use folder::{
     StoppedDatabase, Store, make_slot, move_into_slot,
 };
 pub use lock_cache::LockCache;
-pub use own::{OwnConnection, OwnTransaction};
+pub use own::{OwnConnection, OwnPages, OwnTransaction};
 pub use read::{Image, Reading, Scrubbed, Snapshot};
 pub use record::Record;
 

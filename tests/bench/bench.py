@@ -30,7 +30,7 @@ from distance import distance
 from elections import elections
 from five import five
 from folders import files, growth
-from guarded import guarded
+from guarded import guarded, pgbench, scattered
 from half_faults import half_faults
 from large import joining, large, twenty
 from listeners import events
@@ -55,8 +55,8 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, adding, wear, applications, half_faults, elections,
-        peers, distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
+        switchover, failover, restarts, real, guarded, scattered, pgbench, adding, wear, applications, half_faults,
+        elections, peers, distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
     )
 }  # fmt: skip
 

@@ -3,13 +3,11 @@
 file_work.py steps FOLDER ARCHIVE MB    the steps that are compared with other file systems
 file_work.py small FOLDER ARCHIVE       only those with the small files of the archive
 file_work.py large FILE MB              writes and syncs a file
-file_work.py scattered FILE COUNT       overwrites random pages of 4 KiB, and syncs the file
 file_work.py many FOLDER COUNT          makes small files, a thousand to a folder
 """
 
 import json
 import os
-import random
 import subprocess
 import sys
 import tarfile
@@ -89,18 +87,6 @@ def steps(folder: str, archive: str, mb: str) -> dict[str, float]:
     return rates
 
 
-def scattered(path: str, count: str) -> dict[str, float]:
-    chance, pages = random.Random(1), os.path.getsize(path) // 4096
-
-    def write() -> None:
-        with open(path, "r+b", 0) as file:
-            for page in chance.sample(range(pages), int(count)):
-                os.pwrite(file.fileno(), os.urandom(4096), page * 4096)
-            os.fsync(file)
-
-    return {"scattered": rate(int(count), write)}
-
-
 def many(folder: str, count: str) -> dict[str, float]:
     def fill(first: int) -> None:
         (path := Path(folder, str(first))).mkdir(parents=True)
@@ -112,5 +98,5 @@ def many(folder: str, count: str) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    command = {one.__name__: one for one in (steps, small, large, scattered, many)}[sys.argv[1]]
+    command = {one.__name__: one for one in (steps, small, large, many)}[sys.argv[1]]
     print(json.dumps(command(*sys.argv[2:])))

@@ -20,6 +20,8 @@ from harness.site import Site
 # What a consumer SSD or an SD card needs for a sync.
 SLOW_SYNC_SECONDS = 0.005
 DISK_MIB = 4096
+# The flags of the guard, by what the rows say of them.
+MODES = {"": [], ", with write-behind": ["--write-behind"]}
 
 
 class GuardedSite:
@@ -43,13 +45,17 @@ class GuardedSite:
 
     @contextmanager
     def guarded(
-        self, name: str, command: Sequence[object], ports: tuple[int, int] | None = None
+        self,
+        name: str,
+        command: Sequence[object],
+        ports: tuple[int, int] | None = None,
+        flags: Sequence[str] = (),
     ) -> Iterator[Guard]:
         """Runs the command under `litefs-py run` on the leader, with two standbys. Yields the leader's guard."""
         options = {"address": None, "command": list(command), "ports": ports or (None, None)}
         guards = []
         for machine in sorted(self.site.nodes, key=lambda machine: machine is not self.holder):
-            guards.append(self.site.guard(machine, name, **options).start())
+            guards.append(self.site.guard(machine, name, *flags, **options).start())
             wait_for_state(machine, name, "running", deadline=4 * LONG)
         wait_for(lambda: len(status_of(self.holder, name)["standbys"]) == 2, LONG, "two standbys")
         yield guards[0]
@@ -63,6 +69,12 @@ class GuardedSite:
         """The entries of the Raft log so far: the transactions of all databases, and those of the files."""
         metrics = self.holder.by_socket("/metrics")[1]
         return int(float(re.search(r"^litefs_py_applied_index (\S+)", metrics, re.M)[1]))
+
+    def written_bytes(self) -> int:
+        """What the leader's daemon has given its disk so far."""
+        counters = Path(f"/proc/{self.holder.daemon_pid()}/io").read_text()
+        written, cancelled = re.findall(r"write_bytes: (\d+)", counters)
+        return int(written) - int(cancelled)
 
     @contextmanager
     def fuse_requests(self) -> Iterator[Counter[str]]:

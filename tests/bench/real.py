@@ -1,5 +1,6 @@
 """What users feel: real applications under `litefs-py run`, beside the same in a plain directory."""
 
+import itertools
 import socket
 import sys
 import time
@@ -10,7 +11,7 @@ from pathlib import Path
 from statistics import median
 
 from common import Bench
-from guarded_site import SLOW_SYNC_SECONDS, GuardedSite, in_site
+from guarded_site import MODES, SLOW_SYNC_SECONDS, GuardedSite, in_site
 from real_programs import Action, Client, Gitea, PocketBase, Program, Wagtail
 
 from harness import LONG, end_process, run, spawn, wait_for
@@ -35,11 +36,11 @@ def real(bench: Bench) -> None:
 
 
 def measure(bench: Bench, programs: list[tuple[Program, Path]], site: GuardedSite) -> None:
-    for program, template in programs:
+    for (program, template), (mode, flags) in itertools.product(programs, MODES.items()):
         site.set_sync_seconds(0)
-        with side_by_side(site, program, template) as (ours, plain):
+        with side_by_side(site, program, template, flags) as (ours, plain):
             for name in ours:
-                what, actions = f"{program.name}, {name}", (ours[name], plain[name])
+                what, actions = f"{program.name}, {name}{mode}", (ours[name], plain[name])
                 if site.disks:
                     on_slow_disks(bench, site, what, actions)
                 else:
@@ -54,15 +55,15 @@ def listens(port: int) -> bool:
 
 @contextmanager
 def side_by_side(
-    site: GuardedSite, program: Program, template: Path
+    site: GuardedSite, program: Program, template: Path, flags: list[str]
 ) -> Iterator[list[dict[str, Action]]]:
     """Yields the actions of the guarded instance, and those of the plain one."""
-    name = program.name.lower()
+    name = program.name.lower() + "-behind" * bool(flags)
     guarded, plain = site.holder.mount / name, site.plain / name
     for data in (guarded, plain):
         run("cp", "-a", template, data)
     alone = spawn(*program.command(plain, PLAIN_PORT), log=site.folder / f"{name}.log")
-    with site.guarded(name, program.command(guarded, TO), (PORT, TO)):
+    with site.guarded(name, program.command(guarded, TO), (PORT, TO), flags):
         wait_for(partial(listens, PLAIN_PORT), 4 * LONG, f"{name} in the plain directory")
         clients = [Client(port, site.folder / f"{name}-{port}") for port in (PORT, PLAIN_PORT)]
         yield [program.actions(client) for client in clients]

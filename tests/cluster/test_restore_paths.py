@@ -6,12 +6,13 @@ import shutil
 import sqlite3
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
 from harness import PROGRAM, Machine, end_process, run, spawn, taken_down, wait_for
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, moment, refusal, rows
+from harness.guards import application_name, running
 
 COUNT = "SELECT count(*) FROM t"
 
@@ -279,9 +280,11 @@ def check_is_one_state(folder):
     return len(second)
 
 
-def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_path):
-    """Rule 51."""
+@pytest.mark.parametrize("is_guarded", [False, True], ids=["all-nodes", "write-behind"])
+def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_path, is_guarded):
+    """Rules 51 and 135."""
     target, folder, times = Target.in_folder(tmp_path / "backup"), db.removesuffix(".db"), []
+    folder = application_name(folder)
     run("mkdir", cluster.leader().mount / folder)
     for name in ("first.db", "second.db"):
         cluster.create(f"{folder}/{name}", "PRAGMA journal_mode = wal", TABLE)
@@ -294,12 +297,13 @@ def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_pat
         time_ms = json.loads(listed)["time_ms"]
         return time_ms > max(times, default=began * 1000) and time_ms
 
-    with backing_up(cluster.nodes, target, interval="100ms"):
+    nodes = cluster.followers()[:1] if is_guarded else cluster.nodes
+    guarding = running(nodes[0], folder, "--write-behind") if is_guarded else nullcontext()
+    with guarding, backing_up(cluster.nodes, target, interval="100ms"):
         back_up(cluster.leader())
         command, began = [sys.executable, "-c", UPLOADER], time.time()
         writers = [
-            spawn(*command, node.mount / folder, node.name, log=tmp_path / "log")
-            for node in cluster.nodes
+            spawn(*command, node.mount / folder, node.name, log=tmp_path / "log") for node in nodes
         ]
         try:
             for _ in range(6):
@@ -324,3 +328,22 @@ def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_pat
         new.configure().start()
         run("cp", "-r", new.mount / folder, tmp_path / "of-new")
     assert check_is_one_state(tmp_path / "of-new") == counts[3]
+
+
+def test_a_restore_has_the_last_small_writes_into_a_large_file(cluster, target, db, tmp_path):
+    """Rules 85 and 135: they are patches of a block, and only records when the backup is asked for."""
+    node, name = cluster.followers()[0], application_name(db)
+    large, copy = node.mount / name / "large", tmp_path / "copy"
+    patch = ["dd", "if=/dev/urandom", f"of={large}", "bs=100", "count=1", "conv=notrunc"]
+    with running(node, name):
+        run("dd", "if=/dev/urandom", f"of={large}", "bs=1M", "count=5")
+        for place in (0, 1, 30_000):
+            run(*patch, f"seek={place}")
+        back_up(cluster.leader())
+        at = moment()
+        target.command("restore", f"{name}/large", copy)
+        run("cmp", large, copy)
+        run(*patch, "seek=7")
+    cluster.command("restore", f"{name}/large", "--in-place", "--at", at, "--config", node.config)
+    node.barrier()
+    run("cmp", large, copy)

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from guarded import SHORT_LEASE
 
 from harness import LONG, run, wait_for
 from harness.applications import Program
@@ -17,6 +18,7 @@ from harness.fixtures import (  # noqa: F401
     pytest_collection_modifyitems,
     shared_cluster,
 )
+from harness.guards import LONG_LEASE, Guard, status_of, wait_for_state
 
 
 @pytest.fixture(scope="module")
@@ -67,6 +69,46 @@ def program_on(folder, program_in):
 def programs(cluster, program_on):  # noqa: F811
     """One program on each node. The leader's is the last."""
     return [program_on(node) for node in [*cluster.followers(), cluster.leader()]]
+
+
+@pytest.fixture
+def guard_on(cluster, folder):  # noqa: F811
+    """Starts the guards of an idle application in the test's directory. The first one gets the grant."""
+
+    def start(node, *options):
+        command = ["sleep", "600"]
+        guard = Guard(node, folder, *(options or LONG_LEASE), ports=(None, None), command=command)
+        guards.callback(guard.stop)
+        guard.start()
+        wait_for_state(node, folder, "running")
+        return guard
+
+    with ExitStack() as guards:
+        yield start
+        cluster.heal()
+    cluster.leader().by_socket(f"/applications/{folder}", "DELETE")
+
+
+@pytest.fixture
+def options():
+    """Further options of the guards of `fail_over`."""
+    return []
+
+
+@pytest.fixture
+def fail_over(cluster, folder, guard_on, programs, options):  # noqa: F811
+    """Gives the first program's node the grant. The returned function pauses that node until the second one has it."""
+    a, b, _ = programs
+    guard_on(a.node, *SHORT_LEASE, *options)
+    guard_on(b.node, *SHORT_LEASE, *options)
+    wait_for(lambda: status_of(a.node, folder)["standbys"], LONG, "a standby")
+    wait_for_state(a.node, folder, "running", node=a.node.name)
+
+    def pause():
+        cluster.pause(a.node)
+        wait_for_state(b.node, folder, "running", node=b.node.name)
+
+    return pause
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ import ctypes
 import fcntl
 import hashlib
 import os
+import random
 import resource
 import sqlite3
 import threading
@@ -175,6 +176,48 @@ def sql(name, mode, *statements):
         return connect(name, mode, *statements)
     finally:
         disconnect(name)
+
+
+def random_changes(seed, count):
+    """Makes calls that depend only on the seed, and returns the error of each."""
+    chance = random.Random(seed)
+
+    def name():
+        return chance.choice(["", "d/", "d/e/"]) + chance.choice("abcde")
+
+    def write(flags):
+        with opened(name(), flags) as file:
+            for _ in range(chance.randrange(3)):
+                data = chance.randbytes(chance.choice([1, 100, 4096, 4096, 70_000, 400_000]))
+                os.pwrite(file, data, chance.choice([0, 0, 65_000, chance.randrange(300_000)]))
+            if chance.random() < 0.2:
+                os.ftruncate(file, chance.choice([0, 600, 65_536, 200_000]))
+            if chance.random() < 0.1:
+                os.fsync(file)
+
+    calls = [
+        *[lambda: write(os.O_CREAT)] * 4,
+        lambda: write(os.O_CREAT | os.O_TRUNC),
+        lambda: write(os.O_CREAT | os.O_APPEND),
+        lambda: fallocate(name(), KEEP_SIZE | PUNCH_HOLE, chance.randrange(9000), 140_000),
+        lambda: os.makedirs("d/e"),
+        lambda: os.rmdir(name()),
+        lambda: os.remove(name()),
+        lambda: os.rename(name(), name()),
+        lambda: exchange(name(), name()),
+        lambda: os.link(name(), name(), follow_symlinks=False),
+        lambda: os.symlink("a", name()),
+        lambda: os.chmod(name(), chance.choice([0o700, 0o755])),
+        lambda: os.setxattr(name(), "user.x", b"y", os.XATTR_CREATE),
+    ]
+    errors = []
+    for _ in range(count):
+        try:
+            chance.choice(calls)()
+            errors.append(0)
+        except OSError as error:
+            errors.append(error.errno)
+    return errors
 
 
 def digest(content):

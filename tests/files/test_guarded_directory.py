@@ -3,54 +3,12 @@
 import os
 import signal
 import time
-from contextlib import ExitStack
 
 import pytest
+from guarded import SHORT_LEASE, commits, tree_bytes
 
 from harness import LONG, wait_for
-from harness.guards import LONG_LEASE, Guard, status_of, wait_for_state
 from harness.tiers import slow
-
-TREE = ".litefs-files"
-SHORT_LEASE = ["--lease", "3s"]
-
-
-def commits(node):
-    return int(node.position(TREE)[:16], 16)
-
-
-@pytest.fixture
-def guard_on(cluster, folder):
-    """Starts the guards of an idle application in the test's directory. The first one gets the grant."""
-
-    def start(node, *options):
-        command = ["sleep", "600"]
-        guard = Guard(node, folder, *(options or LONG_LEASE), ports=(None, None), command=command)
-        guards.callback(guard.stop)
-        guard.start()
-        wait_for_state(node, folder, "running")
-        return guard
-
-    with ExitStack() as guards:
-        yield start
-        cluster.heal()
-    cluster.leader().by_socket(f"/applications/{folder}", "DELETE")
-
-
-@pytest.fixture
-def fail_over(cluster, folder, guard_on, programs):
-    """Gives the first program's node the grant. The returned function pauses that node until the second one has it."""
-    a, b, _ = programs
-    guard_on(a.node, *SHORT_LEASE)
-    guard_on(b.node, *SHORT_LEASE)
-    wait_for(lambda: status_of(a.node, folder)["standbys"], LONG, "a standby")
-    wait_for_state(a.node, folder, "running", node=a.node.name)
-
-    def pause():
-        cluster.pause(a.node)
-        wait_for_state(b.node, folder, "running", node=b.node.name)
-
-    return pause
 
 
 def test_a_new_file_takes_one_commit(programs, guard_on, settle):
@@ -64,7 +22,7 @@ def test_a_new_file_takes_one_commit(programs, guard_on, settle):
             with open(f'f{n}', 'x') as f:
                 f.write(str(n)); f.flush(); os.fchmod(f.fileno(), 0o600)
                 assert f'f{n}' in os.listdir() and read(f'f{n}') == str(n)""")
-    # The writeback may publish a file early, and expired rows are deleted now and then.
+    # The writeback may publish a file early, and the records are folded now and then.
     assert 20 <= commits(a.node) - before < 30
     assert b("[read(f'f{n}') for n in range(20)]") == [str(n) for n in range(20)]
     settle()
@@ -157,7 +115,7 @@ def test_cached_names_end_before_the_next_epoch_is_shown(cluster, folder, progra
     assert a.finish() == {"value": [True, False]}
 
 
-def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on, settle):
+def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on):
     """Rule 85."""
     a, b, _ = programs
     guard_on(a.node)
@@ -165,14 +123,9 @@ def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on, set
     append = "lines.append(os.urandom(50).hex()); write('log', lines[-1], 'a')"
     a(append)
     b("old = open('log')")
-    before = a.node.by_socket("/databases?tree=true")[1]
+    before = tree_bytes(a.node)
     a(f"for _ in range(50): {append}")
-    settle()
-    after = a.node.by_socket("/databases?tree=true")[1]
-    growth = [
-        next(4096 * one["pages"] for one in all if one["name"] == TREE) for all in (before, after)
-    ]
-    assert growth[1] - growth[0] < 100_000, "a copy of the last piece takes 40 KB each time"
+    assert tree_bytes(a.node) - before < 100_000, "a copy of the last piece takes 40 KB each time"
     assert b("old.read()") == a("''.join(lines[:2])")
     a(f"for _ in range(300): {append}")
     a("os.truncate('log', os.path.getsize('log') + 9)")

@@ -420,7 +420,8 @@ def model(cluster, program_on, program_in, settle, samples, tmp_path, seed, fold
     plain = Place(lambda: program_in(tmp_path), samples)
     mounts = [Place(partial(program_on, node), samples) for node in nodes]
     is_guarded = seed > 0 and seed % 3 == 0
-    with running(nodes[0], folder) if is_guarded else nullcontext():
+    options = ["--write-behind"] * (seed % 2)
+    with running(nodes[0], folder, *options) if is_guarded else nullcontext():
         yield Model(plain, mounts, settle, seed % 2 == 1, is_guarded)
 
 

@@ -127,9 +127,9 @@ def wait_for_state(node, name, state, /, deadline=LONG, **more):
 
 
 @contextmanager
-def running(node, name):
+def running(node, name, *options):
     """Runs an idle application on this node during the block, and removes it from the cluster afterwards."""
-    guard = Guard(node, name, *LONG_LEASE, ports=(None, None), command=["sleep", "600"])
+    guard = Guard(node, name, *LONG_LEASE, *options, ports=(None, None), command=["sleep", "600"])
     try:
         guard.start()
         wait_for_state(node, name, "running")

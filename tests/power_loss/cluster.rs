@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -21,6 +21,7 @@ pub const SOON: Duration = Duration::from_mins(1);
 
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/harness/sqlite_client.py");
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/power_loss/files.py");
+const HISTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/harness/history.py");
 pub const DATABASE: &str = "app.db";
 
 /// What writers repeat. Now and then a transaction is too large for a log entry.
@@ -97,6 +98,8 @@ pub struct Node {
     /// Killed processes that may not have exited yet.
     killed: Vec<Running>,
     writers: Vec<Writer>,
+    /// The guard of the application with write-behind.
+    guard: Option<Running>,
     lives: usize,
 }
 
@@ -173,6 +176,7 @@ impl Cluster {
                 daemon: None,
                 killed: Vec::new(),
                 writers: Vec::new(),
+                guard: None,
                 lives: 0,
             });
         }
@@ -246,6 +250,29 @@ impl Cluster {
         for node in self.nodes.iter_mut().filter(|node| node.daemon.is_some()) {
             node.write();
         }
+    }
+
+    /// Runs an application with write-behind until some more of its steps are promised to last. Returns its node.
+    pub fn run_application(&mut self) -> usize {
+        let logs = self.folder.path().to_owned();
+        let before = durable_steps(&logs).len();
+        until("steps of the application", SOON, || {
+            self.nodes.iter_mut().for_each(|node| node.keep_guard(&logs));
+            (durable_steps(&logs).len() > before + 10).then_some(())
+        });
+        let holder = || {
+            let status: Value =
+                serde_json::from_str(&self.nodes[0].get("/applications/history")?.1).ok()?;
+            self.nodes.iter().position(|node| status["node"] == *node.name)
+        };
+        until("the node of the application", SOON, holder)
+    }
+
+    /// Each instance has found a prefix of the application's history with all that was promised, and so does each node.
+    pub fn check_application(&mut self) -> String {
+        self.nodes.iter_mut().for_each(|node| node.guard = None);
+        let logs = self.folder.path().to_str().unwrap();
+        self.nodes.iter().map(|node| node.python(&[HISTORY, "check", logs], "history")).collect()
     }
 
     pub fn create(&mut self) {
@@ -377,6 +404,13 @@ impl Cluster {
     }
 }
 
+fn durable_steps(logs: &Path) -> Vec<String> {
+    let paths = fs::read_dir(logs).unwrap().map(|found| found.unwrap().path());
+    let text: String = paths.filter_map(|path| fs::read_to_string(path).ok()).collect();
+    assert!(!text.contains("wrong"), "{text}");
+    text.lines().filter(|line| line.starts_with("durable")).map(str::to_owned).collect()
+}
+
 impl Drop for Node {
     fn drop(&mut self) {
         let mount = self.folder.join("mount");
@@ -401,6 +435,21 @@ impl Node {
         self.daemon = Some(Running(command.spawn().unwrap()));
     }
 
+    fn keep_guard(&mut self, logs: &Path) {
+        if self.guard.as_mut().is_some_and(|guard| guard.ended().is_none()) {
+            return;
+        }
+        let log = File::options().create(true).append(true).open(self.folder.join("log")).unwrap();
+        let mut command = dies_with_us(&program());
+        command.args(["run", "history", "--write-behind", "--lease", "2s", "--config"]);
+        command
+            .arg(self.folder.join("config.yml"))
+            .args(["--", "python3", HISTORY, "run"])
+            .arg(logs);
+        command.stdout(log.try_clone().unwrap()).stderr(log);
+        self.guard = Some(Running(command.spawn().unwrap()));
+    }
+
     /// Whether all killed processes have exited.
     pub fn killed_are_gone(&mut self) -> bool {
         self.killed.iter_mut().all(|killed| killed.ended().is_some())
@@ -414,6 +463,7 @@ impl Node {
     /// Kills its clients before its mount goes: one that is just about to open the database would make
     /// it anew in the bare folder. They may end only after that.
     fn stop_writers(&mut self) {
+        self.guard = None;
         for writer in &mut self.writers {
             let _ = writer.process.0.kill();
         }

@@ -44,6 +44,24 @@ fn nodes_recover_from_hundreds_of_power_losses() {
     }
 }
 
+/// Rules 131 to 136: with write-behind, a directory is as it was at one moment, with all that was synced.
+#[test]
+fn an_application_with_write_behind_recovers_a_prefix_of_its_changes() {
+    let mut rng = StdRng::seed_from_u64(number("POWER_LOSS_SEED").unwrap_or(1));
+    let mut cluster = Cluster::new(Rack::new(), Passthrough::Auto);
+    cluster.all_serve();
+    for round in 0..number("POWER_LOSS_ROUNDS").unwrap_or(4) {
+        let holder = cluster.run_application();
+        let nodes = if round % 2 == 0 { vec![0, 1, 2] } else { vec![holder] };
+        for node in nodes {
+            cluster.power_loss(node, tear(&mut rng));
+        }
+        cluster.all_serve();
+    }
+    cluster.run_application();
+    println!("steps that were promised, and starts: {}", cluster.check_application());
+}
+
 /// bounded-answer: without passthrough (Linux before 6.9), a killed daemon waits for an answer from its own mount. The
 /// next start releases it.
 #[test]

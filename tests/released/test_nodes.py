@@ -131,7 +131,7 @@ def test_the_files_of_format_1_are_upgraded(places):
         return "format 1" not in first.sh("litefs-py status || true").stdout
 
     wait_for(is_begun, 60, "the beginning of the upgrade")
-    assert "have format 2" in second.sh("litefs-py files upgrade", deadline=180).stdout
+    assert "have format 3" in second.sh("litefs-py files upgrade", deadline=180).stdout
     assert all(nodes.told(place)["tree"] == before["tree"] for place in places.values())
 
     def tree_pages():

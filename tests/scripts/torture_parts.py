@@ -132,6 +132,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "nemesis-5": nemesis(12, *series, "--nodes=5"),
         "nemesis-litefs": nemesis(12, *series, "--litefs"),
         "nemesis-io-uring": over_io_uring(nemesis(12, *series)),
+        "nemesis-write-behind": nemesis(6, "run", chosen, "--write-behind", "--seconds=300"),
         "nemesis-flat": nemesis(6, "run", chosen, "--flat", "--seconds=300"),
         "nemesis-versions": beside(FIRST_RELEASE, nemesis(12, *series)),
         "nemesis-previous": beside(PREVIOUS_RELEASE, nemesis(12, *series)),

@@ -56,6 +56,7 @@ pub struct AppCounts {
     pub vacuums: AtomicU64,
     pub files: AtomicU64,
     pub instances: AtomicU64,
+    pub durable_steps: AtomicU64,
     pub loans: AtomicU64,
     pub wipes: AtomicU64,
     /// Outages in which a node has committed alone.
@@ -89,6 +90,7 @@ pub static COUNTS: AppCounts = AppCounts {
     vacuums: AtomicU64::new(0),
     files: AtomicU64::new(0),
     instances: AtomicU64::new(0),
+    durable_steps: AtomicU64::new(0),
     loans: AtomicU64::new(0),
     wipes: AtomicU64::new(0),
     outages: AtomicU64::new(0),

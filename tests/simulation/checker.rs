@@ -261,7 +261,7 @@ impl Ledger {
         }
         let mut commits =
             self.entries.last_key_value().map(|(_, last)| last.commits.clone()).unwrap_or_default();
-        if let (Some(Command::Commit(commit)), Some(effect)) = (command, effect)
+        if let (Some(commit), Some(effect)) = (command.and_then(Command::commit), effect)
             && let Verdict::Accepted { incarnation, .. } = effect.verdict()
             && !matches!(effect, Effect::Duplicate(_))
         {

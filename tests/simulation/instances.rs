@@ -23,6 +23,7 @@ use litefs_py_raft::links::Links;
 use rusqlite::{Connection, OpenFlags};
 
 use crate::app::{self, COUNTS, add};
+use crate::history::History;
 use crate::kernel::Process;
 use crate::net::{CLONE, NetLinks};
 use crate::node::{Sim, Up};
@@ -59,9 +60,24 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
     RUNNING[node].store(true, Ordering::Relaxed);
     let run = move || {
         let mut instances: Vec<Instance> = Vec::new();
+        let mut history = None;
         while !app::is_quiet() {
             if app::chance().one_in(12) {
-                instances.extend(guard.take_grant().and_then(|epoch| guard.start(epoch)));
+                // Rule 56: only the end of its process keeps an instance from changing names in a later epoch.
+                history = None;
+                if let Some(instance) = guard.take_grant().and_then(|epoch| guard.start(epoch)) {
+                    history = guard.resume_history(&instance);
+                    instances.push(instance);
+                }
+            }
+            if let Some(newest) = instances.last() {
+                let steps = 0..app::chance().below(4);
+                let step = |it: &mut History| {
+                    steps.into_iter().all(|_| {
+                        it.take_step(&guard.sim, &guard.up.files, &newest.connection).is_some()
+                    })
+                };
+                history = history.and_then(|mut it| step(&mut it).then_some(it));
             }
             for instance in instances.iter_mut().rev().take(2) {
                 instance.count(&guard.up);
@@ -81,6 +97,7 @@ struct Guard {
 
 struct Instance {
     epoch: u64,
+    directory: FileId,
     connection: Connection,
     file: files::Instance,
     /// The next counts of the database and of the file. Each is `None` while the outcome of a write is not known.
@@ -177,7 +194,24 @@ impl Guard {
             Some(counts.len() as u64)
         });
         add(&COUNTS.instances);
-        Some(Instance { epoch, connection, file, next })
+        Some(Instance { epoch, directory: directory.id, connection, file, next })
+    }
+
+    /// Three of four instances become ready, so that their node makes records.
+    fn resume_history(&self, instance: &Instance) -> Option<History> {
+        let Instance { epoch, directory, .. } = *instance;
+        let files = &self.up.files;
+        let is_granted =
+            |application: &Application| application.grant.is_some_and(|it| it.epoch == epoch);
+        let mut history =
+            History { epoch, directory, last_step: 0, is_behind: !app::chance().one_in(3) };
+        let found = history.read(files, &instance.connection)?;
+        let application = self.application().filter(is_granted)?;
+        files.set_write_behind(NAME, history.is_behind);
+        if !app::chance().one_in(4) {
+            self.take(application.index, Step::Ready(true))?;
+        }
+        history.resume(&self.sim, files, &found).map(|()| history)
     }
 
     fn connect(&self) -> Option<Connection> {
@@ -190,7 +224,7 @@ impl Guard {
         let connection = Connection::open_with_flags_and_vfs(&file, flags, vfs::NAME).ok()?;
         connection.busy_timeout(Duration::from_millis(200)).ok()?;
         connection
-            .execute_batch("pragma temp_store=memory; create table if not exists counts(n, epoch)")
+            .execute_batch("pragma temp_store=memory; create table if not exists counts(n, epoch); create table if not exists steps(step)")
             .ok()?;
         Some(connection)
     }

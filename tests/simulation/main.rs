@@ -28,6 +28,7 @@ mod faults;
 mod files;
 mod grants;
 mod habits;
+mod history;
 mod instances;
 mod kernel;
 mod log;

@@ -57,6 +57,7 @@ pub fn print(
         ("forks", u64::from(ledger.is_forked)),
         ("halts", COUNTS.halts.load(Ordering::Relaxed)),
         ("instances", COUNTS.instances.load(Ordering::Relaxed)),
+        ("durable_steps", COUNTS.durable_steps.load(Ordering::Relaxed)),
         ("cached_locks", COUNTS.cached_locks.load(Ordering::Relaxed)),
         ("vacuums", COUNTS.vacuums.load(Ordering::Relaxed)),
         ("mode_changes", COUNTS.mode_changes.load(Ordering::Relaxed)),

@@ -44,6 +44,7 @@ from version_faults import (
     limits,
 )
 from workloads import WORKLOADS
+from write_behind import WriteBehind
 
 from harness import ROOT, isolation, run
 from harness.event_stream import Subscriber
@@ -165,6 +166,9 @@ class Run:
         restores_folder = self.has_files and self.settings["backup"]
         if restores_folder:
             final.shell(self.daemons.nodes[0], uploads, "CREATE TABLE uploads(name);", mode="rwc")
+        behind = WriteBehind(self.daemons.nodes, folder) if self.options.write_behind else None
+        if behind and not behind.start(CONVERGENCE):
+            self.problem("no progress", "the application with write-behind does not start")
         begin, began = time.monotonic_ns(), time.time()
         self.applications.start(folder, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
@@ -180,7 +184,13 @@ class Run:
         # If a node did not come back, no further round is run.
         self.stopping |= not whole
         times = [began + (time.time() - began) * quarter / 4 for quarter in (1, 2, 3, 4)]
-        databases = self.heal()
+        databases = self.heal(behind)
+        if behind:
+            databases.pop(behind.database, None)
+            summary, problems = behind.judge()
+            self.say(f"with write-behind: {summary}")
+            for text in problems:
+                self.problem("no prefix of its history", text)
         if restores_folder and databases.pop(uploads, None):
             for text in final.restored_folder(self.daemons, folder.name, times):
                 self.problem("not what the backup has", text)
@@ -190,7 +200,7 @@ class Run:
             self.problem("databases", f"there are {sorted(databases)}, not {names}")
         self.verdict(folder, databases, begin)
 
-    def heal(self):
+    def heal(self, behind=None):
         """Waits after the faults until all nodes serve, the clients have ended, and all nodes are equal. Returns the
         databases."""
         healed = time.monotonic()
@@ -202,6 +212,8 @@ class Run:
         time.sleep(0.5)
         for hung in self.applications.stop():
             self.problem("hung client", hung)
+        if behind and not behind.stop(CONVERGENCE):
+            self.problem("hung client", "the application with write-behind cannot be removed")
         stopped = time.monotonic()
         databases, problems = final.compare(self.daemons, CONVERGENCE)
         self.report.convergences.append(time.monotonic() - stopped)
@@ -351,6 +363,9 @@ def parse():
     parser.add_argument("--first", default="", help="faults with which each round begins")
     parser.add_argument("--without", default="", help="faults that are left out")
     parser.add_argument("--flat", action="store_true", help="a mount that takes only databases")
+    parser.add_argument(
+        "--write-behind", action="store_true", help="also run an application that has it"
+    )
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
     parser.add_argument("--passthrough", choices=("auto", "off"), default="auto")
     parser.add_argument("--no-savepoints", action="store_true", help="see workloads.Orders")

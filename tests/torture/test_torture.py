@@ -24,8 +24,12 @@ MEMBERS_AND_DISKS = "guest,demoted,removed,wiped,rot-while-stopped,rot-while-run
 @pytest.mark.parametrize("seconds", [8, slow(25)])
 @pytest.mark.parametrize(
     ("which", "first", "least"),
-    [("--without", "cut-in-close,lease-ends", 5), ("--faults", "machine-lost", 3)],
-    ids=["processes-and-network", "members-and-disks"],
+    [
+        (["--without", MEMBERS_AND_DISKS], "cut-in-close,lease-ends", 5),
+        (["--faults", MEMBERS_AND_DISKS], "machine-lost", 3),
+        (["--without", MEMBERS_AND_DISKS, "--write-behind"], "machine-lost", 5),
+    ],
+    ids=["processes-and-network", "members-and-disks", "write-behind"],
 )
 def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, least):
     """no-lost-ack, one-history, invisible-until-committed, caught-up, bounded-answer, readers-go-on,
@@ -34,7 +38,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, leas
         pytest.skip(reason)
     folder = tmp_path / "run"
     arguments = ["--seed", 1, "--nodes", 3, "--seconds", seconds, "--folder", folder]
-    arguments += [which, MEMBERS_AND_DISKS, "--first", first, "--faults-min", least]
+    arguments += [*which, "--first", first, "--faults-min", least]
     process = subprocess.Popen(
         [sys.executable, str(HERE / "run.py"), *map(str, arguments)],
         stdout=subprocess.PIPE,

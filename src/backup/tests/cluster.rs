@@ -42,6 +42,8 @@ pub struct View {
     pub blocks: Vec<(Block, Content)>,
     /// No node has any of them.
     pub are_blocks_lost: bool,
+    /// The log has records that the tree lacks.
+    pub lacks_records: bool,
     pub claims: Claims,
     pub is_replaced: bool,
     /// How wrong this leader's clock is, and those of the two other nodes.
@@ -101,7 +103,11 @@ impl Cluster for Node {
         let view = self.view.lock();
         let databases =
             view.databases.iter().map(|(name, database)| (name.clone(), database.version));
-        Committed { index: view.index, databases: databases.collect() }
+        Committed {
+            index: view.index,
+            databases: databases.collect(),
+            lacks_records: view.lacks_records,
+        }
     }
 
     fn now_ms(&self) -> i64 {

@@ -14,7 +14,7 @@ const PARTIAL_AFTER_MS: i64 = 2000;
 const WAITING_MAX: usize = 16;
 
 struct Waiting {
-    /// Its `missing` has the databases that had moved on when they were read.
+    /// Its `missing` has the databases that had moved on when they were read, and the tree if it lacked records.
     moment: Moment,
     /// The databases whose upload has not ended.
     uploads: BTreeSet<DatabaseName>,
@@ -43,11 +43,13 @@ impl OpenMoments {
 
     /// `uploads`: the databases whose position the target may lack.
     pub fn add(&mut self, mut moment: Moment, uploads: BTreeSet<DatabaseName>) {
-        if self.last.as_ref().is_some_and(|last| last.positions == moment.positions) {
+        let is_whole = moment.missing.is_empty();
+        if is_whole && self.last.as_ref().is_some_and(|last| last.positions == moment.positions) {
             return;
         }
         moment.time_ms = moment.time_ms.max(self.last_ms + 1);
-        (self.last, self.last_ms) = (Some(moment.clone()), moment.time_ms);
+        self.last = is_whole.then(|| moment.clone());
+        self.last_ms = moment.time_ms;
         if self.waiting.len() >= WAITING_MAX {
             self.waiting.remove(1);
         }

@@ -148,7 +148,7 @@ impl Tenure {
     /// Notes where all databases are now. The jobs that get the pause read them there (Rule 51).
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
         let extends = self.queue.iter().any(|name| self.lines.contains_key(name));
-        let pause = extends.then(|| self.route.cluster.pause());
+        let pause = (extends || self.wanted.lacks_records).then(|| self.route.cluster.pause());
         let now_ms = self.route.cluster.now_ms();
         self.compare(settings, now_ms);
         self.moment_index = self.wanted.index;
@@ -157,7 +157,7 @@ impl Tenure {
             time_ms: now_ms.max(summary.time_ms).max(summary.moments_since_ms.unwrap_or_default()),
             index: self.wanted.index,
             positions: wanted.iter().map(|(name, at)| (name.clone(), at.position)).collect(),
-            missing: BTreeSet::new(),
+            missing: self.wanted.lacks_records.then(DatabaseName::of_tree).into_iter().collect(),
             exclude: settings.exclude.clone(),
         };
         let uploads = self.pending.keys().filter(|name| wanted.contains_key(*name));

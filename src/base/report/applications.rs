@@ -242,6 +242,9 @@ pub struct GuardReport {
     /// What a failover would lose, or what the guard does not control.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,
+    /// Changes of files in the application's directory return before a quorum has them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub write_behind: bool,
     /// A guard of version 0.3 or earlier has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub findings: Option<GuardFindings>,

@@ -50,7 +50,7 @@ pub enum MemberRequest {
     RotateCa,
     /// Report the progress of the CA's replacement.
     CaStatus,
-    /// Upgrade the tree to format 2, and report the progress.
+    /// Upgrade the tree to format 3, and report the progress.
     UpgradeFiles,
 }
 
@@ -93,7 +93,7 @@ pub enum Told {
         /// The members for which the next step waits.
         waits_for: Vec<WaitsFor>,
     },
-    /// The tree has format 2. `upgrade` says how far its old content has been moved into blocks.
+    /// The tree has format 3. `upgrade` says how far its old content has been moved into blocks.
     Files {
         upgrade: FilesUpgrade,
     },

@@ -104,6 +104,7 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         section("Each machine needs", needs),
         section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
         section("Notes", notes),
+        write_behind(adoption.settings().write_behind).to_owned(),
         if adoption.is_plain() {
             String::new()
         } else {
@@ -111,6 +112,15 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         },
     ]
     .concat()
+}
+
+fn write_behind(is_on: bool) -> &'static str {
+    if is_on {
+        "With write-behind, losing the machine loses the last 100 ms of changes to files, unless a COMMIT or an fsync followed them.\n"
+    } else {
+        "--write-behind would make changes to files faster, but losing the machine would then lose their last 100 ms, unless a COMMIT \
+         or an fsync followed them.\n"
+    }
 }
 
 /// A stored definition may come from anybody who could change the mount, so all of it is shown.

@@ -542,7 +542,7 @@ impl Arbiter {
     /// Raft did not accept the command.
     pub async fn propose(&self, term: u64, command: Command) -> Result<(), GroupError> {
         let id = command.id();
-        if let Command::Commit(commit) = &command {
+        if let Some(commit) = command.commit() {
             self.proposal_started(term, id, &commit.database);
         }
         let queued = self.group.propose_here(term, command).await;

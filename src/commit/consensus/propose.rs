@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -119,20 +120,23 @@ impl Proposer {
     }
 
     /// Builds a command for a new id with `make`, and proposes it until there is a verdict. `on_event` is called from
-    /// the thread that applies the log, or from a timer for the other events.
+    /// the thread that applies the log, or from a timer for the other events. It is proposed only after `preparation` has
+    /// returned true.
     pub fn submit(
         self: &Arc<Self>,
-        staged: Option<StagedPayload>,
+        preparation: Option<BoxFuture<'static, bool>>,
         make: impl FnOnce(TransactionId) -> Command + Send + 'static,
         limit: Duration,
         mut on_event: OnEvent,
     ) {
-        let Some(staged) = staged else { return self.propose(make, limit, on_event, false) };
+        let Some(preparation) = preparation else {
+            return self.propose(make, limit, on_event, false);
+        };
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
-            // The file is sent before the transaction gets an id. This node may commit thousands of others meanwhile,
-            // and the log would refuse such an old id as forgotten.
-            if staged.distribute(&proposer.group, limit).await {
+            // The transaction gets its id afterwards. This node may commit thousands of others meanwhile, and the log
+            // would refuse such an old id as forgotten.
+            if preparation.await {
                 proposer.propose(make, limit, on_event, false);
             } else {
                 on_event(proposer.next_id(), Event::NotProposed);
@@ -190,7 +194,7 @@ impl Proposer {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
-            begins: matches!(&command, Command::Commit(commit) if commit.incarnation.is_none()),
+            begins: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
             database: command.database().cloned(),
             from_outside,
         };
@@ -390,10 +394,8 @@ impl Proposer {
             return arbiter.propose(now.term, command.clone()).await;
         }
         // A new leader fetches a staged file before it answers.
-        let staged = matches!(
-            command,
-            Command::Commit(commit) if StagedPayload::of(&commit.payload).is_some()
-        );
+        let staged =
+            command.commit().and_then(|commit| StagedPayload::of(&commit.payload)).is_some();
         let limit = if staged { STAGING_TIMEOUT } else { CALL_TIMEOUT };
         let request = Request::Propose { term: now.term, command: command.clone() };
         match ask(&self.group, leader, &request, limit).await? {

@@ -54,6 +54,10 @@ pub enum Request {
     CommitTime { database: DatabaseName },
     /// Do you know format 2 of the tree, which has blocks? An earlier version answers with an error.
     KnowsBlocks,
+    /// Do you know format 3 of the tree, and records in the log? An earlier version answers with an error.
+    KnowsRecords,
+    /// Like `Announce`, for my records in this directory up to this number.
+    AnnounceRecords { directory: String, number: i64, keys: Vec<u64> },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

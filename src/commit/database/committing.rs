@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, OptionFuture};
 
 use super::journal_choice::JournalChoice;
 use super::lifecycle::{Database, Deferred};
@@ -18,10 +20,11 @@ use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
+use crate::records::EarlierRecords;
 use crate::stop::stop_to_recover;
 use litefs_py_base::{EntryId, Incarnation, Position, TransactionId};
 use litefs_py_logic::capture::WalCapture;
-use litefs_py_logic::cluster::{Command, Payload, Verdict};
+use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Verdict};
 use litefs_py_logic::gate;
 use litefs_py_store::off_worker;
 
@@ -107,7 +110,7 @@ impl Database {
             Payload::Inline(bytes) => bytes.len() as u64,
             Payload::Staged { len, .. } => *len,
         };
-        let staged = StagedPayload::of(&built.payload);
+        let (preparation, batch) = self.prepare_proposal(&built.payload, limit);
         let (database, incarnation) = (self.name.clone(), state.gate.incarnation);
         let me = Arc::clone(self);
         let make = move |id| {
@@ -117,7 +120,7 @@ impl Database {
             if me.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
             }
-            Command::Commit(litefs_py_logic::cluster::Commit {
+            let commit = Commit {
                 id,
                 database,
                 incarnation,
@@ -126,7 +129,11 @@ impl Database {
                 page_size: built.page_size,
                 pages: built.pages,
                 payload: built.payload,
-            })
+            };
+            match batch {
+                Some(batch) => Command::RecordsAndCommit { batch, commit },
+                None => Command::Commit(commit),
+            }
         };
         let database = Arc::clone(self);
         let since = Instant::now();
@@ -137,7 +144,27 @@ impl Database {
             }
             database.on_event(id, event);
         });
-        self.shared.proposer.submit(staged, make, limit, on_event);
+        self.shared.proposer.submit(preparation, make, limit, on_event);
+    }
+
+    /// What has to reach the cluster before a transaction, and the records that go into its own entry (Rule 134).
+    fn prepare_proposal(
+        &self,
+        payload: &Payload,
+        limit: Duration,
+    ) -> (Option<BoxFuture<'static, bool>>, Option<Batch>) {
+        let (records, batch) = match self.shared.records_before(&self.name) {
+            EarlierRecords::None => (None, None),
+            EarlierRecords::Attached(batch) => (None, Some(batch)),
+            EarlierRecords::Separate(committed) => (Some(committed), None),
+        };
+        let Some(staged) = StagedPayload::of(payload) else { return (records, batch) };
+        let group = Arc::clone(&self.shared.group);
+        let preparation = async move {
+            OptionFuture::from(records).await != Some(false)
+                && staged.distribute(&group, limit).await
+        };
+        (Some(Box::pin(preparation)), batch)
     }
 
     fn finish_unchanged(self: &Arc<Self>, withheld: Withheld, deferred: &mut Deferred) {

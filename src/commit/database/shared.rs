@@ -10,11 +10,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::corrupt_pages::CorruptPages;
+use crate::batches::ReceivedBatches;
 use crate::consensus::arbiter::Arbiter;
 use crate::consensus::group::SharedGroup;
 use crate::consensus::propose::Proposer;
 use crate::counters::Counters;
 use crate::file_api::{LockRequest, Reply};
+use crate::records::RecordSource;
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
 use litefs_py_base::ports::{CommittedMark, LockFile};
@@ -58,6 +60,10 @@ pub struct Shared {
     pub applied: watch::Sender<EntryId>,
     /// The grants of applications. They are updated before any database shows a later entry of the log (Rule 55).
     pub applications: watch::Sender<Arc<Applications>>,
+    /// The changes of files that the log has as records.
+    pub batches: ReceivedBatches,
+    /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
+    pub record_source: OnceLock<Weak<dyn RecordSource>>,
     /// Rule 87: until then the kernel may have names that other nodes can change now.
     pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
 }
@@ -91,6 +97,8 @@ impl Shared {
             read_only: AtomicBool::new(false),
             applied: watch::Sender::new(EntryId::default()),
             applications: watch::Sender::default(),
+            batches: ReceivedBatches::default(),
+            record_source: OnceLock::new(),
             cached_until: parking_lot::Mutex::default(),
         })
     }

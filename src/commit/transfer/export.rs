@@ -25,6 +25,10 @@ impl AllDatabases {
         folder: &Path,
         timeout: Duration,
     ) -> Result<Export, TransferError> {
+        if !self.wait_for_fold_of(name) {
+            let why = "the last changes of files are not in the tree yet, which needs a quorum; try again";
+            return Err(TransferError::Unavailable(why.to_owned()));
+        }
         let begun = retry_while_busy(timeout, || {
             let missing = || TransferError::Missing(format!("there is no database {name}"));
             let Some(database) = self.find(name) else { return Ok(Err(missing())) };

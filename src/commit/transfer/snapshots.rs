@@ -32,6 +32,7 @@ const THREADS_MAX: usize = 15;
 impl Replica for AllDatabases {
     fn begins(&self, state: &State) -> io::Result<()> {
         self.shared().proposer.note_state(state);
+        self.shared().batches.take_state(state);
         self.shared().set_applications(state.applications());
         self.set_learners(&state.registry().learners());
         self.replay_begins(state).map_err(io::Error::other)
@@ -85,6 +86,7 @@ impl Replica for AllDatabases {
         incarnation: Incarnation,
         at_least: u64,
     ) -> io::Result<SnapshotDatabase> {
+        self.wait_for_fold_of(name);
         self.database_for(name, incarnation, at_least)
     }
 
@@ -94,6 +96,7 @@ impl Replica for AllDatabases {
         incarnation: Incarnation,
         at_least: u64,
     ) -> io::Result<Option<Offered>> {
+        self.wait_for_fold_of(name);
         self.offered(name, incarnation, at_least).map(Some)
     }
 
@@ -115,6 +118,7 @@ impl Replica for AllDatabases {
         databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
     ) -> io::Result<()> {
         count(&self.shared().counters.snapshots_received);
+        self.shared().batches.take_state(state);
         self.shared().set_applications(state.applications());
         self.set_learners(&state.registry().learners());
         // Rule 87.

@@ -16,7 +16,7 @@ use super::spool::{RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
-use crate::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, now_ns};
+use crate::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, is_patch, now_ns};
 use crate::tree::{Tree, check_reserve};
 use litefs_py_blocks::BLOCK_BYTES;
 
@@ -161,11 +161,13 @@ impl Draft {
         Ok(())
     }
 
-    /// Whether reading these bytes needs a block.
+    /// Whether reading these bytes may need a block.
     pub fn reads_blocks(&self, offset: u64, len: u64) -> bool {
         let mut indices = offset / PIECE_BYTES..offset.saturating_add(len).div_ceil(PIECE_BYTES);
         indices.end = indices.end.min(self.pieces.len() as u64);
-        indices.any(|index| block_of(self.pieces[index as usize]).is_some())
+        indices
+            .map(|index| self.pieces[index as usize])
+            .any(|id| block_of(id).is_some() || is_patch(id))
     }
 
     pub fn discard(&mut self) {
@@ -301,7 +303,7 @@ impl Draft {
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.folder.path, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
-            // Rule 85: the last piece may have grown since the version of this draft.
+            // A node of version 0.3 or earlier may have appended to the last piece since the version of this draft.
             let offset = *index as u64 * PIECE_BYTES;
             let len = self.state.base_size.saturating_sub(offset).min(bytes.len() as u64);
             self.spool()?.write(offset, &bytes[..len as usize])?;

@@ -41,6 +41,10 @@ pub struct Sent {
 }
 
 impl Sent {
+    pub fn is_empty(&self) -> bool {
+        self.pieces.is_empty() && self.sending.is_empty()
+    }
+
     /// A piece is about to change. Returns whether it was sent, or is being sent.
     pub fn forget(&mut self, index: usize) -> bool {
         let (mut was_sent, bit) =

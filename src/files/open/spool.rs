@@ -2,7 +2,7 @@
 //!
 //! The file is sparse. It has the draft's state, the written ranges, the ids of its pieces, and the pieces that only
 //! this node has, each at a fixed offset. A rebased draft gets a file with a higher serial number, whose state is
-//! written last. Spools of format 2 have another name, and room for the ids of a larger file.
+//! written last. Spools of formats 2 and 3 have another name, and room for the ids of a larger file.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,7 +30,7 @@ pub struct Spool {
 fn prefix(format: Format) -> &'static str {
     match format {
         Format::One => "draft-",
-        Format::Two => "draft2-",
+        Format::Two | Format::Three => "draft2-",
     }
 }
 

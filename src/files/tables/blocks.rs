@@ -126,7 +126,8 @@ impl Tables<'_> {
         let files: Vec<FileId> = self.rows(query, [after, count], |row| row.get(0))?;
         let mut paths = Vec::new();
         for file in &files {
-            let mut used = self.pieces(*file)?.into_iter().filter_map(block_of);
+            let bases = self.pieces(*file)?.into_iter().map(|id| Ok(self.unpatched(id)?.0));
+            let mut used = bases.collect::<Result<Vec<_>>>()?.into_iter().filter_map(block_of);
             if used.any(|(block, _)| blocks.contains(&block)) {
                 // A file that was removed a moment ago has no path.
                 paths.extend(self.path(*file).ok());

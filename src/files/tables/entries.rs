@@ -298,14 +298,14 @@ impl Tables<'_> {
         Ok(entry)
     }
 
-    /// Gives a file a further name. Returns the file under that name.
-    pub fn link(&self, file: &Entry, parent: FileId, name: &[u8]) -> Result<Entry> {
+    /// Gives a file a further name. Its row gets the id `row`. Returns the file under that name.
+    pub fn link(&self, file: &Entry, row: FileId, parent: FileId, name: &[u8]) -> Result<Entry> {
         self.require_format_two(libc::EPERM, "hard links")?;
         if file.hard_links >= HARD_LINKS_MAX {
             return Err(Errno(libc::EMLINK));
         }
         let permissions = Permissions { mode: HARD_LINK, ..Permissions::default() };
-        let row = self.insert_as(self.next_number()?, parent, name, permissions, b"")?;
+        let row = self.insert_as(row, parent, name, permissions, b"")?;
         let mut row = Entry { version: file.id, ..row };
         self.update(&mut row)?;
         self.update(&mut file.clone())?;

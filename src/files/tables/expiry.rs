@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::entries::REMOVED;
+use super::layout::is_patch;
 use super::pieces::{AHEAD, is_sent_ahead};
 use super::schema::Tables;
 use crate::error::Result;
@@ -98,7 +99,8 @@ impl Tables<'_> {
             }
             Table::Pieces => {
                 self.run("DELETE FROM pieces WHERE id = ?", [id])?;
-                self.run("DELETE FROM piece_bytes WHERE id = ?", [id])?;
+                let bytes = if is_patch(id) { "patches" } else { "piece_bytes" };
+                self.run(&format!("DELETE FROM {bytes} WHERE id = ?"), [id])?;
             }
             Table::Blocks => self.delete_block(id)?,
         }

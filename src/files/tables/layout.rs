@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use litefs_py_blocks::{BLOCK_BYTES, BlockId, PIECE_BYTES};
 
-/// A row of the table `pieces`, a [`HOLE`], or a piece of a block ([`in_block`]).
+/// A row of the table `pieces`, a [`HOLE`], or a piece of a block ([`in_block`]). A row may be a patch ([`patch_id`]).
 pub type PieceId = i64;
 
 /// A piece of zeros, which is not stored.
@@ -26,6 +26,43 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
+const PATCH: PieceId = 1 << 61;
+
+/// In the id of a patch: the piece beneath all patches is in a block, or a hole.
+const OUTSIDE_THE_TREE: PieceId = 1 << 6;
+
+/// The *weight* of a patch is the size of its chain in these units. Each patch adds at least one.
+const WEIGHT_BYTES: usize = 2048;
+const WEIGHT_MAX: i64 = OUTSIDE_THE_TREE - 1;
+
+pub fn is_patch(piece: PieceId) -> bool {
+    (PATCH..IN_BLOCK).contains(&piece)
+}
+
+fn weight_of(piece: PieceId) -> i64 {
+    if is_patch(piece) { piece & WEIGHT_MAX } else { 0 }
+}
+
+fn weight_with(base: PieceId, bytes: usize) -> i64 {
+    weight_of(base) + bytes.div_ceil(WEIGHT_BYTES).max(1).cast_signed() as i64
+}
+
+/// Whether a further patch of this size keeps the piece quick to read.
+pub fn can_be_patched(base: PieceId, bytes: usize) -> bool {
+    weight_with(base, bytes) <= WEIGHT_MAX
+}
+
+fn is_patch_outside_the_tree(piece: PieceId) -> bool {
+    is_patch(piece) && piece & OUTSIDE_THE_TREE != 0
+}
+
+/// The id of a patch has what [`is_loose`] needs to know of it. `number` makes it unique.
+pub fn patch_id(number: i64, base: PieceId, bytes: usize) -> PieceId {
+    let is_outside = base == HOLE || block_of(base).is_some() || is_patch_outside_the_tree(base);
+    let place = if is_outside { OUTSIDE_THE_TREE } else { 0 };
+    PATCH | number << 7 | place | weight_with(base, bytes).min(WEIGHT_MAX)
+}
+
 /// The indices of the pieces in one range, of a file with this many pieces.
 pub fn pieces_of_range(range: usize, pieces: usize) -> Range<usize> {
     (range * RANGE_PIECES).min(pieces)..((range + 1) * RANGE_PIECES).min(pieces)
@@ -37,10 +74,19 @@ pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
     changed > 1 && changed * 4 > pieces
 }
 
-/// Whether so much of a range lies outside of its main block that it should become a new one.
+/// Whether so much of a range lies outside of its main block that it should become a new one. Patches count by their
+/// size, so a block never costs more than the patches that it replaces.
 pub fn is_loose(range: &[PieceId]) -> bool {
+    let patch_bytes = range
+        .iter()
+        .map(|piece| weight_of(*piece).cast_unsigned() as usize * WEIGHT_BYTES)
+        .sum::<usize>();
+    if range.len() > 1 && patch_bytes >= range.len() * PIECE_BYTES as usize {
+        return true;
+    }
     let block = |piece: &PieceId| block_of(*piece).map(|(block, _)| block);
-    let stored = || range.iter().filter(|piece| **piece != HOLE);
+    let stored =
+        || range.iter().filter(|piece| **piece != HOLE && !is_patch_outside_the_tree(**piece));
     let first = stored().next().and_then(block);
     if first.is_some() && stored().all(|piece| block(piece) == first) {
         return false;
@@ -121,5 +167,19 @@ mod tests {
         assert!(!with(&[]) && !with(&[5; 16]) && !with(&[HOLE; 40]));
         assert!(with(&[5; 17]) && with(&whole(9)[..17]));
         assert!(!is_loose(&[5]) && is_loose(&[5, 6]));
+    }
+
+    #[test]
+    fn a_range_with_patches_is_loose_when_they_are_as_large_as_it_is() {
+        let patched = |range: Vec<PieceId>, times| -> Vec<_> {
+            let patch = |base| (0..times).fold(base, |base, number| patch_id(number, base, 4096));
+            range.into_iter().map(patch).collect()
+        };
+        assert!(!is_loose(&patched(whole(7), 15)) && is_loose(&patched(whole(7), 16)));
+        assert!(is_loose(&patched(vec![5, 6], 1)), "the tree has their bases");
+        assert_eq!(
+            [30, 31].map(|times| can_be_patched(patched(vec![5], times)[0], 4096)),
+            [true, false]
+        );
     }
 }

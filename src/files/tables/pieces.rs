@@ -7,9 +7,7 @@ use rusqlite::params;
 use sha2::{Digest, Sha256};
 
 use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, ROOT, join};
-use super::layout::{
-    HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose, pieces_of_range, to_bytes,
-};
+use super::layout::{HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose, is_patch};
 use super::schema::{Format, Tables};
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{BlockId, PIECE_BYTES};
@@ -47,7 +45,7 @@ impl Format {
     pub const fn file_bytes_max(self) -> u64 {
         match self {
             Self::One => 16 << 30,
-            Self::Two => 256 << 30,
+            Self::Two | Self::Three => 256 << 30,
         }
     }
 
@@ -63,11 +61,6 @@ impl Format {
     }
 }
 
-/// What a piece that can grow has in place of a hash.
-fn growing_mark(id: PieceId, epoch: u64) -> Vec<u8> {
-    to_bytes(&[id, epoch.cast_signed()])
-}
-
 impl Tables<'_> {
     pub fn pieces(&self, file: FileId) -> Result<Vec<PieceId>> {
         Ok(decode(&self.content(file)?, (self.format().file_bytes_max() / PIECE_BYTES) as usize))
@@ -77,6 +70,14 @@ impl Tables<'_> {
     pub fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
         if id == HOLE {
             return Ok(Vec::new());
+        }
+        if is_patch(id) {
+            let (base, patches) = self.unpatched(id)?;
+            let mut piece = self.piece(base)?;
+            for patch in patches {
+                patch.apply_to(&mut piece);
+            }
+            return Ok(piece);
         }
         if let Some((block, index)) = block_of(id) {
             return Ok((self.read_block)(&self.block(block)?.ok_or(FileError::PieceGone)?, index)?);
@@ -94,37 +95,69 @@ impl Tables<'_> {
 
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
         let expires_ns = (self.now_ns / SECOND_NS + AHEAD.as_secs().cast_signed()) * SECOND_NS;
-        if let Some(id) = self.value("SELECT id FROM pieces WHERE sha256 = ?", [piece.sha256])? {
+        if let Some(id) = self.with_hash(piece.sha256)? {
             self.run(
                 "UPDATE pieces SET expires_ns = ? WHERE id = ? AND uses = 0",
                 [expires_ns, id],
             )?;
             return Ok(id);
         }
-        self.insert_piece(self.next_number()?, &piece.sha256, &piece.bytes, expires_ns)
+        let id = self.next_number()?;
+        self.insert_piece(id, Some(piece.sha256), &piece.bytes, expires_ns).map(|()| id)
+    }
+
+    /// The id of the piece that has these bytes, or else a new one.
+    pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
+        self.with_hash(Sha256::digest(bytes).into())?.map_or_else(|| self.next_number(), Ok)
+    }
+
+    fn with_hash(&self, sha256: [u8; 32]) -> Result<Option<PieceId>> {
+        self.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
+    }
+
+    /// Stores a piece under the id from [`Self::id_for`]. Since then, that piece may have expired, or an equal one may have
+    /// been stored.
+    pub(super) fn store_as(&self, id: PieceId, bytes: &[u8]) -> Result<()> {
+        if self.uses(id)?.is_some() {
+            return Ok(());
+        }
+        let sha256 = Sha256::digest(bytes).into();
+        let unique = self.with_hash(sha256)?.is_none().then_some(sha256);
+        self.insert_piece(id, unique, bytes, self.expires_ns())
     }
 
     fn insert_piece(
         &self,
         id: PieceId,
-        sha256: &[u8],
+        sha256: Option<[u8; 32]>,
         bytes: &[u8],
         expires_ns: i64,
-    ) -> Result<PieceId> {
+    ) -> Result<()> {
         self.run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, sha256, expires_ns])?;
-        self.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes])?;
-        Ok(id)
+        self.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes]).map(drop)
     }
 
-    /// Rule 85: whether appends may fill the zeros of this piece. It has no hash, by which another file could come to
-    /// share it, and no second use. It is from this epoch, so no writer on another node has begun with it. Packing
-    /// compares ids only, so its range must not be one that is packed.
-    fn may_grow(&self, pieces: &[PieceId], index: usize, epoch: Option<u64>) -> Result<bool> {
-        let (Some(id), Some(epoch)) = (pieces.get(index), epoch) else { return Ok(false) };
-        let query = "SELECT sha256 = ? AND uses = 1 FROM pieces WHERE id = ?";
-        let range = pieces_of_range(index / RANGE_PIECES, pieces.len());
-        let is_private = self.value(query, params![growing_mark(*id, epoch), id])? == Some(true);
-        Ok(is_private && !is_loose(&pieces[range]))
+    /// The `expires_ns` of a piece whose last use ends now.
+    pub(super) fn expires_ns(&self) -> i64 {
+        (self.now_ns + self.expiry_ns) | 1
+    }
+
+    /// Rule 33: fails if the piece has expired. Rule 85: the first and the last use of a patch count for its base.
+    fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
+        if let Some((block, _)) = block_of(id) {
+            return self.add_uses_of_block(block, change);
+        }
+        if id == HOLE {
+            return Ok(());
+        }
+        let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
+        if self.run(add, [change, self.expires_ns(), id])? == 0 {
+            return Err(FileError::PieceGone);
+        }
+        if is_patch(id) && self.uses(id)? == Some(change.max(0)) {
+            self.add_uses(self.base_of(id)?, change.signum())?;
+        }
+        Ok(())
     }
 
     /// Gives the file a new version. Rule 33: fails if one of its pieces has expired.
@@ -150,11 +183,10 @@ impl Tables<'_> {
                 }
             }
         }
-        for (id, change) in of_pieces.into_iter().filter(|(_, change)| *change != 0) {
-            let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-            if self.run(add, [change, (self.now_ns + self.expiry_ns) | 1, id])? == 0 {
-                return Err(FileError::PieceGone);
-            }
+        // The new uses come first, so that the chain beneath a new patch is not released in between.
+        let added = of_pieces.iter().filter(|(_, change)| **change > 0);
+        for (id, change) in added.chain(of_pieces.iter().filter(|(_, change)| **change < 0)) {
+            self.add_uses(*id, *change)?;
         }
         for (id, change) in of_blocks.into_iter().filter(|(_, change)| *change != 0) {
             self.add_uses_of_block(id, change)?;
@@ -189,45 +221,28 @@ impl Tables<'_> {
         Ok(size.map(i64::cast_unsigned))
     }
 
+    pub(super) fn note_appended(&self, file: FileId, stamp: i64, draft_size: u64) -> Result<()> {
+        let values = [file, self.node, stamp, draft_size.cast_signed()];
+        self.run("REPLACE INTO appends VALUES (?, ?, ?, ?)", values).map(drop)
+    }
+
     /// `draft_size` is where these bytes end in the draft with this stamp.
-    ///
-    /// With the `epoch` of a sole writer, the file's last piece is padded with zeros, and later appends overwrite those. SQLite then
-    /// changes only the pages that differ (`btreeOverwriteCell`, btree.c). Readers of earlier versions stop at their own
-    /// size, so they see no change.
     pub fn append(
         &self,
         entry: &mut Entry,
         bytes: &[u8],
         (stamp, draft_size): (i64, u64),
-        epoch: Option<u64>,
     ) -> Result<()> {
-        let (mut pieces, index) = (self.pieces(entry.id)?, (entry.size / PIECE_BYTES) as usize);
-        let last = pieces.get(index).copied().unwrap_or(HOLE);
-        let mut tail = self.piece(last)?;
-        let room = if self.may_grow(&pieces, index, epoch)? { tail.len() } else { 0 };
+        let mut pieces = self.pieces(entry.id)?;
+        let index = (entry.size / PIECE_BYTES) as usize;
+        let mut tail = self.piece(pieces.get(index).copied().unwrap_or(HOLE))?;
         tail.resize((entry.size % PIECE_BYTES) as usize, 0);
         tail.extend(bytes);
-        if tail.len() <= room {
-            tail.resize(room, 0);
-            self.run("UPDATE piece_bytes SET bytes = ? WHERE id = ?", params![tail, last])?;
-        } else {
-            pieces.truncate(index);
-            for mut piece in tail.chunks(PIECE_BYTES as usize).map(<[u8]>::to_vec) {
-                pieces.push(
-                    if let Some(epoch) = epoch.filter(|_| piece.len() < PIECE_BYTES as usize) {
-                        piece.resize(piece.len().next_power_of_two(), 0);
-                        let id = self.next_number()?;
-                        self.insert_piece(id, &growing_mark(id, epoch), &piece, 0)?
-                    } else {
-                        self.store(&Piece::new(piece))?
-                    },
-                );
-            }
+        pieces.truncate(index);
+        for piece in tail.chunks(PIECE_BYTES as usize) {
+            pieces.push(self.store(&Piece::new(piece.to_vec()))?);
         }
-        self.run(
-            "REPLACE INTO appends VALUES (?, ?, ?, ?)",
-            [entry.id, self.node, stamp, draft_size.cast_signed()],
-        )?;
+        self.note_appended(entry.id, stamp, draft_size)?;
         entry.stamp = stamp;
         self.set_content(entry, &pieces, entry.size + bytes.len() as u64)
     }

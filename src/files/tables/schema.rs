@@ -7,18 +7,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OptionalExtension, Params, Row};
 
+use super::actions::Action;
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{Block, BlockError};
 
 /// How long content stays after its last use, for programs that still have it open.
 pub const EXPIRY: Duration = Duration::from_mins(2);
 
-/// A tree has format 1 if version 0.1.0 was a member when it was made, until `litefs-py files upgrade`.
+/// A tree has the latest format that all members knew when it was made, until `litefs-py files upgrade`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Format {
     One = 1,
     /// It adds blocks, hard links and extended attributes.
     Two = 2,
+    /// It adds patches, and says that all members know records.
+    Three = 3,
 }
 
 const FORMAT_ONE: &str = "
@@ -34,8 +37,8 @@ CREATE TABLE entries (
 );
 INSERT INTO entries VALUES (1, -1, x'', 16877, 0, 0, 0, 0, 0, 1, 0, 0, x'');
 
--- A piece stands for 64 KiB of a file. Zeros follow its bytes. One that can grow has its id and an epoch in place
--- of the hash (Rule 85).
+-- A piece stands for 64 KiB of a file. Zeros follow its bytes. The hash is NULL if no other file may share it.
+-- Versions 0.3 and earlier put the id and an epoch there for a piece whose zeros they overwrite with later appends.
 CREATE TABLE pieces (id INTEGER PRIMARY KEY, sha256 UNIQUE, uses, expires_ns);
 CREATE INDEX unused_pieces ON pieces (expires_ns) WHERE uses = 0;
 CREATE TABLE piece_bytes (id INTEGER PRIMARY KEY, bytes);
@@ -73,9 +76,18 @@ CREATE INDEX hard_links ON entries (version) WHERE mode = 0;
 CREATE TABLE xattrs (file, name, value, PRIMARY KEY (file, name)) WITHOUT ROWID;
 ";
 
-/// What version 0.2.0 has added to format 1. The number stays the same: version 0.1.0 ignores the table, and its SQLite
-/// keeps the index up to date. A tree of that version gets them with its next change.
-const ADDITIONS: [&str; 2] = [
+const FORMAT_THREE: &str = "
+UPDATE totals SET format = 3;
+
+-- A patch has its row in pieces, and this one in place of that in piece_bytes. bytes is a Patch as postcard.
+CREATE TABLE patches (id INTEGER PRIMARY KEY, base, bytes);
+";
+
+/// What was added to format 1 later. The number stays the same: earlier versions ignore the tables, and their SQLite
+/// keeps the index up to date. A tree of such a version gets them with its next change.
+const ADDITIONS: [&str; 3] = [
+    // Up to which number the tree has the records of a node in the directory of an application.
+    "CREATE TABLE IF NOT EXISTS marks (node, directory, number, PRIMARY KEY (node, directory)) WITHOUT ROWID",
     // For the link counts of directories.
     "CREATE INDEX IF NOT EXISTS subfolders ON entries (parent) WHERE mode & 61440 = 16384",
     // The nodes that wait for an exclusive lock, and in which order.
@@ -103,6 +115,10 @@ pub struct Tables<'a> {
     format: Cell<Format>,
     /// The keys of what the transaction has changed, for the other nodes (Rule 49).
     pub changed: RefCell<Vec<u64>>,
+    /// What [`Self::perform`] has done.
+    pub actions: RefCell<Vec<Action>>,
+    /// If it is set, numbers are taken from here. An earlier transaction has drawn them.
+    pub reserved: RefCell<Option<Range<i64>>>,
 }
 
 impl<'a> Tables<'a> {
@@ -115,7 +131,15 @@ impl<'a> Tables<'a> {
             read_block: &|block, _| Err(BlockError::Missing(*block)),
             format: Cell::new(Format::One),
             changed: RefCell::default(),
+            actions: RefCell::default(),
+            reserved: RefCell::default(),
         }
+    }
+
+    /// The same transaction, for a change that this node has made at this time.
+    pub fn as_of(&self, node: i64, now_ns: i64) -> Self {
+        Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
+            .with_format(self.format())
     }
 
     /// For a tree whose format was checked before, and cannot have changed.
@@ -138,14 +162,16 @@ impl<'a> Tables<'a> {
         }
         self.sql.execute_batch(FORMAT_ONE)?;
         self.extend()?;
-        if format >= Format::Two { self.upgrade() } else { Ok(()) }
+        self.upgrade(format)
     }
 
-    /// Raises the format to 2, unless it is that already.
-    pub fn upgrade(&self) -> Result<()> {
-        if !self.has_blocks() {
-            self.sql.execute_batch(FORMAT_TWO)?;
-            self.format.set(Format::Two);
+    /// Raises the format to `goal`, unless it is that or a later one already.
+    pub fn upgrade(&self, goal: Format) -> Result<()> {
+        for (format, statements) in [(Format::Two, FORMAT_TWO), (Format::Three, FORMAT_THREE)] {
+            if self.format() < format && format <= goal {
+                self.sql.execute_batch(statements)?;
+                self.format.set(format);
+            }
         }
         Ok(())
     }
@@ -177,6 +203,7 @@ impl<'a> Tables<'a> {
         self.format.set(match self.value("SELECT format FROM totals", [])? {
             Some(1) => Format::One,
             Some(2) => Format::Two,
+            Some(3) => Format::Three,
             _ => {
                 let why = "a later version wrote the tree of files; upgrade litefs-py";
                 return Err(FileError::refused(libc::EIO, why));
@@ -194,6 +221,13 @@ impl<'a> Tables<'a> {
     }
 
     pub fn next_numbers(&self, count: i64) -> Result<Range<i64>> {
+        if let Some(reserved) = &mut *self.reserved.borrow_mut() {
+            let numbers = reserved.start..reserved.start + count;
+            reserved.start = numbers.end.min(reserved.end);
+            let too_many =
+                || FileError::refused(libc::EIO, "a change needs more numbers than were reserved");
+            return (numbers.end <= reserved.end).then_some(numbers).ok_or_else(too_many);
+        }
         self.run("UPDATE totals SET last_number = last_number + ?", [count])?;
         let end = self.last_number()? + 1;
         Ok(end - count..end)

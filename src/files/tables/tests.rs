@@ -11,7 +11,7 @@ const FOLDER: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };
 
 fn tree() -> Connection {
     let sql = Connection::open_in_memory().unwrap();
-    on(&sql, 1, 0).create(Format::Two).unwrap();
+    on(&sql, 1, 0).create(Format::Three).unwrap();
     sql
 }
 
@@ -112,7 +112,7 @@ fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
 fn a_full_tree_and_a_later_format_are_refused() {
     let sql = tree();
     let tables = on(&sql, 1, 0);
-    tables.run("UPDATE totals SET entries = 9999999, format = 3", []).unwrap();
+    tables.run("UPDATE totals SET entries = 9999999, format = 4", []).unwrap();
     let last = tables.insert(ROOT, b"last", FILE, b"").unwrap();
     assert_eq!(tables.insert(ROOT, b"more", FILE, b"").unwrap_err().errno(), libc::ENOSPC);
     tables.remove(&last, false).unwrap();
@@ -170,7 +170,10 @@ fn a_file_stays_until_its_last_name_is_removed() {
         let tables = on(&sql, 1, 0);
         let file = tables.insert(ROOT, b"a", FILE, b"").unwrap();
         for name in [b"b", b"c"] {
-            assert_eq!(tables.link(&file, ROOT, name).unwrap().id, file.id);
+            assert_eq!(
+                tables.link(&file, tables.next_number().unwrap(), ROOT, name).unwrap().id,
+                file.id
+            );
         }
         for (name, others) in order.into_iter().zip([2, 1, 0]) {
             let found = tables.child(ROOT, name).unwrap().unwrap();
@@ -211,29 +214,30 @@ fn only_locks_outside_a_nodes_own_grants_need_a_lease() {
 
 /// Rule 85.
 #[test]
-fn a_piece_grows_only_while_no_other_file_or_packer_can_have_it() {
+fn a_chain_of_patches_keeps_its_base_and_expires_as_a_whole() {
     let sql = tree();
     let tables = on(&sql, 1, 0);
-    let [mut log, mut copy] =
-        [b"a", b"b"].map(|name| tables.insert(ROOT, name, FILE, b"").unwrap());
-    let mut content = Vec::new();
-    let mut grows = |log: &mut Entry, len: usize, epoch: Option<u64>| {
-        let (before, bytes) = (tables.pieces(log.id).unwrap(), vec![len as u8 | 1; len]);
-        tables.append(log, &bytes, (1, 0), epoch).unwrap();
-        content.extend(bytes);
-        let pieces = tables.pieces(log.id).unwrap();
-        let mut stored: Vec<u8> = pieces.iter().flat_map(|id| tables.piece(*id).unwrap()).collect();
-        assert!(stored.split_off(content.len()).iter().all(|byte| *byte == 0) && stored == content);
-        pieces == before
-    };
-    assert!(!grows(&mut log, 600, Some(7)) && grows(&mut log, 10, Some(7)));
-    assert!(!grows(&mut log, 500, Some(7)), "its zeros are used up");
-    assert!(
-        !grows(&mut log, 10, None) && !grows(&mut log, 10, Some(7)) && grows(&mut log, 10, Some(7))
-    );
-    assert!(!grows(&mut log, 10, Some(8)) && !grows(&mut log, 10, Some(7)), "of another epoch");
-    tables.set_content(&mut copy, &tables.pieces(log.id).unwrap(), log.size).unwrap();
-    assert!(!grows(&mut log, 10, Some(7)), "another file has it");
-    assert!(!grows(&mut log, PIECE_BYTES as usize, Some(7)));
-    assert!(!grows(&mut log, 10, Some(7)), "its range is about to be packed");
+    let mut tidy = leader(&sql);
+    let mut file = tables.insert(ROOT, b"a", FILE, b"").unwrap();
+    let mut content = vec![1; 1000];
+    let mut chain = vec![tables.store(&Piece::new(content.clone())).unwrap()];
+    tables.set_content(&mut file, &chain, 1000).unwrap();
+    for at in [0, 500, 999] {
+        let base = *chain.last().unwrap();
+        content[at] = 2;
+        let patch = Patch::between(&tables.piece(base).unwrap(), &content);
+        let id = patch_id(tables.next_number().unwrap(), base, patch.bytes());
+        tables.insert_patch(id, base, &patch).unwrap();
+        tables.set_content(&mut file, &[id], 1000).unwrap();
+        chain.push(id);
+    }
+    let expiry = EXPIRY.as_secs();
+    [0, 2 * expiry].into_iter().for_each(&mut tidy);
+    assert_eq!(tables.piece(chain[3]).unwrap(), content);
+    tables.set_content(&mut file, &[], 0).unwrap();
+    tidy(2 * expiry);
+    assert_eq!(tables.piece(chain[3]).unwrap(), content, "a reader may still have it open");
+    tidy(3 * expiry);
+    assert!(chain.iter().all(|id| tables.uses(*id).unwrap().is_none()));
+    assert_eq!(tables.value::<i64>("SELECT count(*) FROM patches", []).unwrap(), Some(0));
 }

@@ -399,7 +399,8 @@ impl Adoption {
                 seconds(options.stop_timeout, "TimeoutStopUSec", DEACTIVATION_TIME_MAX);
         }
         // Without this, machines of version 0.3 can run it too.
-        let is_needed = !self.is_plain() || !options.with.is_empty() || options.apart;
+        let is_needed =
+            !self.is_plain() || !options.with.is_empty() || options.apart || options.write_behind;
         definition.observed = is_needed.then_some(observed);
     }
 

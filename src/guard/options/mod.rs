@@ -22,6 +22,7 @@ pub type OptionTexts = BTreeMap<String, Vec<String>>;
 
 #[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub struct Options {
     /// The application's directory on the mount. Only the machine that runs the application can write there.
     /// By default, it has the application's name.
@@ -116,6 +117,11 @@ pub struct Options {
     #[arg(long)]
     #[serde(with = "switch", skip_serializing_if = "Not::not")]
     pub keep_running: bool,
+    /// Let changes of files return before a quorum has them. The loss of the machine can then lose the last 100 ms of
+    /// changes, but nothing that came before a COMMIT or an fsync.
+    #[arg(long)]
+    #[serde(with = "switch", skip_serializing_if = "Not::not")]
+    pub write_behind: bool,
     /// How long the application may run without an answer from the cluster. A failover takes a little longer than this.
     /// [default: 4s]
     #[arg(long, value_name = "DURATION", value_parser = Duration::parse)]

@@ -208,6 +208,7 @@ impl Options {
             node: config.node.name.clone(),
             mount,
             options,
+            write_behind: self.write_behind,
             version: self.app_version.clone(),
             workload: self.workload(command).map_err(usage)?,
             choices: Choices {

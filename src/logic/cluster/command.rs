@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Batch;
 use litefs_py_base::{DatabaseName, Incarnation, Position, TransactionId};
 
 /// The LTX file with the changed pages of a transaction.
@@ -54,6 +55,21 @@ pub enum Command {
         incarnation: Incarnation,
         base: Position,
     },
+    /// Changes of files. This command and the next two are proposed only when the tree has format 3.
+    Records {
+        id: TransactionId,
+        batch: Batch,
+    },
+    /// Rule 134: a transaction and the changes of files before it, which are accepted or refused together.
+    RecordsAndCommit {
+        batch: Batch,
+        commit: Commit,
+    },
+    /// The tree has all records of the entries up to this one, so the state drops them.
+    Folded {
+        id: TransactionId,
+        index: u64,
+    },
 }
 
 impl Command {
@@ -61,10 +77,30 @@ impl Command {
     #[must_use]
     pub fn id(&self) -> TransactionId {
         match self {
-            Command::Commit(commit) => commit.id,
-            Command::Delete { id, .. } | Command::DeleteAt { id, .. } | Command::Abandon { id } => {
-                *id
-            }
+            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => commit.id,
+            Command::Delete { id, .. }
+            | Command::DeleteAt { id, .. }
+            | Command::Abandon { id }
+            | Command::Records { id, .. }
+            | Command::Folded { id, .. } => *id,
+        }
+    }
+
+    /// The pages that it proposes.
+    #[must_use]
+    pub fn commit(&self) -> Option<&Commit> {
+        match self {
+            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => Some(commit),
+            _ => None,
+        }
+    }
+
+    /// The changes of files that it proposes.
+    #[must_use]
+    pub fn batch(&self) -> Option<&Batch> {
+        match self {
+            Command::Records { batch, .. } | Command::RecordsAndCommit { batch, .. } => Some(batch),
+            _ => None,
         }
     }
 
@@ -72,9 +108,8 @@ impl Command {
     #[must_use]
     pub fn database(&self) -> Option<&DatabaseName> {
         match self {
-            Command::Commit(commit) => Some(&commit.database),
             Command::Delete { database, .. } | Command::DeleteAt { database, .. } => Some(database),
-            Command::Abandon { .. } => None,
+            _ => self.commit().map(|commit| &commit.database),
         }
     }
 }

@@ -10,15 +10,18 @@
 //! - Version 3 adds the lease of LiteFS. It is written only if there is one.
 //! - Version 4 adds the applications. It is written only if there are any.
 //! - Version 5 adds the witness. It is written only if there is one.
+//! - Version 6 adds the batches of records. It is written only if there are any.
 
 use std::sync::Arc;
 
 use super::applications::Applications;
+use super::batches::Batches;
 use super::{Lease, Registry, State};
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
+const WITHOUT_BATCHES: u32 = 5;
 const WITHOUT_WITNESS: u32 = 4;
 const WITHOUT_APPLICATIONS: u32 = 3;
 const WITHOUT_LEASE: u32 = 2;
@@ -48,8 +51,10 @@ pub enum DecodeError {
 impl State {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let version = if self.witness.is_some() {
+        let version = if !self.batches.is_empty() {
             VERSION
+        } else if self.witness.is_some() {
+            WITHOUT_BATCHES
         } else if *self.applications != Applications::default() {
             WITHOUT_WITNESS
         } else if self.lease != Lease::default() {
@@ -75,8 +80,11 @@ impl State {
         if version >= WITHOUT_WITNESS {
             bytes = postcard::to_extend(&self.applications, bytes).unwrap_or_default();
         }
-        if version >= VERSION {
+        if version >= WITHOUT_BATCHES {
             bytes = postcard::to_extend(&self.witness, bytes).unwrap_or_default();
+        }
+        if version >= VERSION {
+            bytes = postcard::to_extend(&self.batches, bytes).unwrap_or_default();
         }
         let crc = crc_fast::crc32_iscsi(bytes.get(HEADER..).unwrap_or_default());
         if let Some(place) = bytes.get_mut(12..HEADER) {
@@ -123,12 +131,18 @@ impl State {
         } else {
             (Arc::default(), rest)
         };
-        let (witness, rest) = if version >= VERSION {
+        let (witness, rest) = if version >= WITHOUT_BATCHES {
             postcard::take_from_bytes(rest).map_err(content)?
         } else {
             (None, rest)
         };
-        let state = State { databases, verdicts, applied, registry, lease, applications, witness };
+        let (batches, rest) = if version >= VERSION {
+            postcard::take_from_bytes(rest).map_err(content)?
+        } else {
+            (Batches::default(), rest)
+        };
+        let state =
+            State { databases, verdicts, applied, registry, lease, applications, witness, batches };
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
@@ -319,8 +333,8 @@ mod tests {
         bytes[0] = b'X';
         assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
         let mut bytes = good.clone();
-        bytes[11] = 6;
-        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(6)));
+        bytes[11] = 7;
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(7)));
 
         let mut body = good[HEADER..].to_vec();
         body.push(0);

@@ -6,6 +6,7 @@
 //! - [`Registry`]: the intended members, the join tokens, and the cluster's CA.
 //! - [`Lease`]: which node is primary under the LiteFS engine, and which may become primary.
 //! - [`applications`]: which node runs each application, and so may write its directory.
+//! - [`Batch`]: changes of files that the tree may not have yet.
 //! - [`WriteLocks`]: which node may write to which database. Only the leader has this table. Each new leader rebuilds
 //!   it, and none of it is in the log.
 //!
@@ -15,6 +16,7 @@
 
 pub mod applications;
 mod authority;
+mod batches;
 mod command;
 mod encoding;
 mod fingerprint;
@@ -30,6 +32,7 @@ mod witness;
 mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
+pub use batches::{Batch, LoggedBatch};
 pub use command::{Command, Commit, Payload, Refusal, Refused, Verdict};
 pub use fingerprint::{Digests, Fingerprint, Positions};
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::applications::Applications;
+use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
 use super::{
-    Change, Command, Commit, Lease, Refusal, Refused, Registration, Registry, Resize, Verdict,
+    Batch, Change, Command, Commit, Lease, Refusal, Refused, Registration, Registry, Resize,
+    Verdict,
 };
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
 
@@ -29,7 +31,7 @@ pub struct DatabaseState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     /// The database changed: a `Commit` is its newest transaction (the first, if the entry's
-    /// index is the incarnation's number), or a `Delete` ended this incarnation.
+    /// index is the incarnation's number), or a `Delete` ended this incarnation. Records have the incarnation of the tree.
     Accepted { incarnation: Incarnation, index: u64 },
     /// No database changed, and this transaction will never change one.
     ///
@@ -54,7 +56,7 @@ impl Effect {
 }
 
 /// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, the
-/// applications and the witness.
+/// applications, the witness and the records that the tree may not have yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -64,6 +66,7 @@ pub struct State {
     pub(super) lease: Lease,
     pub(super) applications: Arc<Applications>,
     pub(super) witness: Option<Registration>,
+    pub(super) batches: Batches,
 }
 
 impl State {
@@ -123,6 +126,11 @@ impl State {
         self.witness.as_ref()
     }
 
+    /// The batches of records that are not known to be folded into the tree, the oldest one first.
+    pub fn batches(&self) -> impl DoubleEndedIterator<Item = &Arc<LoggedBatch>> {
+        self.batches.all()
+    }
+
     /// The newest transaction of this node that has a verdict.
     #[must_use]
     pub fn last_transaction_of(&self, node: NodeId) -> Option<TransactionId> {
@@ -180,9 +188,18 @@ impl State {
         }
         let is_fenced =
             |name: &DatabaseName| !self.applications.admits(id, name.as_str().as_bytes());
+        let is_late =
+            |batch: &Batch| !self.applications.has_grant(id.node, &batch.directory, batch.epoch);
         let judged = match command {
             _ if command.database().is_some_and(is_fenced) => Err(Refusal::Grant),
-            Command::Commit(commit) => self.commit(entry.index, commit),
+            _ if command.batch().is_some_and(is_late) => Err(Refusal::Grant),
+            Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
+                self.commit(entry.index, commit)
+            }
+            Command::Records { .. } => self.incarnation_of_tree(),
+            Command::Folded { index, .. } => {
+                self.incarnation_of_tree().inspect(|_| self.batches.drop_up_to(*index))
+            }
             // Rule 36: the copy that would replace the database lacks a transaction.
             Command::DeleteAt { database, base, .. }
                 if self.database(database).is_some_and(|now| now.position != *base) =>
@@ -195,12 +212,20 @@ impl State {
             }
             Command::Abandon { .. } => Err(Refusal::Abandoned),
         };
+        if let (Ok(_), Some(batch)) = (judged, command.batch()) {
+            self.batches.add(entry.index, id.node, batch);
+        }
         let effect = match judged {
             Ok(incarnation) => Effect::Accepted { incarnation, index: entry.index },
             Err(refusal) => Effect::Refused(refusal),
         };
         self.verdicts.entry(id.node).or_default().keep(id, effect.verdict());
         effect
+    }
+
+    fn incarnation_of_tree(&self) -> Result<Incarnation, Refusal> {
+        let tree = self.databases.get(DatabaseName::TREE);
+        tree.map(|tree| tree.incarnation).ok_or(Refusal::Incarnation)
     }
 
     /// Accepts a transaction if it is the next one of its database.
@@ -254,6 +279,7 @@ impl State {
     /// Whether [`Self::apply`] could have produced this state. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
         self.lease.is_consistent()
+            && self.batches.is_consistent(self.applied.index)
             && self.verdicts.values().all(NodeVerdicts::is_consistent)
             && self.databases.values().all(|database| {
                 database.incarnation.0 <= database.index && database.index <= self.applied.index

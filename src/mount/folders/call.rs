@@ -12,7 +12,7 @@ use crate::nodes::attributes::of_entry;
 use crate::nodes::inodes::{instance_of, node_of};
 use crate::process;
 use crate::shared::Shared;
-use litefs_py_base::Position;
+use litefs_py_files::Revision;
 use litefs_py_files::{
     Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId, Stat,
 };
@@ -153,18 +153,18 @@ impl Call<'_> {
         Ok((instance, of_entry(instance, &stat)))
     }
 
-    /// Like [`Self::show`], but lets the kernel cache the answer. `position` is the tree's position before the entry
+    /// Like [`Self::show`], but lets the kernel cache the answer. `revision` is the tree's revision before the entry
     /// was read.
     pub fn show_cached(
         &self,
         entry: Entry,
-        position: Position,
+        revision: Revision,
         asked: Asked,
     ) -> Result<(FileAttr, CacheTimes)> {
         let (instance, stat) = self.stat(entry)?;
         Ok((
             of_entry(instance, &stat),
-            self.files.cache.allow_caching(instance, &stat.entry, position, asked),
+            self.files.cache.allow_caching(instance, &stat.entry, revision, asked),
         ))
     }
 

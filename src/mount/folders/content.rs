@@ -40,7 +40,7 @@ impl Call<'_> {
                 return files.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
             Operation::Sync => files.sync(instance, thread).await,
-            Operation::SyncFolder => files.commit_new_names().await,
+            Operation::SyncFolder => files.sync_folder(instance.file).await,
             Operation::Flush { handle, owner } => {
                 let flushed = files.flush(instance, handle.0, thread).await;
                 flushed.and(self.unlock_owner(instance.file, owner).await)
@@ -62,9 +62,9 @@ impl Call<'_> {
         if instance.file == ROOT || self.request.node != node_of(instance) {
             return self.attributes(instance).map(Answer::Attributes);
         }
-        let (position, stat) = (self.files.position(), self.files.stat(instance)?);
+        let (revision, stat) = (self.files.revision(), self.files.stat(instance)?);
         let times =
-            self.files.cache.allow_caching(instance, &stat.entry, position, Asked::Attributes);
+            self.files.cache.allow_caching(instance, &stat.entry, revision, Asked::Attributes);
         Ok(Answer::CachedAttributes(of_entry(instance, &stat), times.attributes))
     }
 

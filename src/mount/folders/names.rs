@@ -44,13 +44,13 @@ impl Call<'_> {
             return Ok(Answer::Database);
         }
         self.files.await_announced(Subject::Name(folder, name.as_bytes())).await;
-        let (mut found, mut position) = self.files.look_up(folder, name.as_bytes()).await?;
+        let (mut found, mut revision) = self.files.look_up(folder, name.as_bytes()).await?;
         // The change of a file is announced under only one of its names.
         if let Found::Entry(entry) = &found
             && entry.hard_links > 0
         {
             self.files.await_announced(Subject::Entry(entry.id)).await;
-            (found, position) = self.files.look_up(folder, name.as_bytes()).await?;
+            (found, revision) = self.files.look_up(folder, name.as_bytes()).await?;
         }
         match found {
             Found::Database(name) => {
@@ -58,11 +58,11 @@ impl Call<'_> {
             }
             Found::Companion(name, suffix) => self.find_companion(&name, suffix),
             Found::Entry(entry) => {
-                let (attributes, times) = self.show_cached(entry, position, Asked::Lookup)?;
+                let (attributes, times) = self.show_cached(entry, revision, Asked::Lookup)?;
                 Ok(Answer::Entry(attributes, times))
             }
             Found::Nothing => {
-                match self.files.cache.absence_time(folder, name.as_bytes(), position) {
+                match self.files.cache.absence_time(folder, name.as_bytes(), revision) {
                     Some(time) => Ok(Answer::Absent(time)),
                     None => errno(libc::ENOENT),
                 }
@@ -245,7 +245,7 @@ impl Call<'_> {
             room.is_some()
         };
         let part: Vec<_> = listing.iter().skip(offset as usize).take_while(fits).collect();
-        let (position, mut answer) = (self.files.position(), FolderListing::new(len));
+        let (revision, mut answer) = (self.files.revision(), FolderListing::new(len));
         let names: Vec<_> = part.iter().map(|entry| entry.name.as_bytes()).collect();
         // The names are listed even if the tree cannot be read now.
         let mut found = self.files.entries_named(folder, &names).unwrap_or_default().into_iter();
@@ -254,7 +254,7 @@ impl Call<'_> {
             let entry =
                 entry.filter(|entry| number_of(entry.id) == listed.inode && !entry.is_tombstone());
             let shown =
-                entry.and_then(|entry| self.show_cached(entry, position, Asked::Listing).ok());
+                entry.and_then(|entry| self.show_cached(entry, revision, Asked::Listing).ok());
             let cached = shown.as_ref().filter(|(_, times)| !times.name.is_zero());
             let lookup =
                 cached.map(|(attributes, times)| (attributes, times.name, times.attributes));

@@ -19,7 +19,7 @@ use crate::nodes::shm::Shm;
 use litefs_py_base::ports::KernelCache;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
-use litefs_py_files::{Entry, Files};
+use litefs_py_files::{Entry, Files, Revision};
 use litefs_py_fuse::{Connection, Errno, INodeNo, Notifier};
 
 /// The size of the hash table that remembers which threads have looked a database up.
@@ -46,7 +46,7 @@ pub(crate) struct KnownDatabase {
     /// `os_unix.c`).
     pub(crate) journal_creator: AtomicU32,
     /// Its entry in the tree, and the tree's position at which that was read.
-    entry: Mutex<Option<(Position, Option<Arc<Entry>>)>>,
+    entry: Mutex<Option<(Revision, Option<Arc<Entry>>)>>,
     /// The total number of references that the kernel holds to its inodes.
     references: Mutex<u64>,
     modified: Mutex<(Position, SystemTime)>,
@@ -261,7 +261,7 @@ impl InodeTable {
     /// The tree's entry beneath a database. While the tree cannot be read, it returns the last known entry.
     pub(crate) fn entry(&self, known: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
         let Some(files) = &self.files else { return Ok(None) };
-        let (now, mut seen) = (files.position(), known.entry.lock());
+        let (now, mut seen) = (files.revision(), known.entry.lock());
         if seen.as_ref().is_none_or(|(then, _)| *then != now)
             && let Ok(entry) = files.entry_at(known.name.as_str().as_bytes())
         {

@@ -167,6 +167,7 @@ impl Guards {
         let turn = self.admit(name, &from_guard).await?;
         let turn = Arc::new(turn.lock_owned().await);
         self.check_disk(name, &from_guard.instance)?;
+        self.files.set_write_behind(&from_guard.options.directory, from_guard.write_behind);
         let answer = self.pass_on(name, &from_guard, &turn).await;
         if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
             self.ending_epochs.lock().insert(name.to_owned(), epoch);

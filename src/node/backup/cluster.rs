@@ -25,7 +25,7 @@ use litefs_py_blocks::{Block, Blocks, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_files::{BlockRows, Files};
-use litefs_py_logic::cluster::DatabaseState;
+use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_members::{LateFiles, NodeGroup, Peers};
 use litefs_py_raft::RaftNode;
 
@@ -34,6 +34,9 @@ use litefs_py_raft::RaftNode;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const SHOW_TIMEOUT: Duration = Duration::from_millis(20);
 const READ_TIMEOUT: Duration = Duration::from_millis(30);
+
+/// How long a pause waits for the transaction that folds the last records into the tree (Rule 135).
+const FOLD_TIMEOUT: Duration = Duration::from_millis(200);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -82,6 +85,21 @@ impl LedCluster {
         self.files.get().ok_or_else(tree_is_busy)
     }
 
+    /// The cluster's state, and the first entry with records that its tree lacks.
+    fn state(&self) -> (Arc<State>, Option<u64>) {
+        if let Some(files) = self.files.get() {
+            return files.first_unfolded(|| self.raft.state());
+        }
+        let state = self.raft.state();
+        let index = state.batches().next().map(|batch| batch.index);
+        (state, index)
+    }
+
+    /// The files, if their tree lacks records.
+    fn files_with_records(&self) -> Option<&Arc<Files>> {
+        self.files.get().filter(|_| self.state().1.is_some())
+    }
+
     /// Runs a task on the node's runtime, which may end before this thread does.
     fn wait<T: Send + 'static>(
         &self,
@@ -110,11 +128,21 @@ impl Cluster for LedCluster {
     }
 
     fn pause(&self) -> Pause {
+        // Most records are folded before the pause, which is then short. If a fold fails, the moment lacks the tree.
+        let _ = self.files_with_records().map(|files| files.fold());
         let this = self.clone();
-        let ((pause, dropped), (tell, drained)) = (oneshot::channel::<()>(), oneshot::channel());
+        let (pause, dropped) = oneshot::channel::<()>();
+        let (tell, drained) = oneshot::channel();
         self.runtime.spawn(async move {
             let _paused = this.group.pause.begin().await;
             drain(&this.raft, &this.databases).await;
+            if this.raft.state().batches().next().is_some() {
+                let fold = move || {
+                    this.files_with_records()
+                        .map(|files| this.group.pause.admitting_own_tree(|| files.fold_now()))
+                };
+                let _either = timeout(FOLD_TIMEOUT, tokio::task::spawn_blocking(fold)).await;
+            }
             if tell.send(()).is_ok() {
                 let _either = timeout(READ_TIMEOUT, dropped).await;
             }
@@ -129,12 +157,13 @@ impl Cluster for LedCluster {
     }
 
     fn committed(&self) -> Committed {
-        let state = self.raft.state();
+        let (state, unfolded_index) = self.state();
         let databases = state.databases().filter(|(_, at)| at.pages > 0).map(|(name, at)| {
             let DatabaseState { incarnation, position, page_size, pages, .. } = *at;
             (name.clone(), Version { incarnation, position, page_size, pages })
         });
-        Committed { index: state.applied().index, databases: databases.collect() }
+        let index = unfolded_index.map_or(state.applied().index, |index| index - 1);
+        Committed { index, databases: databases.collect(), lacks_records: unfolded_index.is_some() }
     }
 
     fn now_ms(&self) -> i64 {

@@ -3,22 +3,25 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::vfs::connect;
-use super::view::{PAGE_SIZE, View};
+use super::view::{OwnPages, PAGE_SIZE, View};
 use crate::database::Database;
 use crate::error::StoreError;
 use litefs_py_base::{Incarnation, Position, Txid};
 use litefs_py_logic::ltx::{Encoder, Header, LtxError, WalSpan, lock_page, page_checksum};
 
+static LAST_SERIAL: AtomicU64 = AtomicU64::new(0);
+
 pub struct OwnConnection {
     pub sql: Connection,
     view: Arc<Mutex<View>>,
-    /// The position whose pages SQLite has in its cache.
-    cached: Option<Position>,
+    /// The position whose pages SQLite has in its cache, and the serial number of the [`OwnPages`] on top of it.
+    cached: Option<(Position, u64)>,
 }
 
 pub struct OwnTransaction {
@@ -38,20 +41,60 @@ impl OwnConnection {
         Ok(Self { sql: connect(&view)?, view, cached: None })
     }
 
-    /// Shows SQLite the database as it is now, until [`Self::end`]. Without a database, SQLite sees an empty file.
+    /// Holds the database as it is now, until [`Self::end`]. Without a database, SQLite sees an empty file. Call
+    /// [`Self::show`] next.
     pub fn begin(&mut self, database: Option<&Arc<Database>>) -> Result<(), StoreError> {
         let point = database.map(|database| database.begin_read()).transpose()?;
-        let (position, pages) =
-            point.as_ref().map_or((Position::EMPTY, 0), |point| (point.position, point.pages));
         let mut view = self.view.lock();
-        let counter =
-            view.counter.wrapping_add((self.cached.replace(position) != Some(position)).into());
-        *view = View { base: database.cloned().zip(point), pages, counter, ..View::default() };
+        *view =
+            View { base: database.cloned().zip(point), counter: view.counter, ..View::default() };
         Ok(())
     }
 
+    pub fn position(&self) -> Position {
+        self.view.lock().base.as_ref().map_or(Position::EMPTY, |(_, point)| point.position)
+    }
+
+    /// The size of the database that SQLite sees.
+    pub fn pages(&self) -> u32 {
+        self.view.lock().pages
+    }
+
+    /// Shows SQLite the database with these pages, which must have been made at the same position.
+    pub fn show(&mut self, kept: &OwnPages) {
+        let shown = Some((self.position(), kept.serial));
+        let mut view = self.view.lock();
+        let base_pages = view.base.as_ref().map_or(0, |(_, point)| point.pages);
+        view.pages = if kept.serial == 0 { base_pages } else { kept.database_pages };
+        view.kept = kept.clone();
+        if std::mem::replace(&mut self.cached, shown) != shown {
+            view.counter = view.counter.wrapping_add(1);
+        }
+    }
+
+    /// Adds what SQLite has committed to the pages that it was shown. Returns whether that is anything.
+    pub fn keep(&mut self, kept: &mut OwnPages) -> bool {
+        let position = self.position();
+        let mut view = self.view.lock();
+        if view.written.is_empty() {
+            return false;
+        }
+        // Without this reference, the map usually has no other owner, and is not copied.
+        view.kept = OwnPages::default();
+        let written = std::mem::take(&mut view.written);
+        let by_number = Arc::make_mut(&mut kept.by_number);
+        by_number.extend(written.into_iter().map(|(pgno, page)| (pgno, page.into())));
+        kept.database_pages = view.pages;
+        kept.serial = LAST_SERIAL.fetch_add(1, Ordering::Relaxed) + 1;
+        view.kept = kept.clone();
+        self.cached = Some((position, kept.serial));
+        true
+    }
+
+    /// Whether SQLite sees anything else than the stored database.
     pub fn has_written(&self) -> bool {
-        !self.view.lock().written.is_empty()
+        let view = self.view.lock();
+        !view.written.is_empty() || view.kept.serial != 0
     }
 
     /// Takes the transaction that SQLite has committed. Returns `None` if the database has changed in the meantime,
@@ -83,7 +126,7 @@ impl OwnConnection {
                 .fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno)));
         }
         let new = Position { txid: Txid(base.txid.0 + 1), checksum };
-        self.cached = Some(new);
+        self.cached = Some((new, 0));
         Some(OwnTransaction { incarnation, base, new, pages, grows: pages > base_pages, written })
     }
 
@@ -94,6 +137,7 @@ impl OwnConnection {
             self.cached = None;
         }
         view.base = None;
+        view.kept = OwnPages::default();
         view.corrupt.take()
     }
 }

@@ -8,3 +8,4 @@ mod vfs;
 mod view;
 
 pub use connection::{OwnConnection, OwnTransaction};
+pub use view::OwnPages;

@@ -9,10 +9,28 @@ use litefs_py_logic::ltx::page_checksum;
 
 pub const PAGE_SIZE: u32 = 4096;
 
+/// Changed pages that only this daemon has, on top of one position of a database. A clone shares them.
+#[derive(Clone, Default)]
+pub struct OwnPages {
+    pub(super) by_number: Arc<BTreeMap<u32, Arc<[u8]>>>,
+    /// The size of the database with them, in pages.
+    pub(super) database_pages: u32,
+    /// No other content has had this number. It is 0 if there are no pages.
+    pub(super) serial: u64,
+}
+
+impl OwnPages {
+    pub fn bytes(&self) -> u64 {
+        self.by_number.len() as u64 * u64::from(PAGE_SIZE)
+    }
+}
+
 #[derive(Default)]
 pub struct View {
     /// `None`: the database does not exist yet.
     pub base: Option<(Arc<Database>, ReadPoint)>,
+    /// These lie between `base` and `written`.
+    pub kept: OwnPages,
     pub written: BTreeMap<u32, Vec<u8>>,
     pub pages: u32,
     /// The change counter that SQLite sees. SQLite keeps its cache until this changes (`sqlite3PagerSharedLock`,
@@ -25,7 +43,9 @@ pub struct View {
 impl View {
     /// Returns `None` if the page cannot be read.
     pub fn read(&mut self, pgno: u32) -> Option<Vec<u8>> {
-        let mut page = self.written.get(&pgno).cloned().or_else(|| self.read_base(pgno))?;
+        let kept = || self.kept.by_number.get(&pgno).map(|page| page.to_vec());
+        let changed = self.written.get(&pgno).cloned().or_else(kept);
+        let mut page = changed.or_else(|| self.read_base(pgno))?;
         if pgno == 1 {
             // File format 1.3: show rollback-journal mode, and set the change counter and the version-valid-for number.
             page[18..20].fill(1);
@@ -35,10 +55,13 @@ impl View {
         Some(page)
     }
 
-    /// Takes the written pages. SQLite raises the change counter in page 1 with each transaction, but nothing reads the
+    /// Takes the kept and the written pages. SQLite raises the change counter in page 1 with each transaction, but nothing reads the
     /// stored one, so that page is left out unless it has other changes.
     pub fn take_written(&mut self) -> BTreeMap<u32, Vec<u8>> {
         let mut written = std::mem::take(&mut self.written);
+        for (pgno, page) in self.kept.by_number.range(..=self.pages) {
+            written.entry(*pgno).or_insert_with(|| page.to_vec());
+        }
         if let (Some(new), Some(old)) = (written.get(&1), self.read_base(1))
             && [0..24, 28..92, 96..PAGE_SIZE as usize]
                 .into_iter()

@@ -1,0 +1,161 @@
+//! The file `records` in the data directory, which has this node's records until the tree has them.
+//!
+//! Rule 131: a record is here before its call is answered, so the next daemon has it. The file is synced only while its
+//! records cannot be committed. Each frame is its length and a CRC-32C (4 bytes each, little-endian), and an
+//! [`OwnRecord`] as postcard. The CRC includes that of the frame before, so a power loss leaves a prefix.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::own::{OwnRecord, Promise, Writer};
+use super::record::Record;
+use crate::tables::{Action, Entry, FileId, Name};
+use litefs_py_base::durable;
+
+const NAME: &str = "records";
+const REPLACEMENT: &str = "records.new";
+
+/// In this file, versions 0.3 and earlier kept the names of new files.
+const NEW_NAMES: &str = "new-names";
+
+const HEADER_BYTES: usize = 8;
+
+pub struct Journal {
+    file: File,
+    path: PathBuf,
+    bytes: u64,
+    last_crc: u32,
+}
+
+fn crc_of(previous: u32, body: &[u8]) -> u32 {
+    let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    digest.update(&previous.to_le_bytes());
+    digest.update(body);
+    digest.finalize() as u32
+}
+
+/// The record at the start of `bytes`, the length of its frame and its CRC.
+fn take_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u32)> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    let (crc, rest) = rest.split_first_chunk()?;
+    let body = rest.get(..u32::from_le_bytes(*len) as usize)?;
+    let crc = Some(crc_of(previous_crc, body)).filter(|found| found.to_le_bytes() == *crc)?;
+    Some((postcard::from_bytes(body).ok()?, HEADER_BYTES + body.len(), crc))
+}
+
+impl Journal {
+    /// Returns `None` for the resumed mount of version 0.2.0. That has told the kernel not to pass on the syncs of
+    /// directories (`no_fsyncdir`, fs/fuse/dir.c), so no change may wait for one. `directory_in` gives the directory of
+    /// this node's grant with an epoch.
+    pub fn open(
+        folder: &Path,
+        is_resumed: bool,
+        directory_in: impl Fn(u64) -> Option<String>,
+    ) -> io::Result<Option<(Self, Vec<OwnRecord>)>> {
+        let path = folder.join(NAME);
+        let new_names = match fs::read(folder.join(NEW_NAMES)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            bytes => Some(bytes?),
+        };
+        if is_resumed && new_names.is_none() && !path.try_exists()? {
+            return Ok(None);
+        }
+        let mut file =
+            File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
+        let mut content = Vec::new();
+        file.read_to_end(&mut content)?;
+        let mut journal = Self { file, path, bytes: 0, last_crc: 0 };
+        let mut records = Vec::new();
+        while let Some((record, len, crc)) =
+            take_frame(&content[journal.bytes as usize..], journal.last_crc)
+        {
+            records.push(record);
+            journal.bytes += len as u64;
+            journal.last_crc = crc;
+        }
+        if let Some(bytes) = new_names {
+            for record in
+                records_of_new_names(&bytes, directory_in)?.into_iter().filter(|_| is_resumed)
+            {
+                journal.append(&record)?;
+                records.push(record);
+            }
+            fs::remove_file(folder.join(NEW_NAMES))?;
+        }
+        Ok(Some((journal, records)))
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub fn append(&mut self, record: &OwnRecord) -> io::Result<()> {
+        let mut frame =
+            postcard::to_extend(record, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
+        let (header, body) = frame.split_at_mut(HEADER_BYTES);
+        let crc = crc_of(self.last_crc, body);
+        header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        header[4..].copy_from_slice(&crc.to_le_bytes());
+        self.file.write_all_at(&frame, self.bytes)?;
+        self.bytes += frame.len() as u64;
+        self.last_crc = crc;
+        Ok(())
+    }
+
+    pub fn clear(&mut self) -> io::Result<()> {
+        self.file.set_len(0)?;
+        self.bytes = 0;
+        self.last_crc = 0;
+        Ok(())
+    }
+
+    /// Keeps only these records. After an error, the journal is as it was.
+    pub fn rewrite<'a>(&mut self, records: impl Iterator<Item = &'a OwnRecord>) -> io::Result<()> {
+        let path = self.path.with_file_name(REPLACEMENT);
+        let mut new = Self { file: File::create(&path)?, path, bytes: 0, last_crc: 0 };
+        for record in records {
+            new.append(record)?;
+        }
+        fs::rename(&new.path, &self.path)?;
+        *self = Self { path: self.path.clone(), ..new };
+        Ok(())
+    }
+
+    /// Returns a function that makes the present content survive a power loss, and needs no lock.
+    pub fn sync_later(&self) -> io::Result<impl FnOnce() -> io::Result<()> + use<>> {
+        let file = self.file.try_clone()?;
+        let path = self.path.clone();
+        Ok(move || file.sync_data().and_then(|()| durable::sync_parent(&path)))
+    }
+}
+
+fn records_of_new_names(
+    bytes: &[u8],
+    directory_in: impl Fn(u64) -> Option<String>,
+) -> io::Result<Vec<OwnRecord>> {
+    #[derive(Deserialize)]
+    struct NewName {
+        entry: Entry,
+        epoch: u64,
+    }
+    let names: Vec<(FileId, NewName)> = postcard::from_bytes(bytes).unwrap_or_default();
+    let mut records = Vec::new();
+    for (id, NewName { entry, epoch }) in names {
+        let Some(directory) = directory_in(epoch) else { continue };
+        let Entry { permissions, stamp, ctime_ns, .. } = entry;
+        let make =
+            Action::Make { id, name: Name::of(&entry), permissions, target: Vec::new(), stamp };
+        let record = Record { number: id, time_ns: ctime_ns, actions: vec![make] };
+        records.push(OwnRecord::new(
+            Writer { directory, epoch },
+            &record,
+            Promise::Later,
+            Vec::new(),
+        )?);
+    }
+    Ok(records)
+}

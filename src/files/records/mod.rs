@@ -1,0 +1,32 @@
+//! In the directory of a running application, a change is a small *record* instead of a transaction of the tree.
+//!
+//! The life of a record:
+//!
+//! 1. The [`Recorder`] runs the change on the [`Overlay`], which is the tree with all records so far. Programs on this
+//!    node see it from then on. The record goes to the node's [own records](OwnRecords), and to their [journal].
+//! 2. The [`Committer`] sends it to the Raft log in a batch. The call waits for that, unless the application has
+//!    write-behind. A COMMIT takes the batch along in its own entry. The other nodes add it to their overlays.
+//! 3. The next transaction of the tree is built on the overlay, and so *folds* the record into the tree. If none comes,
+//!    the [folding] job makes one. Then the cluster's state drops the batch.
+//!
+//! Until the tree has format 3, a transaction of the tree takes the place of step 2. A record that is not committed when
+//! its epoch ends is [lost].
+
+mod committer;
+mod folding;
+mod journal;
+mod lost;
+mod overlay;
+mod own;
+mod record;
+mod recorder;
+#[cfg(test)]
+mod tests;
+
+pub use committer::Committer;
+pub use folding::{FOLD_PERIOD, FoldTimer, first_unfolded};
+pub use lost::set_aside_lost;
+pub use overlay::{Overlay, Shown};
+pub use own::{OwnRecord, OwnRecords, Promise, Uncommitted, Writer};
+pub use record::Record;
+pub use recorder::{Recorder, Scope};

@@ -1,0 +1,228 @@
+//! The records that this node has made, until its tree has them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::journal::Journal;
+use super::record::Record;
+use crate::tables::{FileId, Marks};
+use litefs_py_base::applications::is_within;
+use litefs_py_logic::cluster::Batch;
+
+/// A longer journal is written anew, without the records that the tree has.
+const JOURNAL_BYTES_MAX: u64 = 8 << 20;
+
+/// This node as the sole writer of a directory, in one epoch.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Writer {
+    pub directory: String,
+    pub epoch: u64,
+}
+
+/// When a record reaches a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Promise {
+    /// Before its call returns.
+    Awaited,
+    /// Within 100 ms. Nothing else has its content, which goes to `lost+found` if it is lost.
+    Behind,
+    /// Rule 86: with the next record. It is the name of a new file, whose draft is published in any case.
+    Later,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OwnRecord {
+    pub writer: Writer,
+    pub number: i64,
+    pub promise: Promise,
+    /// The encoded [`Record`].
+    pub bytes: Bytes,
+    /// What it changes, for the other nodes (Rule 49).
+    #[serde(skip)]
+    pub keys: Vec<u64>,
+    #[serde(skip, default = "Instant::now")]
+    pub made_at: Instant,
+}
+
+impl OwnRecord {
+    pub fn new(
+        writer: Writer,
+        record: &Record,
+        promise: Promise,
+        keys: Vec<u64>,
+    ) -> io::Result<Self> {
+        let bytes = record.encode()?;
+        Ok(Self { writer, number: record.number, promise, bytes, keys, made_at: Instant::now() })
+    }
+}
+
+/// The records of one [`Writer`] that are not known to be committed, in their order.
+pub struct Uncommitted {
+    pub writer: Writer,
+    pub records: Vec<Arc<OwnRecord>>,
+}
+
+impl Uncommitted {
+    pub fn last_number(&self) -> i64 {
+        self.records.last().map_or(0, |last| last.number)
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.records.iter().map(|record| record.bytes.len()).sum()
+    }
+
+    /// For how long the oldest one has waited. `None`: all of them may wait for a later one.
+    pub fn age(&self) -> Option<Duration> {
+        let oldest = self.records.iter().find(|record| record.promise != Promise::Later);
+        oldest.map(|record| record.made_at.elapsed())
+    }
+
+    /// Whether the call of one of them has succeeded.
+    pub fn is_behind(&self) -> bool {
+        self.records.iter().any(|record| record.promise == Promise::Behind)
+    }
+
+    pub fn keys(&self) -> Vec<u64> {
+        let keys = self.records.iter().flat_map(|record| &record.keys);
+        keys.copied().collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Rule 132: it begins with the first record that may be missing from the log.
+    pub fn batch(&self) -> Batch {
+        let records: Vec<&[u8]> = self.records.iter().map(|record| &record.bytes[..]).collect();
+        let Writer { directory, epoch } = self.writer.clone();
+        Batch {
+            directory,
+            epoch,
+            last_number: self.last_number(),
+            records: records.concat().into(),
+        }
+    }
+}
+
+/// What was uncommitted when an epoch ended.
+struct Loss {
+    epoch: u64,
+    first_number: i64,
+    files: BTreeSet<FileId>,
+}
+
+struct State {
+    by_writer: BTreeMap<Writer, VecDeque<Arc<OwnRecord>>>,
+    journal: Option<Journal>,
+    /// The last loss in each directory.
+    losses: BTreeMap<String, Loss>,
+}
+
+/// A record stays here after its batch is committed, because this node may not show that batch yet. The lock is never held
+/// while the tree is read, so a COMMIT can ask at any time.
+pub struct OwnRecords {
+    state: Mutex<State>,
+    generation: AtomicU64,
+}
+
+impl OwnRecords {
+    /// Loads what the previous daemon left. [`Journal::open`] explains the arguments.
+    pub fn load(
+        folder: &Path,
+        is_resumed: bool,
+        directory_in: impl Fn(u64) -> Option<String>,
+    ) -> io::Result<Self> {
+        let (journal, records) = Journal::open(folder, is_resumed, directory_in)?.unzip();
+        let mut by_writer = BTreeMap::<_, VecDeque<_>>::new();
+        for record in records.into_iter().flatten() {
+            by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));
+        }
+        let state = State { by_writer, journal, losses: BTreeMap::new() };
+        Ok(Self { state: Mutex::new(state), generation: AtomicU64::new(0) })
+    }
+
+    pub fn has_journal(&self) -> bool {
+        self.state.lock().journal.is_some()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.state.lock().by_writer.is_empty()
+    }
+
+    /// It rises with each new record.
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
+    }
+
+    pub fn add(&self, record: OwnRecord) -> io::Result<()> {
+        let mut state = self.state.lock();
+        state.journal.as_mut().ok_or(io::ErrorKind::NotFound)?.append(&record)?;
+        state.by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));
+        self.generation.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// The records after the number that `last_number` gives for their directory. Earlier epochs come first.
+    pub fn after(&self, last_number: impl Fn(&str) -> i64) -> Vec<Uncommitted> {
+        let state = self.state.lock();
+        let of_writer = |(writer, records): (&Writer, &VecDeque<Arc<OwnRecord>>)| {
+            let last = last_number(&writer.directory);
+            let first = records.partition_point(|record| record.number <= last);
+            let records: Vec<_> = records.range(first..).cloned().collect();
+            (!records.is_empty()).then(|| Uncommitted { writer: writer.clone(), records })
+        };
+        state.by_writer.iter().filter_map(of_writer).collect()
+    }
+
+    /// Drops the records that the tree has, which this node shows with these marks.
+    pub fn drop_folded(&self, node: i64, marks: &Marks) {
+        let State { by_writer, journal, .. } = &mut *self.state.lock();
+        by_writer.retain(|writer, records| {
+            let mark = marks.of(node, &writer.directory);
+            records.drain(..records.partition_point(|record| record.number <= mark));
+            !records.is_empty()
+        });
+        let shortened = match journal {
+            Some(journal) if journal.bytes() > 0 && by_writer.is_empty() => journal.clear(),
+            Some(journal) if journal.bytes() > JOURNAL_BYTES_MAX => {
+                journal.rewrite(by_writer.values().flatten().map(Arc::as_ref))
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = shortened {
+            tracing::debug!(%error, "the journal keeps records that the tree has");
+        }
+    }
+
+    /// Rule 34: makes the records survive a power loss.
+    pub fn sync(&self) -> io::Result<()> {
+        let sync = self.state.lock().journal.as_ref().map(Journal::sync_later).transpose()?;
+        sync.map_or(Ok(()), |sync| sync())
+    }
+
+    /// `files` were made by the lost records.
+    pub fn note_loss(&self, lost: &Uncommitted, files: BTreeSet<FileId>) {
+        let first_number = lost.records.first().map_or(0, |first| first.number);
+        let loss = Loss { epoch: lost.writer.epoch, first_number, files };
+        self.state.lock().losses.insert(lost.writer.directory.clone(), loss);
+    }
+
+    pub fn has_lost(&self, writer: &Writer, number: i64) -> bool {
+        let state = self.state.lock();
+        let loss = state.losses.get(&writer.directory);
+        loss.is_some_and(|loss| loss.epoch == writer.epoch && loss.first_number <= number)
+    }
+
+    pub fn has_lost_file(&self, file: FileId) -> bool {
+        self.state.lock().losses.values().any(|loss| loss.files.contains(&file))
+    }
+
+    /// Whether records were lost in the directory of an application that has this path.
+    pub fn has_loss_at(&self, path: &[u8]) -> bool {
+        self.state.lock().losses.keys().any(|directory| is_within(path, directory.as_bytes()))
+    }
+}

@@ -1,0 +1,218 @@
+//! The changes of the tree that a [record](crate::records) can hold.
+//!
+//! An action has all ids and numbers that it needs, and reads nothing but the tables. So it has the same effect on each
+//! node, and again on a tree that has changed elsewhere or was packed. The encoding is a part of the wire format.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::entries::{Entry, FileId, Permissions};
+use super::layout::{HOLE, PieceId};
+use super::patches::Patch;
+use super::schema::Tables;
+use crate::error::FileError::Errno;
+use crate::error::Result;
+use litefs_py_blocks::PIECE_BYTES;
+
+/// A name in a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Name {
+    pub parent: FileId,
+    pub name: Vec<u8>,
+}
+
+impl Name {
+    pub fn new(parent: FileId, name: &[u8]) -> Self {
+        Self { parent, name: name.to_vec() }
+    }
+
+    pub fn of(entry: &Entry) -> Self {
+        Self::new(entry.parent, &entry.name)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// `target` is the target of a symbolic link.
+    Make {
+        id: FileId,
+        name: Name,
+        permissions: Permissions,
+        target: Vec<u8>,
+        stamp: i64,
+    },
+    /// `row` is the id of the further name.
+    Link {
+        file: FileId,
+        row: FileId,
+        name: Name,
+    },
+    /// `last_of` is the entry that has no other name.
+    Remove {
+        name: Name,
+        as_directory: bool,
+        last_of: Option<FileId>,
+    },
+    /// The new name is free.
+    Rename {
+        from: Name,
+        to: Name,
+    },
+    Exchange {
+        one: Name,
+        other: Name,
+        stamp: i64,
+    },
+    Attributes {
+        id: FileId,
+        new: NewAttributes,
+    },
+    /// Without a value it removes the extended attribute.
+    Xattr {
+        id: FileId,
+        name: Vec<u8>,
+        value: Option<Vec<u8>>,
+        must_exist: Option<bool>,
+    },
+    Content(NewContent),
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewAttributes {
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub mtime_ns: Option<i64>,
+}
+
+impl NewAttributes {
+    pub(crate) fn sets_permissions(self) -> bool {
+        Self { mtime_ns: None, ..self } != Self::default()
+    }
+
+    pub(crate) fn apply_to(self, entry: &mut Entry) {
+        let Permissions { mode, uid, gid } = entry.permissions;
+        let mode = self.mode.map_or(mode, |bits| entry.kind() | bits & 0o7777);
+        entry.permissions =
+            Permissions { mode, uid: self.uid.unwrap_or(uid), gid: self.gid.unwrap_or(gid) };
+        entry.mtime_ns = self.mtime_ns.unwrap_or(entry.mtime_ns);
+    }
+}
+
+/// The next version of a file, by the pieces in which it differs from the previous one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewContent {
+    /// The file's id, version, size, time, stamp and permissions afterwards.
+    pub entry: Entry,
+    pub previous_version: i64,
+    pub sets_permissions: bool,
+    /// The draft with the entry's stamp has only appended.
+    pub is_appended: bool,
+    /// Each with its index.
+    pub pieces: Vec<(usize, NewPiece)>,
+    /// The file's path, for `lost+found`.
+    pub path: Vec<u8>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewPiece {
+    Hole,
+    /// The tree may have a piece with this id already, which then has these bytes.
+    Whole {
+        id: PieceId,
+        bytes: Bytes,
+    },
+    /// Its base is the piece that the file has at this place.
+    Patch {
+        id: PieceId,
+        patch: Patch,
+    },
+}
+
+impl Tables<'_> {
+    /// Changes the tree, and notes the action for a record.
+    pub fn perform(&self, action: Action) -> Result<()> {
+        self.apply(&action)?;
+        self.actions.borrow_mut().push(action);
+        Ok(())
+    }
+
+    pub fn apply(&self, action: &Action) -> Result<()> {
+        match action {
+            Action::Make { id, name, permissions, target, stamp } => {
+                // Version 0.3 did not note which of its new names it had committed.
+                if self.entry(*id)?.is_some() {
+                    return Ok(());
+                }
+                let entry = self.insert_as(*id, name.parent, &name.name, *permissions, target)?;
+                self.update(&mut Entry { stamp: *stamp, ..entry })
+            }
+            Action::Link { file, row, name } => {
+                let file = self.named(*file)?.ok_or(Errno(libc::ENOENT))?;
+                self.link(&file, *row, name.parent, &name.name).map(drop)
+            }
+            Action::Remove { name, as_directory, .. } => {
+                let entry = self.existing(name)?;
+                // Rule 50: a directory goes with the tombstones that deleted databases have left in it.
+                while let Some(tombstone) = self.any_child(entry.id)?.filter(Entry::is_tombstone) {
+                    self.remove(&tombstone, false)?;
+                }
+                self.remove(&entry, *as_directory)
+            }
+            Action::Rename { from, to } => self.rename(&self.existing(from)?, to.parent, &to.name),
+            Action::Exchange { one, other, stamp } => {
+                let one = self.existing(one)?;
+                self.update(&mut Entry { stamp: *stamp, ..one.clone() })?;
+                self.exchange(&one, &self.existing(other)?)
+            }
+            Action::Attributes { id, new } => {
+                let Some(mut entry) = self.entry(*id)? else { return Ok(()) };
+                new.apply_to(&mut entry);
+                self.update(&mut entry)
+            }
+            Action::Xattr { id, name, value, must_exist } => {
+                let Some(mut entry) = self.entry(*id)? else { return Ok(()) };
+                self.set_xattr(&mut entry, (name, value.as_deref()), *must_exist)
+            }
+            Action::Content(content) => self.apply_content(content),
+        }
+    }
+
+    pub fn existing(&self, name: &Name) -> Result<Entry> {
+        self.child(name.parent, &name.name)?.ok_or(Errno(libc::ENOENT))
+    }
+
+    fn apply_content(&self, content: &NewContent) -> Result<()> {
+        let Entry { id, version, size, mtime_ns, stamp, permissions, .. } = content.entry;
+        // The file may have been removed by a change that was under way.
+        let Some(old) = self.entry(id)? else { return Ok(()) };
+        self.set_pieces(id, &self.store_content(content, self.pieces(id)?)?)?;
+        if content.is_appended {
+            self.note_appended(id, stamp, size)?;
+        }
+        let permissions = if content.sets_permissions { permissions } else { old.permissions };
+        self.update(&mut Entry { permissions, size, mtime_ns, version, stamp, ..old })
+    }
+
+    /// Stores the new pieces, and returns them together with those of the `previous` version that stay.
+    pub fn store_content(
+        &self,
+        content: &NewContent,
+        previous: Vec<PieceId>,
+    ) -> Result<Vec<PieceId>> {
+        self.format().check_size(content.entry.size)?;
+        let mut pieces = previous;
+        pieces.resize(content.entry.size.div_ceil(PIECE_BYTES) as usize, HOLE);
+        for (index, new) in &content.pieces {
+            let piece = pieces.get_mut(*index).ok_or(Errno(libc::EINVAL))?;
+            *piece = match new {
+                NewPiece::Hole => HOLE,
+                NewPiece::Whole { id, bytes } => self.store_as(*id, bytes).map(|()| *id)?,
+                NewPiece::Patch { id, patch } => {
+                    self.insert_patch(*id, *piece, patch).map(|()| *id)?
+                }
+            };
+        }
+        Ok(pieces)
+    }
+}

@@ -1,0 +1,123 @@
+//! A *patch* is a piece that is stored as its differences from another piece, its *base*. So a small write into a large
+//! file takes about its own size.
+//!
+//! Rule 85: a patch counts as a use of its base for exactly as long as something uses the patch. A chain of patches
+//! therefore expires as a whole, and a piece never changes.
+
+use rusqlite::params;
+use serde::{Deserialize, Serialize};
+
+use super::layout::{PieceId, is_patch};
+use super::schema::Tables;
+use crate::error::{FileError, Result};
+use litefs_py_blocks::PIECE_BYTES;
+
+/// Pieces are compared in units of this size.
+const UNIT_BYTES: usize = 64;
+
+/// A chain is never this long, because each patch has a weight ([`super::layout::patch_id`]).
+const CHAIN_MAX: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Patch {
+    /// The base is cut to this length, or filled with zeros.
+    len: usize,
+    /// Each with its offset.
+    ranges: Vec<(usize, bytes::Bytes)>,
+}
+
+impl Patch {
+    pub fn between(base: &[u8], new: &[u8]) -> Self {
+        let mut base = base.to_vec();
+        base.resize(new.len(), 0);
+        let mut ranges: Vec<std::ops::Range<usize>> = Vec::new();
+        for start in (0..new.len()).step_by(UNIT_BYTES) {
+            let unit = start..new.len().min(start + UNIT_BYTES);
+            if base[unit.clone()] != new[unit.clone()] {
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = unit.end,
+                    _ => ranges.push(unit),
+                }
+            }
+        }
+        let with_bytes = |range: std::ops::Range<usize>| (range.start, new[range].to_vec().into());
+        Self { len: new.len(), ranges: ranges.into_iter().map(with_bytes).collect() }
+    }
+
+    /// How many bytes it changes.
+    pub fn bytes(&self) -> usize {
+        self.ranges.iter().map(|(_, bytes)| bytes.len()).sum()
+    }
+
+    /// Whatever a damaged tree says, the result is no longer than a piece.
+    pub fn apply_to(&self, piece: &mut Vec<u8>) {
+        piece.resize(self.len.min(PIECE_BYTES as usize), 0);
+        for (offset, bytes) in &self.ranges {
+            if let Some(place) = piece.get_mut(*offset..offset.saturating_add(bytes.len())) {
+                place.copy_from_slice(bytes);
+            }
+        }
+    }
+}
+
+fn damaged(id: PieceId) -> FileError {
+    FileError::refused(
+        libc::EIO,
+        format!("the tree of files is damaged: the patch {id} cannot be read"),
+    )
+}
+
+impl Tables<'_> {
+    pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
+        let bytes = postcard::to_allocvec(patch).map_err(std::io::Error::other)?;
+        self.run("INSERT INTO pieces VALUES (?, NULL, 0, ?)", [id, self.expires_ns()])?;
+        self.run("INSERT INTO patches VALUES (?, ?, ?)", params![id, base, bytes]).map(drop)
+    }
+
+    pub(super) fn base_of(&self, patch: PieceId) -> Result<PieceId> {
+        self.value("SELECT base FROM patches WHERE id = ?", [patch])?.ok_or(FileError::PieceGone)
+    }
+
+    /// The piece beneath all patches of this one, and these patches in the order in which they apply.
+    pub fn unpatched(&self, mut id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
+        let mut patches = Vec::new();
+        while is_patch(id) {
+            let query = "SELECT base, bytes FROM patches WHERE id = ?";
+            let row: Option<(PieceId, Vec<u8>)> =
+                self.rows(query, [id], |row| row.try_into())?.pop();
+            let (base, bytes) = row.ok_or(FileError::PieceGone)?;
+            patches.push(postcard::from_bytes(&bytes).map_err(|_| damaged(id))?);
+            if patches.len() > CHAIN_MAX {
+                return Err(damaged(id));
+            }
+            id = base;
+        }
+        patches.reverse();
+        Ok((id, patches))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_patch_makes_the_new_piece_and_has_little_else(
+            base in proptest::collection::vec(0..3_u8, 0..900),
+            len in 0..900_usize,
+            writes in proptest::collection::vec(0..900_usize, 0..4),
+        ) {
+            let mut new = base.clone();
+            new.resize(len, 0);
+            writes.iter().filter(|at| **at < len).for_each(|at| new[*at] = 9);
+            let patch = Patch::between(&base, &new);
+            prop_assert!(patch.bytes() <= writes.len() * UNIT_BYTES);
+            let mut patched = base;
+            patch.apply_to(&mut patched);
+            prop_assert_eq!(patched, new);
+        }
+    }
+}

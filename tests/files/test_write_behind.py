@@ -1,0 +1,180 @@
+"""In the directory of a running application, changes are records in the log, and may be written behind (Rules 131 to 137)."""
+
+import signal
+
+import pytest
+from guarded import BEHIND, SHORT_LEASE, tree_bytes
+
+from harness import LONG, wait_for
+from harness.guards import LONG_LEASE
+from harness.tiers import slow
+
+MODES = pytest.mark.parametrize("mode", [[], BEHIND], ids=["default", "behind"])
+
+
+def stop(*programs):
+    """A statement that pauses their nodes. What follows it runs before the first node has noticed that."""
+    return "; ".join(f"os.kill({it.node.pid}, {signal.SIGSTOP})" for it in programs)
+
+
+def write_without_the_leader(cluster, programs, statement):
+    """Leaves the first node paused, and no other one with its change. The leader may have that in a socket, so it ends."""
+    a, _, leader = programs
+    a(f"{stop(leader)}; {statement}; {stop(a)}")
+    cluster.pause(a.node)
+    cluster.kill(leader.node)
+    cluster.restart(leader.node)
+
+
+@MODES
+@pytest.mark.parametrize("seed", [1, slow(2), slow(3)])
+def test_random_calls_leave_on_all_nodes_what_they_leave_on_a_disk(
+    programs, program_in, guard_on, settle, tmp_path, mode, seed
+):
+    a, b, c = programs
+    guard_on(a.node, *LONG_LEASE, *mode)
+    plain = program_in(tmp_path)
+    for turn in range(4):
+        calls = f"calls.random_changes({seed * 10 + turn}, 150)"
+        assert a(calls) == plain(calls)
+        a("os.fsync(os.open('.', os.O_RDONLY))")
+        settle()
+        assert a("listing()") == b("listing()") == plain("listing()")
+    assert a("listing(times=True)") == c("listing(times=True)")
+
+
+def test_by_default_a_quorum_has_each_change_when_it_returns(cluster, programs, fail_over):
+    a, b, _ = programs
+    a("write('first', '')")
+    a(f"write('new', 'x'); os.rename('new', 'f'); {stop(a)}")
+    fail_over()
+    assert b("read('f')") == "x"
+
+
+def test_other_nodes_show_a_record_at_once(programs, guard_on):
+    """Rule 49."""
+    a, b, _ = programs
+    guard_on(a.node)
+    there = b("os.getcwd()")
+    assert a(f"""
+        sizes = []
+        for size in range(1, 60):
+            write('f', 'x' * size); sizes.append(os.stat('{there}/f').st_size)
+        sizes""") == list(range(1, 60))
+
+
+def test_a_change_needs_no_quorum_but_the_next_one_waits(cluster, programs, guard_on):
+    """Rule 136."""
+    a, b, c = programs
+    guard_on(a.node, *LONG_LEASE, *BEHIND, "--keep-running")
+    a("os.mkdir('first'); os.fsync(here := os.open('.', os.O_RDONLY))")
+    a(f"{stop(b, c)}; write('f', 'x')")
+    cluster.pause(b.node)
+    cluster.pause(c.node)
+    assert a.errno("import time; time.sleep(0.1); os.mkdir('later')") == "EIO"
+    assert a.errno("os.fsync(here)") == "EIO"
+    directory = a("os.path.basename(os.getcwd())")
+    wait_for(
+        lambda: directory in a.node.by_socket("/cluster")[1]["unpublished_files"], LONG, "a report"
+    )
+    cluster.resume(b.node)
+    cluster.resume(c.node)
+    wait_for(lambda: b("os.path.exists('f') and read('f')") == "x", LONG, "the file")
+
+
+def test_a_change_reaches_the_others_without_any_call(programs, guard_on):
+    a, b, _ = programs
+    guard_on(a.node, *LONG_LEASE, *BEHIND)
+    for name in ("first", "second"):
+        a(f"os.mkdir('{name}')")
+        wait_for(lambda name=name: b(f"os.path.isdir('{name}')"), LONG, name)
+
+
+@pytest.mark.parametrize("options", [BEHIND])
+@pytest.mark.parametrize(
+    "barrier",
+    [
+        "db.execute('INSERT INTO t VALUES (1)')",
+        "outside.execute('INSERT INTO t VALUES (1)')",
+        "os.fsync(other)",
+        "os.fsync(here)",
+    ],
+    ids=["commit", "commit-outside", "file", "directory"],
+)
+def test_a_barrier_waits_for_all_earlier_changes(folder, programs, fail_over, barrier):
+    """Rule 134. The node is stopped long before it would send the changes by itself."""
+    a, b, _ = programs
+    a(f"""
+        db, outside = [sqlite3.connect(name, isolation_level=None) for name in ('a.db', '../{folder}.db')]
+        for one in (db, outside): one.executescript('PRAGMA journal_mode = wal; CREATE TABLE t(x)')
+        write('old', 'x'); other = open('old'); here = os.open('.', os.O_RDONLY); os.fsync(here)""")
+    a(f"""
+        os.mkdir('d'); write('d/new', 'y'); os.rename('d/new', 'd/f'); os.chmod('d/f', 0o600); os.remove('old')
+        {barrier}; {stop(a)}""")
+    fail_over()
+    assert b("read('d/f'), os.stat('d/f').st_mode & 0o777, os.path.exists('old')") == [
+        "y", 0o600, False,
+    ]  # fmt: skip
+
+
+def test_a_killed_daemon_keeps_the_changes_that_only_it_had(cluster, goes_on, programs, guard_on):
+    """Rule 131."""
+    a, b, _ = programs
+    guard_on(a.node, *LONG_LEASE, *BEHIND, "--keep-running")
+    a("os.mkdir('first'); os.fsync(os.open('.', os.O_RDONLY))")
+    write_without_the_leader(cluster, programs, "write('f', 'x')")
+    cluster.kill(a.node)
+    cluster.restart(a.node)
+    assert a("read('f')") == "x"
+    wait_for(lambda: b("os.path.exists('f')"), LONG, "the file")
+
+
+@pytest.mark.parametrize("options", [BEHIND])
+def test_changes_whose_epoch_has_ended_are_set_aside(cluster, programs, fail_over, set_aside):
+    """Rule 133, one-instance, nothing-discarded."""
+    a, b, _ = programs
+    a("write('f', 'old'); os.fsync(here := os.open('.', os.O_RDONLY))")
+    write_without_the_leader(cluster, programs, "write('f', 'late')")
+    fail_over()
+    assert b("read('f')") == "old"
+    b("write('f', 'next')")
+    cluster.resume(a.node)
+    wait_for(lambda: set_aside(b, "f") == ["late"], LONG, "its copy")
+    assert a.errno("os.fsync(here)") == "EIO"
+    a.node.barrier()
+    assert a("read('f')") == b("read('f')") == "next"
+
+
+def test_a_planned_move_takes_all_changes_along(programs, guard_on):
+    a, b, _ = programs
+    guard = guard_on(a.node, *SHORT_LEASE, *BEHIND)
+    a("for n in range(50): write(str(n), str(n))")
+    guard.stop()
+    guard_on(b.node, *SHORT_LEASE, *BEHIND)
+    assert b("[read(str(n)) for n in range(50)]") == list(map(str, range(50)))
+
+
+def test_scattered_writes_take_about_their_size(programs, guard_on, settle):
+    """Rule 85."""
+    a, b, _ = programs
+    guard_on(a.node)
+    a("write('large', os.urandom(16 << 20))")
+
+    def blocks():
+        return a.node.by_socket("/cluster")[1]["blocks"]["bytes"]
+
+    wait_for(lambda: blocks() >= 16 << 20, LONG, "the blocks")
+    before = tree_bytes(a.node) + blocks()
+    b("old = open('large', 'rb'); digest = calls.digest(open('large', 'rb').read())")
+    a("""
+        with open('large', 'r+b', 0) as file:
+            for page in random.Random(1).sample(range(4096), 400):
+                os.pwrite(file.fileno(), os.urandom(4096), page * 4096)""")
+    assert tree_bytes(a.node) + blocks() - before < 2 * 400 * 4096
+    settle()
+    assert (
+        b("calls.digest(open('large', 'rb').read())")
+        == a("calls.digest(open('large', 'rb').read())")
+        != b("digest")
+    )
+    assert b("calls.digest(old.read()) == digest")
