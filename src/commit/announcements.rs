@@ -123,7 +123,7 @@ impl AllDatabases {
         match change {
             Announced::Transaction(txid) => Some(*txid),
             Announced::Records { node, directory, number } => {
-                let last = self.shared().batches.last_of(*node, directory)?;
+                let last = self.shared().batches.lock().last_of(*node, directory)?;
                 (last.number >= *number).then_some(last.tree_txid)
             }
         }

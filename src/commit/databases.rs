@@ -245,7 +245,8 @@ impl AllDatabases {
             self.shared.batches.apply(entry.index, command);
         }
         if matches!(command, Command::Folded { .. }) {
-            self.shared.batches.drop_folded(self.position_of(&DatabaseName::of_tree()).txid.0);
+            let shown = self.position_of(&DatabaseName::of_tree());
+            self.shared.batches.lock().drop_folded(shown.txid.0);
         }
         if let (Some(commit), Verdict::Accepted { incarnation, .. }, true) =
             (command.commit(), verdict, fresh)

@@ -35,7 +35,6 @@ mod stop;
 mod transfer;
 
 pub use announcements::Announced;
-pub use batches::ReceivedBatch;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
 pub use consensus::rpc::WriteCall;

@@ -38,7 +38,8 @@ impl Shared {
             all.all().filter_map(|(_, application)| self.epoch_here(application)).collect()
         };
         let old = self.applications.send_replace(Arc::clone(new));
-        self.batches.note_new_grants();
+        // A grant decides whether this node shows the records that only it has.
+        self.batches.note_change();
         if !epochs(&old).is_subset(&epochs(new)) {
             self.outlast_kernel_cache();
         }

@@ -109,9 +109,11 @@ impl AllDatabases {
     pub(crate) fn wait_for_fold_of(&self, name: &DatabaseName) -> bool {
         let index = self.shared().applied.borrow().index;
         let deadline = Instant::now() + FOLD_TIMEOUT;
-        while name.is_tree()
-            && !self.shared().batches.is_folded(index, self.position_of(name).txid.0)
-        {
+        let is_folded = || {
+            let shown = self.position_of(name);
+            self.shared().batches.lock().is_folded(index, shown.txid.0)
+        };
+        while name.is_tree() && !is_folded() {
             if Instant::now() >= deadline || !self.hears_majority() {
                 return false;
             }

@@ -70,13 +70,18 @@ impl Files {
     }
 
     fn pack_file(&self, file: FileId) -> Result<()> {
-        let found = self.tree.read(|tables| {
-            tables.named(file)?.map(|entry| Ok((entry.size, tables.pieces(file)?))).transpose()
-        })?;
-        let (size, pieces) = found.unwrap_or_default();
-        let loose: Vec<_> =
-            pieces.chunks(RANGE_PIECES).enumerate().filter(|(_, range)| is_loose(range)).collect();
-        for batch in loose.chunks(WINDOW_RANGES) {
+        let mut next_range = 0;
+        loop {
+            // A program may keep changing the file, and the block of an outdated range is of no use.
+            let found = self.tree.read(|tables| {
+                tables.named(file)?.map(|entry| Ok((entry.size, tables.pieces(file)?))).transpose()
+            })?;
+            let (size, pieces) = found.unwrap_or_default();
+            let ranges = pieces.chunks(RANGE_PIECES).enumerate().skip(next_range);
+            let batch: Vec<_> =
+                ranges.filter(|(_, range)| is_loose(range)).take(WINDOW_RANGES).collect();
+            let Some((last_range, _)) = batch.last() else { break };
+            next_range = last_range + 1;
             if !self.tree.leads() || self.tree.is_stopped() {
                 return Err(FileError::stopping());
             }

@@ -18,7 +18,7 @@ use super::open_files::OpenFiles;
 use super::pool::Pool;
 use super::publish::Publisher;
 use super::queue::{CommitQueue, Kind};
-use super::records::{Committer, OwnRecords, Recorder, Scope, first_unfolded};
+use super::records::{Committer, OwnRecords, Recorder, Scope};
 use super::sending::Sender;
 use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject, Tables};
 use super::tree::{Revision, SizeLimit, Tree};
@@ -182,7 +182,7 @@ impl Files {
         let is_needed = state().batches().next().is_some();
         let marks = is_needed.then(|| self.tree.stored_marks().ok()).flatten().unwrap_or_default();
         let state = state();
-        let index = first_unfolded(state.batches(), &marks).map(|batch| batch.index);
+        let index = marks.first_unfolded(state.batches());
         (state, index)
     }
 

@@ -14,10 +14,11 @@ use super::recent::Recent;
 use super::records::{
     Overlay, OwnRecord, OwnRecords, Promise, Record, Shown, Uncommitted, Writer, set_aside_lost,
 };
-use super::tables::{Format, Marks, Permissions, Tables, now_ns};
+use super::tables::{Format, Permissions, Tables, now_ns};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks, reserve_on};
 use litefs_py_commit::{AllDatabases, Turn};
+use litefs_py_logic::cluster::Marks;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_store::{OwnConnection, OwnPages, off_worker};
 
@@ -247,7 +248,7 @@ impl Tree {
                 if self.own_records.add(own).is_err() {
                     return Ok(None);
                 }
-                overlay.add(connection, stamp, (self.node(), &writer.directory), record.number);
+                overlay.add(connection, stamp, (me, &writer.directory), record.number);
             }
             Ok(Some((value, record.number)))
         };
@@ -334,7 +335,7 @@ impl Tree {
         if is_committed {
             // A reader that has begun on the previous tree still needs these records.
             let _overlay = self.overlay.lock();
-            self.own_records.drop_folded(self.node(), &marks);
+            self.own_records.drop_folded(self.databases.shared().group.me(), &marks);
         }
         Ok(is_committed)
     }

@@ -117,8 +117,8 @@ def measure_pgbench(bench: Bench, site: GuardedSite) -> None:
     count = PGBENCH_TRANSACTIONS // (5 if site.disks else 1)
 
     def call(tool: str, port: int, *arguments: object, check: bool = True) -> str:
-        where = ["-h", "127.0.0.1", "-p", port, "-U", "postgres"]
-        return run(POSTGRES / tool, *where, *arguments, check=check, deadline=10 * LONG).stdout
+        where = ["env", "PGHOST=127.0.0.1", f"PGPORT={port}", "PGUSER=postgres"]
+        return run(*where, POSTGRES / tool, *arguments, check=check, deadline=10 * LONG).stdout
 
     def latency_ms(port: int) -> float:
         said = call("pgbench", port, "-n", "-t", count)

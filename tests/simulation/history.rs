@@ -139,7 +139,9 @@ impl History {
         match app::chance().below(6) {
             0 => block_on(files.sync_folder(self.directory)).ok()?,
             1 => {
-                _ = connection.execute("insert into steps values (?)", [step.cast_signed()]).ok()?
+                _ = connection
+                    .execute("insert into steps values (?)", [step.cast_signed()])
+                    .ok()?;
             }
             _ if self.is_behind => return Some(()),
             _ => {}

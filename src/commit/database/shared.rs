@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::corrupt_pages::CorruptPages;
-use crate::batches::ReceivedBatches;
+use crate::batches::SharedBatches;
 use crate::consensus::arbiter::Arbiter;
 use crate::consensus::group::SharedGroup;
 use crate::consensus::propose::Proposer;
@@ -61,7 +61,7 @@ pub struct Shared {
     /// The grants of applications. They are updated before any database shows a later entry of the log (Rule 55).
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of files that the log has as records.
-    pub batches: ReceivedBatches,
+    pub batches: SharedBatches,
     /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
     pub record_source: OnceLock<Weak<dyn RecordSource>>,
     /// Rule 87: until then the kernel may have names that other nodes can change now.
@@ -97,7 +97,7 @@ impl Shared {
             read_only: AtomicBool::new(false),
             applied: watch::Sender::new(EntryId::default()),
             applications: watch::Sender::default(),
-            batches: ReceivedBatches::default(),
+            batches: SharedBatches::default(),
             record_source: OnceLock::new(),
             cached_until: parking_lot::Mutex::default(),
         })

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use super::edits::{joined, take_changes};
 use super::sent::Sent;
-use super::slots::{Record, Slots};
+use super::slots::{SlotContent, Slots};
 use super::spool::{RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
 use crate::error::{FileError, Result};
@@ -105,7 +105,7 @@ impl Draft {
                 spool.remove(false);
             }
         }
-        for (slot, Record { file, number, serial, has_blocks, state, pieces }) in records {
+        for (slot, SlotContent { file, number, serial, has_blocks, state, pieces }) in records {
             let format = if has_blocks { Format::Two } else { Format::One };
             let name = (Instance { file, number }, serial, format);
             let draft = |state| Self { slot: Some(slot), ..load(name, state, pieces) };
@@ -203,7 +203,7 @@ impl Draft {
             let Instance { file, number } = self.instance;
             let (serial, has_blocks) = (self.serial, self.format >= Format::Two);
             let (state, pieces) = (state.clone(), self.pieces.clone());
-            let record = Record { file, number, serial, has_blocks, state, pieces };
+            let record = SlotContent { file, number, serial, has_blocks, state, pieces };
             if self.folder.slots.write(&mut self.slot, &record)? {
                 return Ok(());
             }

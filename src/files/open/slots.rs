@@ -21,7 +21,7 @@ const SLOT_BYTES: usize = 1024;
 
 /// What a spool has in its name and its content.
 #[derive(Serialize, Deserialize)]
-pub struct Record {
+pub struct SlotContent {
     pub file: FileId,
     pub number: u16,
     pub serial: u64,
@@ -38,7 +38,7 @@ pub struct Slots {
 
 impl Slots {
     /// With `is_resumed`, it also returns the records of the previous daemon, each with its slot.
-    pub fn load(folder: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, Record)>)> {
+    pub fn load(folder: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(!is_resumed);
         let (mut file, mut bytes) = (options.open(folder.join(NAME))?, Vec::new());
@@ -55,7 +55,7 @@ impl Slots {
     }
 
     /// Writes into the slot, and takes one if there is none. Returns false if the record is too large.
-    pub fn write(&self, slot: &mut Option<u64>, record: &Record) -> io::Result<bool> {
+    pub fn write(&self, slot: &mut Option<u64>, record: &SlotContent) -> io::Result<bool> {
         let mut buffer = [0; SLOT_BYTES];
         let Ok(bytes) = postcard::to_slice(&Some(record), &mut buffer) else { return Ok(false) };
         let slot = slot.get_or_insert_with(|| {

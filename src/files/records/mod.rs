@@ -20,11 +20,12 @@ mod overlay;
 mod own;
 mod record;
 mod recorder;
+mod reservations;
 #[cfg(test)]
 mod tests;
 
 pub use committer::Committer;
-pub use folding::{FOLD_PERIOD, FoldTimer, first_unfolded};
+pub use folding::{FOLD_PERIOD, FoldTimer};
 pub use lost::set_aside_lost;
 pub use overlay::{Overlay, Shown};
 pub use own::{OwnRecord, OwnRecords, Promise, Uncommitted, Writer};

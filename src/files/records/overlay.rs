@@ -5,10 +5,11 @@ use std::sync::Arc;
 use super::own::{OwnRecords, Uncommitted};
 use super::record::Record;
 use crate::error::Result;
-use crate::tables::{Marks, Tables};
-use litefs_py_base::Position;
-use litefs_py_commit::{ReceivedBatch, Shared};
+use crate::tables::Tables;
+use litefs_py_base::{NodeId, Position};
+use litefs_py_commit::Shared;
 use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::cluster::{LoggedBatch, Marks};
 use litefs_py_store::{OwnConnection, OwnPages};
 
 /// Runs one transaction of SQLite on the connection.
@@ -62,7 +63,8 @@ impl Overlay {
         if !is_valid {
             *self = Self { stamp: self.stamp + 1, ..Self::default() };
         }
-        let Some(batches) = shared.batches.shown_on(position.txid.0, self.index) else {
+        let shown = shared.batches.lock().shown_on(position.txid.0, self.index);
+        let Some(batches) = shown else {
             return Ok(false);
         };
         connection.show(&self.pages);
@@ -72,7 +74,7 @@ impl Overlay {
         }
         // If this fails halfway, the marks are ahead of the pages.
         self.basis = None;
-        let me = shared.group.me().0.cast_signed();
+        let me = shared.group.me();
         run(connection, &mut |tables| {
             if !self.has_stored_marks {
                 let stored = tables.marks()?;
@@ -83,8 +85,7 @@ impl Overlay {
             batches.iter().try_for_each(|batch| self.replay_batch(tables, batch))?;
             for unshown in own.after(|directory| self.marks.of(me, directory)) {
                 let directory = &unshown.writer.directory;
-                let is_granted =
-                    applications.has_grant(shared.group.me(), directory, unshown.writer.epoch);
+                let is_granted = applications.has_grant(me, directory, unshown.writer.epoch);
                 let logged = logged_number(shared, directory);
                 for own in unshown.records.iter().filter(|own| is_granted || own.number <= logged) {
                     self.replay(tables, me, directory, &own.bytes)?;
@@ -97,12 +98,10 @@ impl Overlay {
         Ok(true)
     }
 
-    fn replay_batch(&mut self, tables: &Tables<'_>, received: &ReceivedBatch) -> Result<()> {
-        let logged = &received.logged;
-        let node = logged.node.0.cast_signed();
+    fn replay_batch(&mut self, tables: &Tables<'_>, logged: &LoggedBatch) -> Result<()> {
         self.index = logged.index;
-        if logged.batch.last_number > self.marks.of(node, &logged.batch.directory) {
-            self.replay(tables, node, &logged.batch.directory, &logged.batch.records)?;
+        if !self.marks.has(logged) {
+            self.replay(tables, logged.node, &logged.batch.directory, &logged.batch.records)?;
         }
         Ok(())
     }
@@ -110,13 +109,13 @@ impl Overlay {
     fn replay(
         &mut self,
         tables: &Tables<'_>,
-        node: i64,
+        node: NodeId,
         directory: &str,
         records: &[u8],
     ) -> Result<()> {
         for record in Record::decode_all(records)? {
             if self.marks.raise(node, directory, record.number) {
-                record.replay(tables, node)?;
+                record.replay(tables, node.0.cast_signed())?;
             }
         }
         Ok(())
@@ -133,7 +132,7 @@ impl Overlay {
         &mut self,
         connection: &mut OwnConnection,
         stamp: u64,
-        (node, directory): (i64, &str),
+        (node, directory): (NodeId, &str),
         number: i64,
     ) {
         if stamp == self.stamp {
@@ -162,5 +161,5 @@ impl Overlay {
 
 /// The number of this node's last record in a directory that the log has in a batch.
 pub fn logged_number(shared: &Shared, directory: &str) -> i64 {
-    shared.batches.last_of(shared.group.me(), directory).map_or(0, |last| last.number)
+    shared.batches.lock().last_of(shared.group.me(), directory).map_or(0, |last| last.number)
 }

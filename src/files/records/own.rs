@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::journal::Journal;
 use super::record::Record;
-use crate::tables::{FileId, Marks};
+use crate::tables::FileId;
+use litefs_py_base::NodeId;
 use litefs_py_base::applications::is_within;
-use litefs_py_logic::cluster::Batch;
+use litefs_py_logic::cluster::{Batch, Marks};
 
 /// A longer journal is written anew, without the records that the tree has.
 const JOURNAL_BYTES_MAX: u64 = 8 << 20;
@@ -179,7 +180,7 @@ impl OwnRecords {
     }
 
     /// Drops the records that the tree has, which this node shows with these marks.
-    pub fn drop_folded(&self, node: i64, marks: &Marks) {
+    pub fn drop_folded(&self, node: NodeId, marks: &Marks) {
         let State { by_writer, journal, .. } = &mut *self.state.lock();
         by_writer.retain(|writer, records| {
             let mark = marks.of(node, &writer.directory);

@@ -1,24 +1,19 @@
 //! Makes a change a record where that is possible, and a transaction of the tree elsewhere.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::committer::Committer;
 use super::own::{Promise, Writer};
+use super::reservations::{Need, RESERVED_NUMBERS, Reservations};
 use crate::error::Result;
 use crate::queue::{CommitQueue, Kind};
 use crate::tables::{FileId, Tables};
 use crate::tree::Tree;
 use litefs_py_base::applications::is_within;
-
-/// How many numbers one transaction draws for later records, and how many one record may need.
-const RESERVED_NUMBERS: i64 = 8192;
-const RECORD_NUMBERS_MAX: i64 = 512;
 
 /// Rule 136: with write-behind, a call waits for its record if older ones have waited for this long, or are this large.
 const BEHIND_TIME_MAX: Duration = Duration::from_millis(100);
@@ -41,33 +36,31 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Numbers that a transaction of the tree has drawn for the records of one epoch.
-struct Reservation {
-    epoch: u64,
-    numbers: Range<i64>,
-    /// [`Tree::failed_commits`] before that transaction.
-    failed_commits: u64,
-}
-
-/// Rule 137: a record must fit every tree that can still be committed. So none is made while a change crosses the border of
-/// a directory, or after a transaction of this node whose outcome is open. Reserving numbers settles such a transaction.
+/// It makes one record at a time, and draws their numbers.
 pub struct Recorder {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
     committer: Arc<Committer>,
-    /// By directory. It is locked while a record is made.
-    reservations: Mutex<BTreeMap<String, Reservation>>,
+    /// It is locked while a record is made.
+    reservations: Mutex<Reservations>,
     reserving: tokio::sync::Mutex<()>,
-    crossings: AtomicUsize,
     /// The directories of the applications that have write-behind.
     behind: Mutex<BTreeSet<String>>,
 }
 
-struct Crossing<'a>(&'a AtomicUsize);
+/// A change across the border of a directory is under way. Its transaction has all records that were begun before.
+struct Crossing<'a>(&'a Mutex<Reservations>);
+
+impl<'a> Crossing<'a> {
+    fn begin(reservations: &'a Mutex<Reservations>) -> Self {
+        reservations.lock().begin_crossing();
+        Self(reservations)
+    }
+}
 
 impl Drop for Crossing<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
+        self.0.lock().end_crossing();
     }
 }
 
@@ -79,7 +72,6 @@ impl Recorder {
             committer: Arc::clone(committer),
             reservations: Mutex::default(),
             reserving: tokio::sync::Mutex::default(),
-            crossings: AtomicUsize::new(0),
             behind: Mutex::default(),
         }
     }
@@ -113,12 +105,7 @@ impl Recorder {
     ) -> Result<T> {
         let writers: BTreeSet<_> =
             scope.entries.iter().map(|entry| self.writer_of(*entry)).collect();
-        let _crossing = (writers.len() > 1).then(|| {
-            // A record that is being made is finished first, so the transaction has it.
-            let _reservations = self.reservations.lock();
-            self.crossings.fetch_add(1, Ordering::SeqCst);
-            Crossing(&self.crossings)
-        });
+        let _crossing = (writers.len() > 1).then(|| Crossing::begin(&self.reservations));
         if let Some(Some(writer)) = writers.first()
             && let Some(value) = self.record(writer, &scope, &work).await?
         {
@@ -170,11 +157,7 @@ impl Recorder {
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
     ) -> Result<Option<(T, i64)>> {
         let mut reservations = self.reservations.lock();
-        let reservation = reservations
-            .get_mut(&writer.directory)
-            .filter(|it| self.is_usable(it, writer, scope.above));
-        let Some(reservation) = reservation.filter(|_| self.crossings.load(Ordering::SeqCst) == 0)
-        else {
+        let Some(numbers) = reservations.numbers(self.need(writer, scope.above)) else {
             return Ok(None);
         };
         let work_within = |tables: &Tables<'_>| {
@@ -188,39 +171,21 @@ impl Recorder {
             }
             work(tables).map(Some)
         };
-        self.tree.record(
-            writer,
-            &mut reservation.numbers,
-            (promise, scope.kind.reserve_bytes()),
-            &work_within,
-        )
+        self.tree.record(writer, numbers, (promise, scope.kind.reserve_bytes()), &work_within)
     }
 
-    fn is_usable(&self, reservation: &Reservation, writer: &Writer, above: i64) -> bool {
-        let Reservation { epoch, numbers, failed_commits } = reservation;
-        *epoch == writer.epoch
-            && numbers.start > above
-            && numbers.end - numbers.start >= RECORD_NUMBERS_MAX
-            && *failed_commits == self.tree.failed_commits()
-    }
-
-    /// Drops a reservation that is not usable, so that no record is made while the next one is under way.
-    fn needs_reservation(&self, writer: &Writer, above: i64) -> bool {
-        let mut reservations = self.reservations.lock();
-        let is_usable =
-            reservations.get(&writer.directory).is_some_and(|it| self.is_usable(it, writer, above));
-        if !is_usable {
-            reservations.remove(&writer.directory);
-        }
-        !is_usable
+    fn need<'a>(&self, writer: &'a Writer, above: i64) -> Need<'a> {
+        Need { writer, above, failed_commits: self.tree.failed_commits() }
     }
 
     async fn reserve(&self, writer: &Writer, above: i64) -> Result<()> {
-        if !self.needs_reservation(writer, above) {
+        if !self.reservations.lock().drop_unless_met(self.need(writer, above)) {
             return Ok(());
         }
+        // Each reservation raises the mark above all earlier ones, so only one may be under way.
         let _alone = self.reserving.lock().await;
-        if !self.needs_reservation(writer, above) {
+        let need = self.need(writer, above);
+        if !self.reservations.lock().drop_unless_met(need) {
             return Ok(());
         }
         let directory = writer.directory.clone();
@@ -229,10 +194,8 @@ impl Recorder {
             // A batch from before a power loss may still be on its way, and this node no longer knows its records.
             tables.raise_mark(tables.node, &directory, numbers.start - 1).map(|()| numbers)
         };
-        let failed_commits = self.tree.failed_commits();
         let numbers = self.queue.submit(Kind::Small, draw).await?;
-        let reservation = Reservation { epoch: writer.epoch, numbers, failed_commits };
-        self.reservations.lock().insert(writer.directory.clone(), reservation);
+        self.reservations.lock().add(need, numbers);
         Ok(())
     }
 }

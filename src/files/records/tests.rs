@@ -4,10 +4,13 @@ use rusqlite::Connection;
 
 use super::*;
 use crate::tables::{
-    Action, Entry, Format, HOLE, Marks, Name, NewContent, NewPiece, Patch, Permissions, Piece,
-    ROOT, Tables, in_block, patch_id,
+    Action, Entry, Format, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT,
+    Tables, in_block, patch_id,
 };
+use litefs_py_base::NodeId;
+use litefs_py_logic::cluster::Marks;
 
+const NODE: NodeId = NodeId(1);
 const FILE: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 const ID: i64 = 100;
 
@@ -72,8 +75,8 @@ fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal()
     let earlier = fs::read(&path).unwrap();
     assert_eq!(numbers(&load(&folder, true)), [1, 2, 3]);
     let mut marks = Marks::default();
-    marks.raise(1, "web", 3);
-    records.drop_folded(1, &marks);
+    marks.raise(NODE, "web", 3);
+    records.drop_folded(NODE, &marks);
     (4..=6).for_each(|number| records.add(own(number, make(number, "f"))).unwrap());
     let later = fs::read(&path).unwrap();
     for cut in 0..later.len() {
@@ -107,7 +110,7 @@ fn a_batch_has_all_records_that_the_log_may_lack() {
     assert_eq!((sent, batch.last_number), (vec![2, 3], 3));
     let mut marks = Marks::default();
     assert_eq!(
-        [2, 3, 2, 3].map(|number| marks.raise(1, "web", number)),
+        [2, 3, 2, 3].map(|number| marks.raise(NODE, "web", number)),
         [true, true, false, false]
     );
 }
@@ -150,7 +153,7 @@ fn the_last_version_of_each_lost_file_is_set_aside() {
     ];
     let records = (1..).zip(actions).map(|(number, action)| own(number, action).into()).collect();
     let made = set_aside_lost(&tables, &Uncommitted { writer: writer(), records }, FILE).unwrap();
-    assert_eq!((made, tables.marks().unwrap().of(1, "web")), ([ID].into(), 5));
+    assert_eq!((made, tables.marks().unwrap().of(NODE, "web")), ([ID].into(), 5));
     assert_eq!(tables.entry(ID).unwrap(), None);
     let kept = tables.children(tables.at(b"lost+found/web").unwrap().unwrap().id).unwrap();
     let read = |entry: &Entry| tables.piece(tables.pieces(entry.id).unwrap()[0]).unwrap();

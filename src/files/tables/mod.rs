@@ -23,7 +23,6 @@ pub use layout::{
     is_patch, is_worth_a_block, patch_id, pieces_of_range, to_bytes,
 };
 pub use locks::{FileLock, Locker, Wanted};
-pub use marks::Marks;
 pub use patches::Patch;
 pub use pieces::Piece;
 pub use schema::{EXPIRY, Format, Tables, now_ns};

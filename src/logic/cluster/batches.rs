@@ -6,6 +6,9 @@
 //! Rule 132: a batch has all records that its node does not know to be committed, and a reader skips the numbers that it
 //! has passed. So batches may be lost, repeated or overtaken, and the records still take effect once and in order.
 
+mod marks;
+mod received;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -14,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::Applications;
 use litefs_py_base::NodeId;
+pub use marks::Marks;
+pub use received::{LastRecord, ReceivedBatches};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Batch {

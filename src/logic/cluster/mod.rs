@@ -32,7 +32,7 @@ mod witness;
 mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
-pub use batches::{Batch, LoggedBatch};
+pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
 pub use command::{Command, Commit, Payload, Refusal, Refused, Verdict};
 pub use fingerprint::{Digests, Fingerprint, Positions};
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};

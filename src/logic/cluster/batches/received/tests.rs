@@ -1,6 +1,6 @@
 use super::*;
+use crate::cluster::{Batch, Commit, Payload};
 use litefs_py_base::{Boot, Checksum, Position, TransactionId, Txid};
-use litefs_py_logic::cluster::{Batch, Commit, Payload};
 
 const ID: TransactionId = TransactionId { node: NodeId(1), boot: Boot(1), sequence: 1 };
 
@@ -24,7 +24,7 @@ fn tree(txid: u64) -> Command {
 }
 
 fn received(commands: &[Command]) -> ReceivedBatches {
-    let batches = ReceivedBatches::default();
+    let mut batches = ReceivedBatches::default();
     for (index, command) in (1..).zip(commands) {
         batches.apply(index, command);
     }
@@ -32,7 +32,7 @@ fn received(commands: &[Command]) -> ReceivedBatches {
 }
 
 fn shown(batches: &ReceivedBatches, txid: u64) -> Option<Vec<i64>> {
-    Some(batches.shown_on(txid, 0)?.iter().map(|it| it.logged.batch.last_number).collect())
+    Some(batches.shown_on(txid, 0)?.iter().map(|it| it.batch.last_number).collect())
 }
 
 #[test]
@@ -47,7 +47,8 @@ fn a_batch_is_shown_only_on_the_tree_that_precedes_it_in_the_log() {
 /// Rule 135.
 #[test]
 fn a_node_whose_tree_lags_keeps_the_batches_that_the_state_has_dropped() {
-    let batches = received(&[tree(1), records(10), tree(2), Command::Folded { id: ID, index: 2 }]);
+    let mut batches =
+        received(&[tree(1), records(10), tree(2), Command::Folded { id: ID, index: 2 }]);
     batches.drop_folded(1);
     assert_eq!(shown(&batches, 1), Some(vec![10]));
     assert!(batches.in_state().is_empty() && !batches.is_folded(4, 1) && batches.is_folded(4, 2));
