@@ -15,8 +15,6 @@ use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, TransactionId};
 use litefs_py_logic::cluster::{Batch, Command, Verdict};
 
-/// How long a copy of the tree waits for the fold, which usually comes within two seconds.
-const FOLD_TIMEOUT: Duration = Duration::from_secs(8);
 const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The uncommitted records that a COMMIT must not overtake.
@@ -106,9 +104,9 @@ impl AllDatabases {
 
     /// Rule 135: if this is the tree, waits until it has the records that are committed now, because a copy of it has only
     /// its pages. Without a quorum nobody can fold them. Returns whether it has them. Blocks.
-    pub(crate) fn wait_for_fold_of(&self, name: &DatabaseName) -> bool {
+    pub(crate) fn wait_for_fold_of(&self, name: &DatabaseName, timeout: Duration) -> bool {
         let index = self.shared().applied.borrow().index;
-        let deadline = Instant::now() + FOLD_TIMEOUT;
+        let deadline = Instant::now() + timeout;
         let is_folded = || {
             let shown = self.position_of(name);
             self.shared().batches.lock().is_folded(index, shown.txid.0)

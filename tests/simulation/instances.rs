@@ -71,13 +71,7 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
                 }
             }
             if let Some(newest) = instances.last() {
-                let steps = 0..app::chance().below(4);
-                let step = |it: &mut History| {
-                    steps.into_iter().all(|_| {
-                        it.take_step(&guard.sim, &guard.up.files, &newest.connection).is_some()
-                    })
-                };
-                history = history.and_then(|mut it| step(&mut it).then_some(it));
+                history = history.and_then(|history| guard.continue_history(history, newest));
             }
             for instance in instances.iter_mut().rev().take(2) {
                 instance.count(&guard.up);
@@ -212,6 +206,18 @@ impl Guard {
             self.take(application.index, Step::Ready(true))?;
         }
         history.resume(&self.sim, files, &found).map(|()| history)
+    }
+
+    /// Now and then the grant ends right after a step, before the node would send its records by itself.
+    fn continue_history(&self, mut history: History, instance: &Instance) -> Option<History> {
+        for _ in 0..app::chance().below(4) {
+            history.take_step(&self.sim, &self.up.files, &instance.connection)?;
+        }
+        if app::chance().one_in(5) {
+            self.take(self.application()?.index, Step::Expire);
+            return None;
+        }
+        Some(history)
     }
 
     fn connect(&self) -> Option<Connection> {

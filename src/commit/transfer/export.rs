@@ -25,7 +25,7 @@ impl AllDatabases {
         folder: &Path,
         timeout: Duration,
     ) -> Result<Export, TransferError> {
-        if !self.wait_for_fold_of(name) {
+        if !self.wait_for_fold_of(name, timeout) {
             let why = "the last changes of files are not in the tree yet, which needs a quorum; try again";
             return Err(TransferError::Unavailable(why.to_owned()));
         }

@@ -23,6 +23,10 @@ use litefs_py_store::{Aside, StoreError};
 /// How long a snapshot that is sent, or a purge, waits for a database that an application keeps busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long the tree waits for its records before it is sent. The fold may need the very node that is to get the snapshot,
+/// which then has the records from the state or the log.
+const FOLD_TIMEOUT: Duration = Duration::from_secs(3);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Syncing uses one more thread for this many databases, up to a limit.
@@ -86,7 +90,7 @@ impl Replica for AllDatabases {
         incarnation: Incarnation,
         at_least: u64,
     ) -> io::Result<SnapshotDatabase> {
-        self.wait_for_fold_of(name);
+        self.wait_for_fold_of(name, FOLD_TIMEOUT);
         self.database_for(name, incarnation, at_least)
     }
 
@@ -96,7 +100,7 @@ impl Replica for AllDatabases {
         incarnation: Incarnation,
         at_least: u64,
     ) -> io::Result<Option<Offered>> {
-        self.wait_for_fold_of(name);
+        self.wait_for_fold_of(name, FOLD_TIMEOUT);
         self.offered(name, incarnation, at_least).map(Some)
     }
 

@@ -11,7 +11,7 @@ use crate::tree::{Tree, VERDICT_TIMEOUT};
 pub const FOLD_PERIOD: Duration = Duration::from_millis(500);
 
 /// The node that has made a batch does this work, because it has the overlay already. The leader steps in after this time.
-const LEADER_DELAY: Duration = Duration::from_secs(2);
+const LEADER_DELAY: Duration = Duration::from_secs(1);
 
 /// The oldest batch of the state, and since when this node knows it as that.
 #[derive(Default)]
