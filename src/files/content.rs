@@ -10,9 +10,9 @@ use super::open::{Change, Draft, OpenFile, Opener};
 use super::open_files::InTree;
 use super::publish::Cause;
 use super::salvage::follow_packing;
+use super::space::check_room;
 use super::state::Files;
 use super::tables::{FileId, HOLE, PIECE_BYTES};
-use super::tree::check_room;
 
 /// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
 const PAGE_BYTES: u64 = 4096;

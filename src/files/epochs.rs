@@ -10,7 +10,7 @@ use super::open::OpenFile;
 use super::publish::Cause;
 use super::queue::Kind;
 use super::state::Files;
-use super::tables::{FileId, Tables};
+use super::tables::{Entry, FileId, Tables};
 use litefs_py_base::applications::is_within;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
@@ -52,6 +52,22 @@ impl Files {
         Ok(())
     }
 
+    /// Rule 133: a program may have a version open whose record was lost. No other one must get that for the newest.
+    pub(super) fn fence_lost_versions(&self) -> Result<()> {
+        if !self.tree.own_records.has_losses() {
+            return Ok(());
+        }
+        for open in self.open_files.all() {
+            let mut draft = open.draft.lock();
+            let is_older = |entry: Entry| entry.version < draft.state.entry.version;
+            if !draft.state.is_fenced && self.tree.entry(open.instance.file)?.is_some_and(is_older)
+            {
+                draft.fence();
+            }
+        }
+        Ok(())
+    }
+
     /// Rule 54: the handles of this instance never write again.
     pub fn fence(&self, instance: Instance) -> Result<()> {
         self.open_files.get(instance).map(|open| open.draft.lock().fence())
@@ -70,6 +86,7 @@ impl Files {
             tables.next_number().map(drop)
         };
         self.queue.submit(Kind::Locks, begin).await?;
+        self.blocking(Self::fence_lost_versions).await?;
         self.cache.until_cache_is_current().await
     }
 }

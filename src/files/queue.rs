@@ -14,8 +14,9 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::error::{FileError, Result};
+use super::space::CONTENT_RESERVE_BYTES;
 use super::tables::{PIECE_BYTES, Tables};
-use super::tree::{CONTENT_RESERVE_BYTES, Tree};
+use super::tree::Tree;
 
 /// A transaction with this much content still fits into an entry of the log, and delays no COMMIT for long.
 pub const BATCH_BYTES: u64 = 12 * PIECE_BYTES;

@@ -1,7 +1,7 @@
 //! Reads and changes the tree.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -14,13 +14,15 @@ use super::recent::Recent;
 use super::records::{
     Overlay, OwnRecord, OwnRecords, Promise, Record, Shown, Uncommitted, Writer, set_aside_lost,
 };
+use super::space::{CONTENT_RESERVE_BYTES, SizeLimit, check_reserve};
 use super::tables::{Format, Permissions, Tables, now_ns};
+use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_blocks::{Block, Blocks, reserve_on};
+use litefs_py_blocks::{Block, Blocks};
 use litefs_py_commit::{AllDatabases, Turn};
 use litefs_py_logic::cluster::Marks;
 use litefs_py_logic::cluster::applications::Applications;
-use litefs_py_store::{OwnConnection, OwnPages, off_worker};
+use litefs_py_store::{OwnConnection, OwnPages, OwnTransaction, off_worker};
 
 /// How long a change waits for its verdict. The kernel may keep a directory locked meanwhile.
 pub const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,6 +34,9 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How many connections are kept, each with a cache of 2 MB; and how many statements each one keeps.
 const IDLE_MAX: usize = 4;
 const STATEMENTS_MAX: usize = 128;
+
+/// A connection begins again if a fold has just overtaken it. Only a tree that is being replaced stays too old.
+const BEGIN_ATTEMPTS_MAX: usize = 8;
 
 /// With a larger overlay, a change is a transaction, which folds the records. That still fits into an entry of the log.
 const OVERLAY_BYTES_MAX: u64 = 768 << 10;
@@ -73,36 +78,6 @@ pub struct Tree {
     overlay: Mutex<Overlay>,
     pub(super) own_records: OwnRecords,
     pub(super) recent: Recent,
-}
-
-pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
-        let why =
-            format!("{} needs {} MiB of free space; make room", folder.display(), bytes >> 20);
-        return Err(FileError::refused(libc::ENOSPC, why));
-    }
-    Ok(())
-}
-
-/// Rule 52: content leaves this much of a disk to the log and the databases.
-pub const CONTENT_RESERVE_BYTES: u64 = 512 << 20;
-
-pub fn content_reserve_bytes(disk_bytes: u64) -> u64 {
-    reserve_on(disk_bytes, CONTENT_RESERVE_BYTES)
-}
-
-/// Like [`check_room`], but a small disk keeps less.
-pub fn check_reserve(folder: &Path, bytes: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
-    check_room(folder, reserve_on(disk.f_blocks.saturating_mul(disk.f_frsize), bytes))
-}
-
-/// How large content may make the tree, and whose disk allows no more.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SizeLimit {
-    pub bytes: u64,
-    pub node: String,
 }
 
 impl Tree {
@@ -362,22 +337,9 @@ impl Tree {
 
     fn check_growth(&self, pages: u32, reserve_bytes: u64) -> Result<()> {
         check_reserve(&self.folder, reserve_bytes)?;
-        if reserve_bytes >= CONTENT_RESERVE_BYTES { self.check_size(pages) } else { Ok(()) }
-    }
-
-    /// Rule 52.
-    fn check_size(&self, pages: u32) -> Result<()> {
-        let page_bytes = self.databases.find(&self.name).map_or(0, |tree| tree.store().page_size());
+        let tree_bytes = u64::from(pages) * u64::from(OwnTransaction::PAGE_SIZE);
         match &*self.size_limit.lock() {
-            Some(SizeLimit { bytes, node })
-                if u64::from(pages) * u64::from(page_bytes) > *bytes =>
-            {
-                let why = format!(
-                    "the disk of {node} has room for only {} MiB of files; remove some, or make room there",
-                    bytes >> 20
-                );
-                Err(FileError::refused(libc::ENOSPC, why))
-            }
+            Some(limit) if reserve_bytes >= CONTENT_RESERVE_BYTES => limit.check(tree_bytes),
             _ => Ok(()),
         }
     }
@@ -400,7 +362,7 @@ impl Tree {
         connection: &mut OwnConnection,
     ) -> Result<Arc<Applications>> {
         let shared = self.databases.shared();
-        loop {
+        for _ in 0..BEGIN_ATTEMPTS_MAX {
             let applications = Arc::clone(&shared.applications.borrow());
             self.databases.begin_own(&self.name, connection)?;
             let sources = (&**shared, &self.own_records);
@@ -410,6 +372,10 @@ impl Tree {
                 return Ok(applications);
             }
         }
+        Err(TransferError::Unavailable(
+            "this node does not have its newest files yet; try again".to_owned(),
+        )
+        .into())
     }
 
     /// One transaction of SQLite. What it writes stays in the connection. If there is no tree yet, `work` finds an empty one

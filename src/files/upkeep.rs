@@ -45,6 +45,7 @@ impl Files {
         self.committer.start()?;
         let mut timer = FoldTimer::default();
         self.every(FOLD_PERIOD, "files-fold", move |files| {
+            files.fence_lost_versions()?;
             timer.fold_if_due(&files.tree, &files.queue)
         })?;
         self.every(MAPPINGS_PERIOD, "files-mappings", Self::write_back_mappings)?;

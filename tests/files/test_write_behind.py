@@ -134,15 +134,14 @@ def test_changes_whose_epoch_has_ended_are_set_aside(cluster, programs, fail_ove
     """Rule 133, one-instance, nothing-discarded."""
     a, b, _ = programs
     a("write('f', 'old'); os.fsync(here := os.open('.', os.O_RDONLY))")
-    write_without_the_leader(cluster, programs, "write('f', 'late')")
+    write_without_the_leader(cluster, programs, "write('f', 'late'); reader = open('f')")
     fail_over()
     assert b("read('f')") == "old"
-    b("write('f', 'next')")
     cluster.resume(a.node)
     wait_for(lambda: set_aside(b, "f") == ["late"], LONG, "its copy")
     assert a.errno("os.fsync(here)") == "EIO"
-    a.node.barrier()
-    assert a("read('f')") == b("read('f')") == "next"
+    wait_for(lambda: a("read('f')") == "old", LONG, "the committed version, beside the reader")
+    assert b("read('f')") == "old"
 
 
 def test_a_planned_move_takes_all_changes_along(programs, guard_on):

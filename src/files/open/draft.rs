@@ -16,8 +16,9 @@ use super::spool::{RANGES_MAX, Spool};
 use super::state::{Change, DraftState};
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
+use crate::space::check_reserve;
 use crate::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, is_patch, now_ns};
-use crate::tree::{Tree, check_reserve};
+use crate::tree::Tree;
 use litefs_py_blocks::BLOCK_BYTES;
 
 /// A piece that is in the spool.

@@ -208,14 +208,27 @@ impl OwnRecords {
     /// `files` were made by the lost records.
     pub fn note_loss(&self, lost: &Uncommitted, files: BTreeSet<FileId>) {
         let first_number = lost.records.first().map_or(0, |first| first.number);
-        let loss = Loss { epoch: lost.writer.epoch, first_number, files };
-        self.state.lock().losses.insert(lost.writer.directory.clone(), loss);
+        let Writer { directory, epoch } = lost.writer.clone();
+        let mut loss = Loss { epoch, first_number, files };
+        let mut state = self.state.lock();
+        // A call that was under way can add a record after the first ones were set aside.
+        if let Some(mut earlier) = state.losses.remove(&directory).filter(|it| it.epoch == epoch) {
+            loss.first_number = earlier.first_number.min(first_number);
+            loss.files.append(&mut earlier.files);
+        }
+        state.losses.insert(directory, loss);
     }
 
+    pub fn has_losses(&self) -> bool {
+        !self.state.lock().losses.is_empty()
+    }
+
+    /// Whether this record may have been lost.
     pub fn has_lost(&self, writer: &Writer, number: i64) -> bool {
         let state = self.state.lock();
-        let loss = state.losses.get(&writer.directory);
-        loss.is_some_and(|loss| loss.epoch == writer.epoch && loss.first_number <= number)
+        state.losses.get(&writer.directory).is_some_and(|loss| {
+            loss.epoch > writer.epoch || (loss.epoch == writer.epoch && loss.first_number <= number)
+        })
     }
 
     pub fn has_lost_file(&self, file: FileId) -> bool {
