@@ -123,14 +123,16 @@ impl FileLocks {
         self.leases.has_lock(which)
     }
 
-    /// The conflicting lock, as far as this node knows.
+    /// The conflicting lock, as far as this node knows. One that a program here has released does not count, although its
+    /// release may not be committed yet.
     pub fn conflict(
         &self,
         locker: Locker,
         range: ByteRange,
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
-        self.tree.read(|tables| tables.conflict(locker, range, kind))
+        let is_released = |other| self.leases.holder(other).is_none();
+        self.tree.read(|tables| tables.held_conflict((locker, range, kind), is_released))
     }
 
     /// Takes or changes a lock. While another one is in the way, it waits until `give_up` ends with an error number.
@@ -201,7 +203,11 @@ impl FileLocks {
                         .await?;
                     unless(give_up.as_mut(), async {
                         let mut seen = self.tree.position();
-                        while self.conflict(locker, range, kind)?.is_some() {
+                        while self
+                            .tree
+                            .read(|tables| tables.conflict(locker, range, kind))?
+                            .is_some()
+                        {
                             self.tree.until_changed(seen, WATCH_TIMEOUT).await;
                             seen = self.tree.position();
                         }

@@ -59,9 +59,31 @@ impl Tables<'_> {
         range: ByteRange,
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
-        let found = self.lock_table(locker)?.get_lock((self.node, locker.owner), range, kind);
-        Ok(found
-            .map(|lock| Lock { pid: if lock.owner.0 == self.node { lock.pid } else { 0 }, ..lock }))
+        self.held_conflict((locker, range, kind), |_| false)
+    }
+
+    /// Like [`Self::conflict`], but leaves out the lockers of this node for which `is_released` holds.
+    pub fn held_conflict(
+        &self,
+        (locker, range, kind): (Locker, ByteRange, LockKind),
+        is_released: impl Fn(Locker) -> bool,
+    ) -> Result<Option<FileLock>> {
+        let mut table = self.lock_table(locker)?;
+        loop {
+            let Some(lock) = table.get_lock((self.node, locker.owner), range, kind) else {
+                return Ok(None);
+            };
+            let (node, owner) = lock.owner;
+            if node != self.node {
+                return Ok(Some(Lock { pid: 0, ..lock }));
+            }
+            if !is_released(Locker { owner, ..locker }) {
+                return Ok(Some(lock));
+            }
+            table
+                .try_lock(lock.owner, lock.pid, lock.range, LockKind::Unlock)
+                .map_err(|_| FileError::Errno(libc::EIO))?;
+        }
     }
 
     /// Returns whether the locker has any lock afterwards.

@@ -241,3 +241,19 @@ fn a_chain_of_patches_keeps_its_base_and_expires_as_a_whole() {
     assert!(chain.iter().all(|id| tables.uses(*id).unwrap().is_none()));
     assert_eq!(tables.value::<i64>("SELECT count(*) FROM patches", []).unwrap(), Some(0));
 }
+
+/// Rule 127.
+#[test]
+fn a_lock_that_this_node_has_released_is_no_conflict_before_its_commit() {
+    let sql = tree();
+    let file = on(&sql, 1, 0).insert(ROOT, b"a", FILE, b"").unwrap().id;
+    let locker = |owner| Locker { file, is_flock: false, owner };
+    let range = ByteRange { start: 0, end: 9 };
+    let asked = (locker(9), range, LockKind::Exclusive);
+    let conflict =
+        |released| on(&sql, 1, 0).held_conflict(asked, |it| it.owner == released).unwrap();
+    on(&sql, 1, 0).lock(locker(5), 55, range, LockKind::Shared).unwrap();
+    assert_eq!([conflict(4), conflict(5)].map(|lock| lock.map(|it| it.pid)), [Some(55), None]);
+    on(&sql, 2, 0).lock(locker(5), 66, range, LockKind::Shared).unwrap();
+    assert_eq!(conflict(5).map(|it| it.pid), Some(0), "the same owner on another node");
+}

@@ -3,12 +3,13 @@
 import concurrent.futures
 import os
 import signal
+import sqlite3
 import time
 from contextlib import closing
 from pathlib import Path
 
 import httpx
-from litefs_py import Token
+from litefs_py import QuorumLost, Token
 from litefs_py.domain import cookie
 
 from harness.processes import TIMEOUT_FACTOR, wait_for
@@ -91,6 +92,18 @@ def test_requests_recover_after_a_daemon_restart(migrated):
         assert httpx.get(f"{url}/health/readiness", timeout=TIMEOUT).status_code == 200
 
 
+def refuses_writers(node, database):
+    with closing(node.connect(database, busy_timeout=0.1)) as connection:
+        try:
+            connection.begin()
+        except QuorumLost:
+            return True
+        except sqlite3.OperationalError:
+            return False
+        connection.rollback()
+        return False
+
+
 def test_writes_fail_without_a_quorum(migrated):
     alone = migrated.cluster.followers()[0]
     with migrated.served(alone, BUSY_TIMEOUT=2.0) as url:
@@ -99,6 +112,8 @@ def test_writes_fail_without_a_quorum(migrated):
         for node in sorted(migrated.cluster.nodes, key=lambda node: node.check("primary")):
             if node is not alone:
                 migrated.cluster.kill(node)
+        # For a moment the node still trusts its write lock, and the outcome of a COMMIT is unknown.
+        wait_for(lambda: refuses_writers(alone, migrated.database), 10, "the quorum is missed")
         assert httpx.get(f"{url}/add/y", timeout=TIMEOUT).status_code == 503
         assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "1"
         migrated.cluster.heal()
