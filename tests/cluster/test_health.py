@@ -44,10 +44,11 @@ def lead(node):
 def use_up_inodes(folder):
     """Returns the files that have them. The directory is on a tmpfs, which can be given fewer."""
     run("mount", "-o", "remount,nr_inodes=500", folder)
-    files = [folder / f"inode-{number}" for number in range(os.statvfs(folder).f_favail)]
-    for file in files:
-        file.touch()
-    return files
+    # The node creates files meanwhile, so the number of free inodes is not known in advance.
+    with pytest.raises(OSError, match="No space left on device"):
+        for number in range(500):
+            (folder / f"inode-{number}").touch()
+    return list(folder.glob("inode-*"))
 
 
 def test_nodes_with_different_data_are_failing(tmp_path):
