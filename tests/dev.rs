@@ -348,7 +348,8 @@ fn exit_codes_follow_sysexits() {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut out, mut err) = (String::new(), String::new());
+        let mut out = String::new();
+        let mut err = String::new();
         child.stdout.take().unwrap().read_to_string(&mut out).unwrap();
         child.stderr.take().unwrap().read_to_string(&mut err).unwrap();
         (child.wait().unwrap().code().unwrap(), out, err)

@@ -27,7 +27,8 @@ fn go_and_rust_read_the_ltx_files_of_each_other() {
     let go = find_go().expect("this test needs Go; run tests/scripts/setup.sh go");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ltx_go");
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
+    let ours = dir.path().join("ours");
+    let theirs = dir.path().join("theirs");
     fs::create_dir(&ours).unwrap();
     fs::create_dir(&theirs).unwrap();
     let mut download = command(&go, &source);
@@ -146,7 +147,9 @@ fn describe(file: &File) -> String {
 /// The same description, decoded from the file's bytes.
 fn decode(name: &str, bytes: &[u8]) -> String {
     let mut decoder = Decoder::new(bytes).unwrap();
-    let (header, mut pages, mut page) = (*decoder.header(), Vec::new(), Vec::new());
+    let header = *decoder.header();
+    let mut pages = Vec::new();
+    let mut page = Vec::new();
     while let Some(pgno) = decoder.next_page(&mut page).unwrap() {
         pages.push((pgno, page_checksum(pgno, &page)));
     }

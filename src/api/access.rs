@@ -185,6 +185,7 @@ pub fn read_token_now(file: &Path) -> Result<String, TokenFileError> {
 
 /// Compares in constant time, by comparing all bytes of the two digests.
 fn same(a: &[u8], b: &[u8]) -> bool {
-    let (a, b) = (Sha256::digest(a), Sha256::digest(b));
+    let a = Sha256::digest(a);
+    let b = Sha256::digest(b);
     std::hint::black_box(a.iter().zip(b.iter()).fold(0, |all, (a, b)| all | (a ^ b))) == 0
 }

@@ -91,7 +91,8 @@ fn read_query(
     query: Vec<(String, String)>,
     last_id: Option<&str>,
 ) -> Result<(EventStart, EventFilter), QueryError> {
-    let (mut after, mut filter) = (None, EventFilter::default());
+    let mut after = None;
+    let mut filter = EventFilter::default();
     for (key, value) in query {
         match key.as_str() {
             "after" => after = Some(value),
@@ -131,7 +132,8 @@ impl Frames {
     /// Returns the next events, or else a keep-alive. The keep-alive carries the id up to which the filter has dropped
     /// all events, so that the client's id stays recent.
     async fn next(&mut self) -> Option<Vec<sse::Event>> {
-        let (deadline, mut cursor) = (Instant::now() + KEEP_ALIVE_INTERVAL, None);
+        let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
+        let mut cursor = None;
         while let Ok(batch) = timeout_at(deadline, self.batches.next()).await {
             let batch = batch?;
             if !batch.events.is_empty() {

@@ -309,7 +309,8 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
             // With too many connections, a new one is closed at once: the client sees that and can retry.
             Ok(stream) => {
                 if let Ok(place) = room.clone().try_acquire_owned() {
-                    let (router, stop) = (router.clone(), stop.clone());
+                    let router = router.clone();
+                    let stop = stop.clone();
                     connections.spawn(async move {
                         connection(stream, router, stop).await;
                         drop(place);

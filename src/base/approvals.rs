@@ -71,7 +71,9 @@ mod tests {
     /// Rule 80.
     #[test]
     fn the_highest_revision_wins_in_any_order() {
-        let (first, second, removal) = (web(1, Some("b")), web(2, Some("a")), web(3, None));
+        let first = web(1, Some("b"));
+        let second = web(2, Some("a"));
+        let removal = web(3, None);
         for order in [[&first, &second, &removal], [&removal, &first, &second]] {
             let directory = tempfile::tempdir().unwrap();
             for approval in order {

@@ -9,7 +9,9 @@ const NANOS_PER_MS: i128 = 1_000_000;
 pub fn utc(ms: i64) -> String {
     let limit = if ms < 0 { UtcDateTime::MIN } else { UtcDateTime::MAX };
     let at = UtcDateTime::from_unix_timestamp_nanos(i128::from(ms) * NANOS_PER_MS).unwrap_or(limit);
-    let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
+    let year = at.year();
+    let month = u8::from(at.month());
+    let day = at.day();
     let (hour, minute, second, ms) = at.as_hms_milli();
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }

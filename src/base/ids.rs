@@ -153,7 +153,8 @@ impl DatabaseName {
     /// Checks a name that may be a path with directories.
     pub fn of_path(path: impl Into<String>) -> Result<Self, NameError> {
         let name = Self(path.into());
-        let (len, Self(name)) = (name.split().1.len(), name);
+        let len = name.split().1.len();
+        let Self(name) = name;
         if name.is_empty() {
             return Err(NameError::Empty);
         }

@@ -8,7 +8,8 @@ pub fn in_parallel<J: Sync, T: Send, E: Send>(
     jobs: &[J],
     run: impl Fn(&J) -> Result<T, E> + Sync,
 ) -> Result<Vec<T>, E> {
-    let (waiting, results) = (Mutex::new(0..jobs.len()), Mutex::new(Vec::new()));
+    let waiting = Mutex::new(0..jobs.len());
+    let results = Mutex::new(Vec::new());
     let work = || {
         for index in std::iter::from_fn(|| waiting.lock().next()) {
             let result = run(&jobs[index]);
@@ -38,8 +39,8 @@ mod tests {
 
     #[test]
     fn jobs_run_at_once_and_their_results_keep_the_order() {
-        let (jobs, all): (Vec<_>, _) =
-            ((0..3 * THREADS).collect(), std::sync::Barrier::new(THREADS));
+        let jobs: Vec<_> = (0..3 * THREADS).collect();
+        let all = std::sync::Barrier::new(THREADS);
         let run = |job: &usize| {
             all.wait();
             Ok::<_, ()>(*job)

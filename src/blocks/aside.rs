@@ -33,7 +33,8 @@ impl BlockStore {
     /// Moves a block here from a store that was set aside, if the copy there is the better one. That needs no room on
     /// the disk. Returns whether it was moved.
     pub fn adopt(&self, aside: &Self, block: &Block) -> Result<bool, BlockError> {
-        let (from, to) = (aside.path_of(block), self.path_of(block));
+        let from = aside.path_of(block);
+        let to = self.path_of(block);
         if !from.try_exists().map_err(failed(&from))? || self.confirm(block).is_ok() {
             return Ok(false);
         }

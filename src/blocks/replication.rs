@@ -58,7 +58,8 @@ impl Blocks {
                 tokio::spawn(Arc::clone(&me).offer_to(node, Arc::clone(&offer), tell.clone()));
             }
             drop(tell);
-            let (mut stored, mut full) = (BTreeSet::new(), BTreeSet::new());
+            let mut stored = BTreeSet::new();
+            let mut full = BTreeSet::new();
             while !voters().is_met(|node| stored.contains(&node)) {
                 match timeout(RETRY_DELAY, answers.recv()).await {
                     Ok(Some((node, true))) => stored.insert(node),
@@ -175,7 +176,8 @@ impl Blocks {
         if let Some(content) = self.on_disk(move |me| Ok(me.store.read_aside(&block))).await? {
             return Ok(content);
         }
-        let (mut others, mut lacking) = (quorums.others.clone(), BTreeSet::from([self.me]));
+        let mut others = quorums.others.clone();
+        let mut lacking = BTreeSet::from([self.me]);
         others.shuffle(&mut rand::rng());
         for node in others {
             match self.peer(node).ask(&Request::Get(block), None).await {

@@ -111,7 +111,8 @@ impl Blocks {
 
     pub fn pin(&self, mut ids: Vec<BlockId>) -> Pin {
         ids.sort_unstable();
-        let (pin, mut pins) = (Arc::new(ids), self.pins.lock());
+        let pin = Arc::new(ids);
+        let mut pins = self.pins.lock();
         pins.retain(|other| other.strong_count() > 0);
         pins.push(Arc::downgrade(&pin));
         pin

@@ -120,8 +120,8 @@ impl BlockStore {
         let offset = index as u64 * PIECE_BYTES;
         let read = || {
             let file = File::open(self.path_of(block))?;
-            let (mut sum, mut piece) =
-                ([0; 8], vec![0; PIECE_BYTES.min(block.bytes - offset) as usize]);
+            let mut sum = [0; 8];
+            let mut piece = vec![0; PIECE_BYTES.min(block.bytes - offset) as usize];
             file.read_exact_at(&mut sum, index as u64 * 8)?;
             file.read_exact_at(&mut piece, HEADER_BYTES as u64 + offset)?;
             let is_sound = u64::from_be_bytes(sum) == sum_of(&block.sha256, index, &piece);
@@ -133,7 +133,8 @@ impl BlockStore {
     /// Unlike [`Self::read`], it neither notes nor logs damage.
     pub(super) fn read_file(&self, block: &Block) -> io::Result<Content> {
         let file = File::open(self.path_of(block))?;
-        let (mut sums, mut bytes) = (vec![0; block.pieces() * 8], vec![0; block.bytes as usize]);
+        let mut sums = vec![0; block.pieces() * 8];
+        let mut bytes = vec![0; block.bytes as usize];
         file.read_exact_at(&mut sums, 0)?;
         file.read_exact_at(&mut bytes, HEADER_BYTES as u64)?;
         let sums = sums.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
@@ -186,7 +187,8 @@ impl BlockStore {
     }
 
     pub(super) fn durable_folder_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
-        let (group, folder) = (block.id / GROUP_IDS, self.folder_of(block.id / GROUP_IDS));
+        let group = block.id / GROUP_IDS;
+        let folder = self.folder_of(block.id / GROUP_IDS);
         if !self.groups.lock().contains(&group) || !folder.exists() {
             durable::make_folder(&self.folder).map_err(failed(&self.folder))?;
             durable::make_folder(&folder).map_err(failed(&folder))?;
@@ -208,7 +210,8 @@ impl BlockStore {
     /// Stores a block durably, in place of a damaged one. The caller has checked the content.
     pub fn put(&self, block: &Block, content: &Content) -> Result<(), BlockError> {
         self.check_room()?;
-        let (folder, path) = (self.durable_folder_of(block)?, self.path_of(block));
+        let folder = self.durable_folder_of(block)?;
+        let path = self.path_of(block);
         let unfinished =
             folder.join(format!("{UNFINISHED}.{:x}.{:x}", self.process, rand::random::<u64>()));
         let write = || {
@@ -248,7 +251,9 @@ impl BlockStore {
         let spare = self.buffers.lock().pop();
         let mut buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
         let start = buffer.as_ptr().align_offset(HEADER_BYTES);
-        let (aligned, mut offset, mut before) = (&mut buffer[start..], 0, header);
+        let aligned = &mut buffer[start..];
+        let mut offset = 0;
+        let mut before = header;
         for chunk in &content.chunks {
             let end = before.len() + chunk.len();
             let padded_end = end.next_multiple_of(HEADER_BYTES);
@@ -273,8 +278,8 @@ impl BlockStore {
 
     /// The file names of the blocks in a group. It also removes what earlier processes have left unfinished.
     pub fn list(&self, group: i64) -> Result<Vec<String>, BlockError> {
-        let (mut names, own) =
-            (names_in(&self.folder_of(group))?, format!("{UNFINISHED}.{:x}.", self.process));
+        let mut names = names_in(&self.folder_of(group))?;
+        let own = format!("{UNFINISHED}.{:x}.", self.process);
         for name in names.extract_if(.., |name| Block::id_in(name).is_none()) {
             if name.starts_with(UNFINISHED) && !name.starts_with(&own) {
                 self.remove(group, &name)?;
@@ -295,7 +300,8 @@ fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
     let (index, last) = padded.chunks(PIECE_BYTES as usize).enumerate().next_back()?;
     let sum = u64::from_be_bytes(*header.as_chunks().0.get(index)?);
     // The checksums depend only on the first eight bytes of the hash.
-    let (mut sha256, digits) = ([0; 32], name.split_once('-')?.1.get(..16)?);
+    let mut sha256 = [0; 32];
+    let digits = name.split_once('-')?.1.get(..16)?;
     sha256[..8].copy_from_slice(&u64::from_str_radix(digits, 16).ok()?.to_be_bytes());
     let zeros = last.iter().rev().take(HEADER_BYTES).take_while(|byte| **byte == 0).count();
     let fits = |padding: &usize| sum_of(&sha256, index, &last[..last.len() - padding]) == sum;
@@ -348,8 +354,8 @@ mod tests {
     #[test]
     fn a_damaged_piece_is_refused_and_the_others_stay_readable() {
         let folder = tempfile::tempdir().unwrap();
-        let (store, (block, content)) =
-            (BlockStore::new(folder.path().to_owned()), sample(5, 3 * PIECE_BYTES));
+        let store = BlockStore::new(folder.path().to_owned());
+        let (block, content) = sample(5, 3 * PIECE_BYTES);
         store.put(&block, &content).unwrap();
         let file = File::options().write(true).open(store.path_of(&block)).unwrap();
         file.write_all_at(b"??", HEADER_BYTES as u64 + PIECE_BYTES).unwrap();

@@ -29,7 +29,8 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let check = block_on(final_answer(args))?;
-    let (name, action) = (&args.name, if args.wipe { "be wiped" } else { "stop" });
+    let name = &args.name;
+    let action = if args.wipe { "be wiped" } else { "stop" };
     if args.json {
         print(&json(&check)?)?;
     } else if check.can_stop {

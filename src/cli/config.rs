@@ -113,7 +113,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
-    let (config, shown) = (load_config(file)?, file.display());
+    let config = load_config(file)?;
+    let shown = file.display();
     if text_only {
         return print(&format!("{shown}: fine\n"));
     }
@@ -148,7 +149,8 @@ fn check(file: &Path, text_only: bool) -> Result<(), Failure> {
 fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
     let text = read_file(&args.file)?;
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let (cluster, expand_env) = (args.cluster.clone(), !args.no_expand_env);
+    let cluster = args.cluster.clone();
+    let expand_env = !args.no_expand_env;
     let options = ImportOptions { cluster, id: args.id, hostname, expand_env };
     let env = |name: &str| std::env::var(name).ok();
     let made = import_config(&text, &options, &env).map_err(|error| {
@@ -187,7 +189,8 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
         "backup.exclude" => serde_json::json!([value]),
         _ => value.into(),
     });
-    let (client, patch) = (target.client().await?, patch_of(key, value).to_string());
+    let client = target.client().await?;
+    let patch = patch_of(key, value).to_string();
     let path = if everywhere { "/config?everywhere=true" } else { "/config" };
     client
         .ask(Method::PATCH, path, Some(patch), CHANGE_TIMEOUT)
@@ -233,7 +236,8 @@ async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
         None => view.file.clone(),
     };
-    let (file, running) = (flat(&file), flat(&view.running));
+    let file = flat(&file);
+    let running = flat(&view.running);
     let keys = file.keys().chain(running.keys()).collect::<BTreeSet<_>>();
     let of = |values: &BTreeMap<String, Value>, key| values.get(key).cloned().unwrap_or_default();
     let differing: Vec<Differing> = keys

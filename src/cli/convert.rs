@@ -135,7 +135,8 @@ fn shown(to: EngineKind, converted: &Converted) -> String {
         })
         .collect();
     let head = ["DATABASE", "POSITION", ">PAGES", ">SIZE", "BEFORE", "AFTER"];
-    let (from, into) = (converted.from.display(), converted.into.display());
+    let from = converted.from.display();
+    let into = converted.into.display();
     let (engine, key) = match to {
         EngineKind::Embedded => ("embedded", "data_dir"),
         EngineKind::Litefs => ("litefs", "litefs.data_dir"),

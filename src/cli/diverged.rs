@@ -132,7 +132,8 @@ async fn export(args: &ExportArgs, database: Option<DatabaseName>) -> Result<Str
     let (new, _) = fetch(&client, &path, &args.file, args.force).await?;
     new.finish()?;
     let why = quick_check(&args.file).err().map(|error| error.to_string());
-    let (id, file) = (args.id.clone(), args.file.clone());
+    let id = args.id.clone();
+    let file = args.file.clone();
     let exported = Exported { id, file, sound: why.is_none(), why };
     if args.json {
         return json(&exported);

@@ -89,7 +89,8 @@ async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(
         }
     }
     let client = args.target.client().await?;
-    let (mut done, mut failed): (Vec<Imported>, Vec<Failure>) = (Vec::new(), Vec::new());
+    let mut done: Vec<Imported> = Vec::new();
+    let mut failed: Vec<Failure> = Vec::new();
     for database in &databases {
         let outside = database.open().map_err(|error| unusable(&error))?;
         match send(&client, &args.file, &outside, &database.name).await {

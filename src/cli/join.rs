@@ -393,7 +393,8 @@ impl Place {
 /// let new members in.
 fn set_aside(config: &Config, files: &[(PathBuf, String, bool)]) -> Result<(), Failure> {
     let tls = &config.mesh.tls;
-    let (founded, ca_key) = (founding_file(&tls.cert), tls.ca.with_file_name("ca.key"));
+    let founded = founding_file(&tls.cert);
+    let ca_key = tls.ca.with_file_name("ca.key");
     let mut old: Vec<&Path> = files.iter().map(|(path, ..)| path.as_path()).collect();
     old.extend([ca_key.as_path(), founded.as_path()]);
     old.retain(|path| path.is_file());

@@ -81,7 +81,8 @@ mod tests {
         std::fs::write(top.join("config.yml"), show(&config).unwrap()).unwrap();
         std::os::unix::fs::symlink(&top, top.join("link")).unwrap();
         let target = Target::of(&top.join("config.yml"));
-        let (whole, linked) = (top.join("mount/shop/app.db"), top.join("link/mount/shop/app.db"));
+        let whole = top.join("mount/shop/app.db");
+        let linked = top.join("link/mount/shop/app.db");
         for path in [Path::new("shop/app.db"), Path::new("./shop//app.db"), &whole, &linked] {
             assert_eq!(database(path, &target).unwrap().as_str(), "shop/app.db", "{path:?}");
         }

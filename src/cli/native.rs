@@ -56,7 +56,8 @@ fn is_library(path: &Path) -> bool {
 /// Returns the first component of a path that another user could change. Programs would run whatever is there with
 /// their own rights. A user who could replace this program is trusted anyway.
 fn open_to_others(path: &Path) -> Option<PathBuf> {
-    let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let user = rustix::process::geteuid().as_raw();
+    let group = rustix::process::getegid().as_raw();
     let program = env::current_exe().unwrap_or_default();
     let packager = program.metadata().map_or(0, |program| program.uid());
     let is_open = |found: fs::Metadata| {

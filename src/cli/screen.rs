@@ -56,8 +56,8 @@ pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let room = |page: &[String]| lines.saturating_sub(page.len() + below(&change) + 1);
     let for_members = room(&page).saturating_sub(one_database + below(&moving));
     page.extend(spaced(fitting(&members(&view.status), columns, for_members, "members")));
-    let (applications, for_applications) =
-        (applications(&view.status), room(&page).saturating_sub(one_database));
+    let applications = applications(&view.status);
+    let for_applications = room(&page).saturating_sub(one_database);
     if for_applications > 1 {
         page.extend(spaced(fitting(&applications, columns, for_applications, "lines")));
     }

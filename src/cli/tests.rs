@@ -260,7 +260,8 @@ async fn changes_over_a_url_need_the_token() {
 #[tokio::test]
 async fn an_unreachable_node_is_reported() {
     let node = Node::new().await;
-    let (config, url) = (node.config(), node.url());
+    let config = node.config();
+    let url = node.url();
     node.serving.stop(Duration::from_secs(5)).await;
     for line in [["status", "--config", &config], ["status", "--api", &url]] {
         let failure = says(&line).await.unwrap_err();

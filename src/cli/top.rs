@@ -55,8 +55,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 async fn follow(target: &Target) -> Result<(), Failure> {
     let mut resized = listen(SignalKind::window_change())?;
-    let (mut interrupted, mut terminated) =
-        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupted = listen(SignalKind::interrupt())?;
+    let mut terminated = listen(SignalKind::terminate())?;
     let mut last = Ok(sample(target, None).await?);
     let mut screen = FullScreen::enter()?;
     loop {
@@ -96,7 +96,8 @@ async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Fail
     if before.is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let (mut view, at) = (ClusterView::of(target).await?, Instant::now());
+    let mut view = ClusterView::of(target).await?;
+    let at = Instant::now();
     // Earlier versions have no such route.
     let nodes: Vec<ReportedNode> = target.client().await?.get("/nodes").await.unwrap_or_default();
     add_locks(&mut view.databases, &nodes);

@@ -27,7 +27,8 @@ pub struct Args {
 /// The content of large files comes from the node on this machine, or else from the backup. Neither is opened unless the
 /// tree has such files.
 fn block_source(source: SourceArgs) -> BlockSource {
-    let (store, backup) = (OnceCell::new(), OnceCell::new());
+    let store = OnceCell::new();
+    let backup = OnceCell::new();
     Box::new(move |block: &Block| {
         let open_store = || {
             source.node.settings().ok().map(|config| BlockStore::new(config.data_dir.join(BLOCKS)))
@@ -47,7 +48,8 @@ fn block_source(source: SourceArgs) -> BlockSource {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let (tree, folder) = (args.tree.display(), args.folder.display());
+    let tree = args.tree.display();
+    let folder = args.folder.display();
     let unpacked = while_showing(format!("unpacking {tree}"), || {
         unpack(&args.tree, block_source(args.source.clone()), &args.folder)
     });

@@ -74,7 +74,8 @@ fn blocks(blocks: &BlockStatus) -> String {
         text += "the files have format 2; litefs-py files upgrade makes small writes of applications faster and smaller\n";
     }
     for (member, bytes) in &blocks.missing_bytes_by_member {
-        let (bytes, all) = (size(*bytes), size(blocks.bytes));
+        let bytes = size(*bytes);
+        let all = size(blocks.bytes);
         let _ =
             writeln!(text, "{bytes} of {all} in large files have no reachable copy on {member}");
     }

@@ -94,8 +94,9 @@ impl Announcements {
         };
         let request = request.encode().ok()?;
         let tell = |node: NodeId| {
-            let (me, group, request) =
-                (Arc::clone(self), Arc::clone(&shared.group), request.clone());
+            let me = Arc::clone(self);
+            let group = Arc::clone(&shared.group);
+            let request = request.clone();
             async move {
                 match group.call(node, request, ANSWER_TIMEOUT).await {
                     Ok(_) => me.silent.lock().remove(&node),

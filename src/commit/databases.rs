@@ -79,7 +79,8 @@ impl AllDatabases {
             announcements: Arc::default(),
         };
         for store in found {
-            let (name, incarnation) = (store.name().clone(), store.incarnation());
+            let name = store.name().clone();
+            let incarnation = store.incarnation();
             let visible = store.applied().index;
             all.adopt(all.new_database(store, name, incarnation, visible));
         }
@@ -116,7 +117,8 @@ impl AllDatabases {
             let all = Arc::downgrade(self);
             Arc::new(move |name: &_| all.upgrade().map_or(0, |all| all.last_index(name)))
         };
-        let (group, runtime) = (Arc::clone(&self.shared.group), self.shared.runtime.clone());
+        let group = Arc::clone(&self.shared.group);
+        let runtime = self.shared.runtime.clone();
         let arbiter = Arbiter::new(group, runtime, clock, last_index, holder);
         self.shared.set_arbiter(&arbiter);
         arbiter
@@ -221,7 +223,8 @@ impl AllDatabases {
         if names.contains_key(name) {
             return Ok(false);
         }
-        let (store, life) = (Arc::clone(store), Some(incarnation));
+        let store = Arc::clone(store);
+        let life = Some(incarnation);
         let database = self.new_database(store, name.clone(), life, entry.index);
         if self.serving.load(Ordering::Acquire) {
             database.begin_to_serve()?;
@@ -294,8 +297,10 @@ impl AllDatabases {
         incarnation: Incarnation,
     ) {
         let known = self.find(&commit.database).is_some();
-        let (new, payload) = (commit.new, commit.payload.clone());
-        let (page_size, since) = (commit.page_size, self.shared.now());
+        let new = commit.new;
+        let payload = commit.payload.clone();
+        let page_size = commit.page_size;
+        let since = self.shared.now();
         let queued = Queued { entry, incarnation, new, page_size, payload, since };
         loop {
             let database = match self.make(&commit.database) {

@@ -40,7 +40,8 @@ impl AllDatabases {
     fn ask_others(&self, request: Request) -> Result<Vec<(NodeId, Option<Answer>)>, TransferError> {
         let group = Arc::clone(&self.shared().group);
         self.wait_for(async move {
-            let (group, request) = (&group, &request);
+            let group = &group;
+            let request = &request;
             let ask = |node| async move {
                 match group.call(node, request.encode().ok()?, CALL_TIMEOUT).await {
                     Ok(answer) => Some((node, Some(Answer::decode(&answer).ok()?))),
@@ -151,7 +152,8 @@ impl AllDatabases {
             &format!("{:016x}", rand::random::<u64>()),
             true,
         )?;
-        let (me, name) = (Arc::clone(self), name.clone());
+        let me = Arc::clone(self);
+        let name = name.clone();
         self.wait_for(async move { me.import_prepared(name, prepared).await.map(drop) })?
     }
 

@@ -105,7 +105,8 @@ impl AllDatabases {
 
     /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
     pub async fn until_at(self: &Arc<Self>, name: &DatabaseName, txid: u64, timeout: Duration) {
-        let (me, name) = (Arc::clone(self), name.clone());
+        let me = Arc::clone(self);
+        let name = name.clone();
         let reached = async move {
             loop {
                 let Some(database) = me.find(&name) else {
@@ -130,7 +131,8 @@ impl AllDatabases {
 
     /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
     pub async fn catch_up(self: &Arc<Self>, name: &DatabaseName, timeout: Duration) {
-        let (me, name) = (Arc::clone(self), name.clone());
+        let me = Arc::clone(self);
+        let name = name.clone();
         let shown = async move {
             if let Ok(index) = me.until_applied(timeout).await
                 && let Some(database) = me.find(&name)
@@ -161,7 +163,8 @@ impl AllDatabases {
             }
             let Some(database) = self.find(name) else { return Ok(Turn(None)) };
             database.step(gate::Event::AskAhead);
-            let (mut state, until) = (database.state.lock(), Instant::now() + POLL_INTERVAL);
+            let mut state = database.state.lock();
+            let until = Instant::now() + POLL_INTERVAL;
             loop {
                 if let Some(held) =
                     state.gate.cluster.usable(database.leadership().term, shared.now())
@@ -212,7 +215,8 @@ impl AllDatabases {
             }
         }
         let OwnTransaction { incarnation, base, new, pages, .. } = *transaction;
-        let (database, page_size) = (name.clone(), OwnTransaction::PAGE_SIZE);
+        let database = name.clone();
+        let page_size = OwnTransaction::PAGE_SIZE;
         let make = |id| {
             Command::Commit(Commit {
                 id,

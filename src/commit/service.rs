@@ -119,7 +119,8 @@ impl Service {
             let mut fetching = self.fetching.lock();
             let under_way = fetching.entry(sha256).or_insert_with(|| {
                 let (sender, receiver) = watch::channel(None);
-                let (group, all) = (Arc::clone(&self.group), Arc::clone(&self.fetching));
+                let group = Arc::clone(&self.group);
+                let all = Arc::clone(&self.fetching);
                 tokio::spawn(async move {
                     let done = group.fetch_staged(from, sha256, len).await;
                     all.lock().remove(&sha256);

@@ -36,7 +36,8 @@ mod tests {
 
     #[test]
     fn the_format_is_stable_and_damage_is_detected() {
-        let (database, incarnation) = (Arc::new(DatabaseName::new("a").unwrap()), Incarnation(2));
+        let database = Arc::new(DatabaseName::new("a").unwrap());
+        let incarnation = Incarnation(2);
         let position = Position { txid: Txid(1), checksum: Checksum(7) };
         let member = EventMember { name: "n".into(), address: "h:1".into(), voter: true };
         let facts = [

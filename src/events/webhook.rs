@@ -102,7 +102,8 @@ fn signatures(secret_file: &Path, body: &str) -> Result<[(&'static str, String);
         Ok::<_, SecretError>(mac.chain_update(text).finalize().into_bytes())
     };
     // The same request keeps its id when it is repeated.
-    let (id, seconds) = (format!("msg_{}", hex(&Sha256::digest(body)[..16])), unix_seconds());
+    let id = format!("msg_{}", hex(&Sha256::digest(body)[..16]));
+    let seconds = unix_seconds();
     let decoded = secret.strip_prefix("whsec_").and_then(|key| BASE64_STANDARD.decode(key).ok());
     let standard =
         sign(decoded.as_deref().unwrap_or(secret.as_bytes()), &format!("{id}.{seconds}.{body}"))?;

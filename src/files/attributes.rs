@@ -86,7 +86,8 @@ impl Files {
             return Ok(Stat { entry, links, stored_bytes: stored_bytes(size, &draft.pieces) });
         }
         let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
-        let (mut links, mut stored) = (names_of(&entry), entry.size);
+        let mut links = names_of(&entry);
+        let mut stored = entry.size;
         if entry.is_folder() && !entry.is_removed() {
             let count = || self.tree.read(|tables| Ok(tables.links_of_folder(entry.id)));
             links = self.link_counts.of(&entry, count)?;

@@ -48,7 +48,8 @@ pub fn is_other_name(one: &Entry, other: &Entry) -> bool {
 impl CachedEntries {
     /// The kernel is about to get the attributes of an instance, and perhaps its name.
     pub fn add(&self, instance: Instance, entry: Entry, revision: Revision, has_name: bool) {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         if state.all.len() >= PRUNE_MIN.max(2 * state.pruned_len) {
             state.all.retain(|_, cached| cached.attributes_until > now);
             state.pruned_len = state.all.len();
@@ -79,7 +80,8 @@ impl CachedEntries {
         instances: impl std::ops::RangeBounds<Instance>,
         counts: impl Fn(&Cached) -> bool,
     ) -> Vec<(Instance, Cached)> {
-        let (state, now) = (self.0.lock(), Instant::now());
+        let state = self.0.lock();
+        let now = Instant::now();
         let all = state.all.range(instances);
         all.filter(|(_, cached)| cached.attributes_until > now && counts(cached))
             .map(|(instance, cached)| (*instance, cached.clone()))
@@ -98,7 +100,8 @@ mod tests {
     /// Rule 71.
     #[test]
     fn a_cached_name_is_remembered_when_its_entry_is_shown_again() {
-        let (cached, instance) = (CachedEntries::default(), Instance { file: 5, number: 0 });
+        let cached = CachedEntries::default();
+        let instance = Instance { file: 5, number: 0 };
         let named = |name: &[u8]| Entry { id: 5, name: name.to_vec(), ..Entry::default() };
         let name_until = || cached.0.lock().all[&instance].name_until;
         cached.add(instance, named(b"old"), Revision::empty(0), true);

@@ -149,7 +149,8 @@ impl KernelCache {
         let mut until = self.entries.outdated_until();
         for key in keys {
             // The key of an entry is its id, and that of a listing is the complement.
-            let (is_entry, id): (_, FileId) = (key.cast_signed() > 0, key.cast_signed());
+            let is_entry = key.cast_signed() > 0;
+            let id: FileId = key.cast_signed();
             for (instance, cached) in self.entries.of(if is_entry { id } else { !id }) {
                 self.notifier.drop_attributes(instance);
                 until = until.max(cached.name_until.filter(|_| is_entry));

@@ -77,13 +77,16 @@ impl Files {
     }
 
     pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Vec<u8>> {
-        let (open, len, mut fetched) = (self.leases.usable(instance)?, u64::from(len), Vec::new());
+        let open = self.leases.usable(instance)?;
+        let len = u64::from(len);
+        let mut fetched = Vec::new();
         let mut may_follow = true;
         loop {
             let reads_blocks = open.draft.lock().reads_blocks(offset, len);
             let read = if reads_blocks {
                 // The disk may take long, and the FUSE workers are needed for commits.
-                let (open, tree) = (Arc::clone(&open), Arc::clone(&self.tree));
+                let open = Arc::clone(&open);
+                let tree = Arc::clone(&self.tree);
                 self.tree.block_pool.run(move || open.draft.lock().read(&tree, offset, len)).await?
             } else {
                 open.draft.lock().read(&self.tree, offset, len)
@@ -127,7 +130,8 @@ impl Files {
         thread: u32,
         edit: impl Fn(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        let (open, mut fetched) = (self.open_files.get(instance)?, Vec::new());
+        let open = self.open_files.get(instance)?;
+        let mut fetched = Vec::new();
         let writer = open.writer.lock().await;
         self.throttle(&writer, &open).await;
         // An edit reads all that it needs before it changes anything.

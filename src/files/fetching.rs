@@ -87,7 +87,8 @@ impl Fetcher {
     fn fetch_published(&self, rounds: &mut Rounds) -> Result<()> {
         let store = &self.tree.blocks.store;
         let is_retry_due = rounds.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
-        let (mut again, failed) = (Vec::new(), self.fetched.lock().failed.clone());
+        let mut again = Vec::new();
+        let failed = self.fetched.lock().failed.clone();
         for id in &failed | &store.damaged().into_iter().collect() {
             match self.tree.read(|tables| tables.block(id))?.filter(|block| !store.has(block)) {
                 None => {
@@ -180,7 +181,8 @@ impl Fetcher {
     /// No index leads from a block to its files, so this reads the rows of all files.
     fn find_unreadable_files(&self, last: &mut Option<Search>) -> Result<()> {
         let blocks: BTreeSet<_> = self.fetched.lock().absent.keys().copied().collect();
-        let (position, began) = (self.tree.position(), Instant::now());
+        let position = self.tree.position();
+        let began = Instant::now();
         let is_due = |last: &Search| {
             began >= last.next && (last.blocks != blocks || last.position != position)
         };
@@ -225,7 +227,8 @@ impl Fetcher {
             return Ok(self.block_status());
         }
         // The lock also keeps an earlier count from replacing a later one.
-        let (store, fetched) = (&self.tree.blocks.store, self.fetched.lock());
+        let store = &self.tree.blocks.store;
+        let fetched = self.fetched.lock();
         let count = |tables: &Tables<'_>| {
             let mut status = BlockStatus {
                 format: tables.format() as u32,

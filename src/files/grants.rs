@@ -18,7 +18,8 @@ impl Tree {
         if shared.applications.borrow().is_empty() {
             return Ok(());
         }
-        let (path, applications) = (path()?, shared.applications.borrow());
+        let path = path()?;
+        let applications = shared.applications.borrow();
         let path = path.as_ref();
         for (name, application) in applications.all() {
             let directory = application.options.directory.as_bytes();

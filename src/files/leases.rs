@@ -119,7 +119,8 @@ impl Leases {
                 return Ok(());
             }
         }
-        let (writer, file) = (Lineage::of(thread), draft.instance().file);
+        let writer = Lineage::of(thread);
+        let file = draft.instance().file;
         let holdings = self.holdings.lock();
         let is_expired = holdings.is_expired(self.lease);
         let doubtful = holdings.holders.values().filter(|_| is_expired);
@@ -179,7 +180,8 @@ impl Leases {
         work: impl Fn(&Tables<'_>) -> Result<LockChange<T>> + Send + 'static,
     ) -> Result<T> {
         let mut last_renewal = self.last_renewal.lock().await;
-        let (began, began_since_boot) = (Instant::now(), (self.lease.clock)());
+        let began = Instant::now();
+        let began_since_boot = (self.lease.clock)();
         let is_due = last_renewal.is_none_or(|at| at.elapsed() >= self.lease.time / 15);
         let me = Arc::clone(self);
         let change = self.queue.submit(Kind::Locks, move |tables| {

@@ -35,8 +35,10 @@ impl Files {
         }
         let draw = move |files: &Self, tables: &Tables<'_>| {
             files.tree.check_grant(&tables.path(folder)?)?;
-            let (id, permissions) = (tables.next_number()?, tables.inherit(folder, permissions)?);
-            let (mtime_ns, ctime_ns) = (tables.now_ns, tables.now_ns);
+            let id = tables.next_number()?;
+            let permissions = tables.inherit(folder, permissions)?;
+            let mtime_ns = tables.now_ns;
+            let ctime_ns = tables.now_ns;
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
         };
         let entry = self.change(Kind::NewName, draw).await?;
@@ -106,10 +108,12 @@ impl Files {
         name: &[u8],
     ) -> Result<Entry> {
         let _writer = open.writer.lock().await;
-        let (own, mut attempts) = (open.draft.lock().state.entry.clone(), 0..3);
+        let own = open.draft.lock().state.entry.clone();
+        let mut attempts = 0..3;
         let (entry, pieces, path) = loop {
-            let (upload, own, name) =
-                (self.sender.send_ahead(open).await?, own.clone(), name.to_vec());
+            let upload = self.sender.send_ahead(open).await?;
+            let own = own.clone();
+            let name = name.to_vec();
             let kind = Kind::Content(upload.bytes());
             let insert = move |files: &Self, tables: &Tables<'_>| {
                 let mut entry = match files.find_to_change(tables, parent, &name)? {

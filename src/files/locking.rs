@@ -340,7 +340,8 @@ fn attempt(
 ) -> Result<LockChange<Attempt>> {
     let LockRequest { locker, holder, range, kind, waits, .. } = *request;
     // Shared locks do not take turns.
-    let (wanted, takes_turns) = (request.wanted(), waits && kind == LockKind::Exclusive);
+    let wanted = request.wanted();
+    let takes_turns = waits && kind == LockKind::Exclusive;
     let value = if is_mapped_elsewhere(tables, request)? {
         Attempt::MappedElsewhere
     } else if tables.conflict(locker, range, kind)?.is_some() {

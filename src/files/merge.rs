@@ -89,8 +89,8 @@ impl Difference {
         let mut merged = Merged { pieces: theirs.to_vec(), size, is_conflict: false };
         merged.pieces.resize(size.div_ceil(PIECE_BYTES) as usize, HOLE);
         for (index, ranges) in self.by_piece(size.max(their_size)) {
-            let (their_id, base_id) =
-                (id_in(theirs, index), self.base.as_ref().map(|base| id_in(base, index)));
+            let their_id = id_in(theirs, index);
+            let base_id = self.base.as_ref().map(|base| id_in(base, index));
             let is_covered = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
             // A node of version 0.3 or earlier appends to the last piece in place.
             let base_len = self.base_size.saturating_sub(index as u64 * PIECE_BYTES);
@@ -98,8 +98,8 @@ impl Difference {
             let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
             let mut id = None;
             if !is_unchanged && (!is_covered || !merged.is_conflict) {
-                let (own, mut piece) =
-                    (upload.piece(tables, index)?, padded(tables.piece(their_id)?));
+                let own = upload.piece(tables, index)?;
+                let mut piece = padded(tables.piece(their_id)?);
                 // If the first version is unknown or has expired, all but zeros counts as their change.
                 let mut base = match base_id.map(|id| tables.piece(id)) {
                     None | Some(Err(FileError::PieceGone)) => Vec::new(),
@@ -185,7 +185,9 @@ mod tests {
         tables.create(Format::Two).unwrap();
         let grown = upload(b"old new").store(&tables).unwrap();
         let merge = |own: &[u8], written: Range<u64>| {
-            let (base, written, size) = (Some(grown.clone()), vec![written], own.len() as u64);
+            let base = Some(grown.clone());
+            let written = vec![written];
+            let size = own.len() as u64;
             let difference = Difference { base, written, cut: None, base_size: 3, size };
             let merged = difference.merge(&tables, &upload(own), &grown, 7).unwrap();
             (tables.piece(merged.pieces[0]).unwrap(), merged.is_conflict)
@@ -204,7 +206,8 @@ mod tests {
             let tables = Tables::new(&sql, 1, 0);
             tables.create(Format::Two).unwrap();
             let base = vec![1; 140_000];
-            let (own, other) = (edited(base.clone(), ours, 2), edited(base.clone(), theirs, 3));
+            let own = edited(base.clone(), ours, 2);
+            let other = edited(base.clone(), theirs, 3);
             let written = ours.1 as u64..(ours.1 + ours.2) as u64;
             let difference = Difference {
                 base: Some(upload(&base).store(&tables).unwrap()),

@@ -246,7 +246,8 @@ impl Files {
         how: Renaming,
         (thread, process): (u32, u32),
     ) -> Result<()> {
-        let (mut databases, mut companions): (_, &[&str]) = (Vec::new(), &[]);
+        let mut databases = Vec::new();
+        let mut companions: &[&str] = &[];
         for ((parent, name), is_moved) in [(from, true), (to, matches!(how, Renaming::Exchange(_)))]
         {
             self.tree.read(|tables| self.tree.check_grant_of_name(tables, parent, name))?;
@@ -277,7 +278,8 @@ impl Files {
         let leaves_own_epoch = self.tree.is_sole_writer(from.0) != self.tree.is_sole_writer(to.0)
             && (self.tree.is_sole_writer(from.0) || matches!(how, Renaming::Exchange(_)));
         let parents = [from.0, to.0];
-        let (from, to) = ((from.0, from.1.to_vec()), (to.0, to.1.to_vec()));
+        let from = (from.0, from.1.to_vec());
+        let to = (to.0, to.1.to_vec());
         let rename = move |files: &Self, tables: &Tables<'_>| {
             let entry =
                 files.movable(tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
@@ -291,8 +293,8 @@ impl Files {
                     Ok(None)
                 }
                 (Renaming::Exchange(request), other) => {
-                    let (other, stamp) =
-                        (other.ok_or(Errno(libc::ENOENT))?, files.stamp_of(request));
+                    let other = other.ok_or(Errno(libc::ENOENT))?;
+                    let stamp = files.stamp_of(request);
                     if !request.is_resent || other.stamp != stamp {
                         tables.perform(Action::Exchange {
                             one: Name::of(&entry),

@@ -132,7 +132,8 @@ impl OpenFiles {
     pub(crate) fn close_if_unused(&self, instance: Instance) {
         let mut all = self.all.lock();
         let Some(open) = all.get(&instance).cloned() else { return };
-        let (writer, mut draft) = (open.writer.try_lock(), open.draft.lock());
+        let writer = open.writer.try_lock();
+        let mut draft = open.draft.lock();
         if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
             if draft.state.change == Change::None && open.cache.lock().may_be_kept() {
                 self.cached_versions.lock().insert(instance, draft.state.entry.version);

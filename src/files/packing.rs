@@ -54,7 +54,8 @@ impl Files {
         while self.tree.read(|tables| tables.unexamined_up_to())? > 0 {
             block_on(self.queue.submit(Kind::Small, |tables| tables.examine_old_files()))?;
         }
-        let (mut last, mut failure) = (0, None);
+        let mut last = 0;
+        let mut failure = None;
         while let Some(file) = self.tree.read(|tables| tables.next_loose_file(last))? {
             last = file;
             match self.pack_file(file) {
@@ -86,8 +87,8 @@ impl Files {
                 return Err(FileError::stopping());
             }
             let start = |(range, old): &(usize, &[PieceId])| {
-                let (ids, len) =
-                    (old.to_vec(), BLOCK_BYTES.min(size - *range as u64 * BLOCK_BYTES));
+                let ids = old.to_vec();
+                let len = BLOCK_BYTES.min(size - *range as u64 * BLOCK_BYTES);
                 let read = move |tree: &Tree| {
                     let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
                     for (count, id) in (1..).zip(&ids) {
@@ -129,7 +130,8 @@ impl Files {
             self.queue.submit(Kind::Alone, |tables| tables.upgrade(Format::Three)).await?;
         }
         let look = |tables: &Tables<'_>| {
-            let (files, used_bytes) = (tables.old_loose_files()?, tables.used_bytes()?);
+            let files = tables.old_loose_files()?;
+            let used_bytes = tables.used_bytes()?;
             Ok(if files > 0 || tables.unexamined_up_to()? > 0 {
                 Some(FilesUpgrade::Packing { files })
             } else if tables.can_shrink()? {

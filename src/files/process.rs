@@ -11,7 +11,8 @@ pub struct Lineage(Vec<u32>);
 impl Lineage {
     /// `thread`: any thread of the process.
     pub fn of(thread: u32) -> Self {
-        let (mut lineage, mut next) = (Vec::new(), thread);
+        let mut lineage = Vec::new();
+        let mut next = thread;
         // The first process is everybody's ancestor.
         while (next > 1 || lineage.is_empty()) && lineage.len() < ANCESTORS_MAX {
             let Some((process, parent)) = process_and_parent(next) else { break };
@@ -48,7 +49,8 @@ mod tests {
     fn a_child_descends_from_its_parent() {
         let mut child =
             std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
-        let (lineage, stat) = (Lineage::of(child.id()), parent_and_start_ticks(child.id()));
+        let lineage = Lineage::of(child.id());
+        let stat = parent_and_start_ticks(child.id());
         child.wait().unwrap();
         assert!(lineage.contains(child.id()) && lineage.contains(std::process::id()));
         assert!(!Lineage::of(std::process::id()).contains(child.id()));

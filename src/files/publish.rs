@@ -282,7 +282,8 @@ impl Publisher {
     }
 
     async fn send(self: &Arc<Self>, attempt: Arc<Attempt>) -> Result<Outcome> {
-        let (open, state) = (&attempt.open, &attempt.state);
+        let open = &attempt.open;
+        let state = &attempt.state;
         let file = state.entry.id;
         let has_new_name = state.has_new_name;
         let tree = Arc::clone(&self.tree);
@@ -303,7 +304,9 @@ impl Publisher {
         }
         // A piece that the tree already had may expire meanwhile, and the second attempt sends it. If this node lacks
         // it too, it is lost.
-        let (mut attempts, mut deadline, mut lost) = (0, None, Vec::new());
+        let mut attempts = 0;
+        let mut deadline = None;
+        let mut lost = Vec::new();
         while attempts < 2 {
             match self.replace(&attempt).await {
                 Err(FileError::PieceGone) => attempts += 1,
@@ -428,10 +431,13 @@ impl Publisher {
     }
 
     async fn replace(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Outcome> {
-        let (state, upload) = (&attempt.state, self.sender.send_ahead(&attempt.open).await?);
+        let state = &attempt.state;
+        let upload = self.sender.send_ahead(&attempt.open).await?;
         let difference = {
             let mut draft = attempt.open.draft.lock();
-            let (cut, base_size, size) = (state.edits.cut, state.base_size, state.entry.size);
+            let cut = state.edits.cut;
+            let base_size = state.base_size;
+            let size = state.entry.size;
             Difference { base: draft.base.clone(), written: draft.written()?, cut, base_size, size }
         };
         let is_only_a_name = state.has_new_name && state.entry.size == 0;
@@ -450,7 +456,8 @@ impl Publisher {
         upload: &Upload,
         difference: &Difference,
     ) -> Result<Outcome> {
-        let (state, own) = (&attempt.state, &attempt.state.entry);
+        let state = &attempt.state;
+        let own = &attempt.state.entry;
         let Some(mut entry) = self.target(tables, attempt)? else {
             return self.set_aside(tables, state, upload, None);
         };
@@ -471,7 +478,8 @@ impl Publisher {
         if is_late {
             return self.set_aside(tables, state, upload, None);
         }
-        let (is_merged, mut replaced) = (entry.version != own.version, None);
+        let is_merged = entry.version != own.version;
+        let mut replaced = None;
         let (pieces, size) = if is_merged {
             let merged = difference.merge(tables, upload, &theirs, entry.size)?;
             if merged.is_conflict && entry.stamp != own.stamp {
@@ -515,7 +523,8 @@ impl Publisher {
         upload: &Upload,
         newest: Option<Version>,
     ) -> Result<Outcome> {
-        let (own, pieces) = (&state.entry, upload.store(tables)?);
+        let own = &state.entry;
+        let pieces = upload.store(tables)?;
         let (is_needless, path) = match tables.named(own.id)? {
             // After a power loss, a draft may come back that was published.
             Some(entry) => {

@@ -227,7 +227,8 @@ mod tests {
     /// Rule 47.
     #[test]
     fn a_change_of_locks_does_not_wait_for_content() {
-        let (mut waiting, full) = (VecDeque::new(), Kind::Content(BATCH_BYTES));
+        let mut waiting = VecDeque::new();
+        let full = Kind::Content(BATCH_BYTES);
         for kind in [full, full, Kind::NewName, Kind::Locks] {
             let work = Box::new(Pending {
                 work: |_: &Tables<'_>| Ok(()),

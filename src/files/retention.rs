@@ -35,12 +35,13 @@ impl Files {
         if !self.tree.exists() {
             return Ok(());
         }
-        let (blocks, removed) =
-            (&self.tree.blocks, self.tree.read(|tables| tables.block_totals())?.removed);
+        let blocks = &self.tree.blocks;
+        let removed = self.tree.read(|tables| tables.block_totals())?.removed;
         if last.is_some_and(|(then, at)| then == removed && at.elapsed() < FULL_SWEEP_PERIOD) {
             return Ok(());
         }
-        let (mut is_complete, of_drafts) = (true, blocks_of_drafts(&self.open_files));
+        let mut is_complete = true;
+        let of_drafts = blocks_of_drafts(&self.open_files);
         for group in blocks.store.groups()? {
             let mut names = blocks.store.list(group)?;
             let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;

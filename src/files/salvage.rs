@@ -30,7 +30,8 @@ pub fn blocks_of_drafts(open_files: &OpenFiles) -> BTreeSet<BlockId> {
 /// Rule 67: lets a draft use the blocks into which its version was packed. Returns false if that version is not the
 /// newest one any more. The caller has the writer's lock.
 pub fn follow_packing(tree: &Tree, open: &OpenFile) -> Result<bool> {
-    let (file, version) = (open.instance.file, open.draft.lock().state.entry.version);
+    let file = open.instance.file;
+    let version = open.draft.lock().state.entry.version;
     let pieces = tree.read(|tables| {
         let entry = tables.entry(file)?.filter(|entry| entry.version == version);
         entry.map(|_| tables.pieces(file)).transpose()
@@ -60,7 +61,8 @@ pub fn salvage(tree: &Tree, open: &OpenFile) -> Result<Vec<usize>> {
         }
         Ok(expired)
     })?;
-    let (mut lost, mut by_block) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut lost = Vec::new();
+    let mut by_block = BTreeMap::<_, Vec<_>>::new();
     for (index, id) in expired {
         match block_of(id) {
             Some((block, within)) => by_block.entry(block).or_default().push((index, within)),

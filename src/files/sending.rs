@@ -80,7 +80,8 @@ impl Sender {
 
     /// Rule 64: the row comes first. Rule 63: then a quorum syncs the block, even if the row was there already.
     async fn send_block(&self, content: Content) -> Result<SentBlock> {
-        let (sha256, bytes) = (content.sha256, content.bytes());
+        let sha256 = content.sha256;
+        let bytes = content.bytes();
         let register = move |tables: &Tables<'_>| {
             Ok((tables.register_block(sha256, bytes)?, tables.next_voters()?))
         };
@@ -116,7 +117,8 @@ impl Sender {
     fn start_range(self: &Arc<Self>, open: &Arc<OpenFile>, range: usize, is_early: bool) {
         let mut draft = open.draft.lock();
         let start = range as u64 * BLOCK_BYTES;
-        let (end, source) = (draft.state.entry.size.min(start + BLOCK_BYTES), Arc::clone(open));
+        let end = draft.state.entry.size.min(start + BLOCK_BYTES);
+        let source = Arc::clone(open);
         let task = self.start_block(move |tree| {
             let chunk = |offset: u64| {
                 let len = CHUNK_BYTES.min(end - offset);
@@ -217,8 +219,9 @@ impl Sender {
             stream.by_ref().take(len).read_to_end(&mut bytes)?;
             Ok::<_, FileError>(bytes)
         };
-        let (mut sent, mut window, mut renewed) =
-            (Sent::default(), VecDeque::new(), Instant::now());
+        let mut sent = Sent::default();
+        let mut window = VecDeque::new();
+        let mut renewed = Instant::now();
         let is_block = |range: &usize| {
             let count = pieces_of_range(*range, pieces.len()).len();
             self.tree.format() >= Format::Two && is_worth_a_block(count, count)

@@ -109,7 +109,8 @@ impl Files {
         instance: Instance,
         caller: Caller,
     ) -> Result<Option<DatabaseName>> {
-        let (open, file) = (self.open_files.get(instance)?, instance.file);
+        let open = self.open_files.get(instance)?;
+        let file = instance.file;
         // Some connection is using it as an ordinary file.
         let is_locked = move |tables: &Tables<'_>| {
             Ok(tables.locked_ranges(file)?.into_iter().any(is_of_sqlite))
@@ -171,7 +172,8 @@ impl Files {
             self.tree.databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
             return Ok(Some(name));
         }
-        let (imported, taken) = (name.clone(), Arc::clone(&parts));
+        let imported = name.clone();
+        let taken = Arc::clone(&parts);
         match self.blocking(move |files| files.import(&imported, &taken)).await {
             Ok(Some(unfit)) => return Ok(self.leave_ordinary(file, &path, &unfit)),
             // The error does not count if another node has imported the database first.
@@ -265,7 +267,8 @@ impl Files {
                 Some(now) if now.version == entry.version => tables.pieces(entry.id),
                 _ => Err(FileError::Errno(libc::EAGAIN)),
             })?;
-            let (file, mut end) = (File::create_new(beside(path, suffix))?, [0; 8]);
+            let file = File::create_new(beside(path, suffix))?;
+            let mut end = [0; 8];
             write_out(&file, entry.size, &pieces, |id| self.tree.fetch_piece(id))?;
             file.read_at(&mut end, entry.size.saturating_sub(8))?;
             // The daemon's SQLite would open and delete whatever path that is (`pager_delsuper`).

@@ -115,10 +115,11 @@ impl Files {
                 Err(TransferError::Missing(_)) => return Ok(None),
                 export => export?,
             };
-        let (position, size) = (export.position.unwrap_or_default(), export.bytes);
+        let position = export.position.unwrap_or_default();
+        let size = export.bytes;
         self.tree.read(|tables| tables.format().check_size(size))?;
-        let (upload, database) =
-            (self.sender.send_stream(export.file, size)?, Arc::clone(database));
+        let upload = self.sender.send_stream(export.file, size)?;
+        let database = Arc::clone(database);
         block_on(self.change(Kind::Content(upload.bytes()), move |files, tables| {
             if database.is_deleted()
                 || !database.shows(u64::MAX)
@@ -155,7 +156,8 @@ impl Files {
     pub async fn delete_database(&self, name: &DatabaseName) -> Result<()> {
         let entry =
             |name: &DatabaseName, tables: &Tables<'_>| tables.file_at(name.as_str().as_bytes());
-        let (marked, removed) = (name.clone(), name.clone());
+        let marked = name.clone();
+        let removed = name.clone();
         let mark = move |files: &Self, tables: &Tables<'_>| match entry(&marked, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
                 files.tree.check_grant_of(tables, entry.id)?;

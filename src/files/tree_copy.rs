@@ -89,8 +89,8 @@ impl TreeCopy {
     pub fn below(&self, folder: &Path) -> Result<Vec<(PathBuf, Entry)>> {
         let is_top = folder.as_os_str().is_empty();
         let id = if is_top { Some(ROOT) } else { self.entry(folder)?.map(|entry| entry.id) };
-        let (mut waiting, mut found) =
-            (Vec::from_iter(id.map(|id| (id, folder.to_owned()))), Vec::new());
+        let mut waiting = Vec::from_iter(id.map(|id| (id, folder.to_owned())));
+        let mut found = Vec::new();
         while let Some((id, folder)) = waiting.pop() {
             for entry in self.tables().children(id)? {
                 // Whoever writes these paths relies on none of them leading out of the directory.
@@ -127,14 +127,17 @@ impl TreeCopy {
 
     /// All of a file but its holes, in order. Other kinds of entries have no extents.
     pub fn extents(&self, entry: &Entry) -> Result<Vec<Extent>> {
-        let (tables, mut extents, mut offset) = (self.tables(), Vec::new(), 0);
+        let tables = self.tables();
+        let mut extents = Vec::new();
+        let mut offset = 0;
         let pieces = if entry.is_file() { tables.pieces(entry.id)? } else { Vec::new() };
         let follows = |a: &PieceId, b: &PieceId| match block_of(*a) {
             Some((block, index)) => block_of(*b) == Some((block, index + 1)),
             None => *a == HOLE && *b == HOLE,
         };
         for run in pieces.chunk_by(follows) {
-            let (first, len) = (run[0], (run.len() as u64 * PIECE_BYTES).min(entry.size - offset));
+            let first = run[0];
+            let len = (run.len() as u64 * PIECE_BYTES).min(entry.size - offset);
             if first != HOLE && len > 0 {
                 let (first, patches) = tables.unpatched(first)?;
                 let block =

@@ -78,7 +78,8 @@ pub fn set_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
                 | Errno::NOSPC
                 | Errno::TOOBIG),
             ) => {
-                let (path, name) = (path.display(), String::from_utf8_lossy(&name));
+                let path = path.display();
+                let name = String::from_utf8_lossy(&name);
                 eprintln!("warning: {path} does not get its extended attribute {name:?}: {error}");
             }
             Err(error) => return Err(io::Error::from(error).into()),
@@ -89,7 +90,8 @@ pub fn set_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
 
 /// Removes the extended attributes that an entry does not have, except those that this user may not remove.
 pub fn remove_other_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
-    let (wanted, mut names) = (tree.xattrs(entry)?, vec![0_u8; XATTR_LIST_BYTES_MAX]);
+    let wanted = tree.xattrs(entry)?;
+    let mut names = vec![0_u8; XATTR_LIST_BYTES_MAX];
     let len = match llistxattr(path, &mut names[..]) {
         Err(Errno::OPNOTSUPP) => 0,
         len => len.map_err(io::Error::from)?,
@@ -100,7 +102,8 @@ pub fn remove_other_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Resul
         match lremovexattr(path, name) {
             Ok(()) | Err(Errno::NODATA) => {}
             Err(error @ (Errno::PERM | Errno::ACCESS)) => {
-                let (path, name) = (path.display(), String::from_utf8_lossy(name));
+                let path = path.display();
+                let name = String::from_utf8_lossy(name);
                 eprintln!("warning: {path} keeps its extended attribute {name:?}: {error}");
             }
             Err(error) => return Err(io::Error::from(error).into()),

@@ -71,7 +71,8 @@ impl Files {
         self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| {
             files.ask_commit_times(&mut asked)
         })?;
-        let (mut timers, mut checked) = (ExpiryTimers::default(), BTreeSet::new());
+        let mut timers = ExpiryTimers::default();
+        let mut checked = BTreeSet::new();
         self.every(tidy_period, "files-tidy", move |files| {
             files.expire(&mut timers)?;
             files.tidy(&mut checked)

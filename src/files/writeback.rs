@@ -47,10 +47,11 @@ fn is_due(draft: &Draft) -> bool {
 impl Files {
     /// Publishes the drafts that are due, until the node stops. A large file delays no other one.
     pub(super) async fn write_back(me: std::sync::Weak<Self>) {
-        let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut running = FuturesUnordered::new();
+        let mut busy = BTreeSet::new();
         while let Some(files) = me.upgrade().filter(|files| !files.tree.is_stopped()) {
-            let (mut period, mut waiting) =
-                (pin!(files.tree.sleep(WRITEBACK_PERIOD)), files.open_files.all());
+            let mut period = pin!(files.tree.sleep(WRITEBACK_PERIOD));
+            let mut waiting = files.open_files.all();
             loop {
                 while busy.len() < RUNNING_MAX
                     && let Some(open) = waiting.pop()
@@ -71,7 +72,8 @@ impl Files {
     }
 
     async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> Instance {
-        let (began, was_overdue) = (Instant::now(), open.draft.lock().state.is_overdue);
+        let began = Instant::now();
+        let was_overdue = open.draft.lock().state.is_overdue;
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
         if (!was_overdue || self.tree.databases.hears_majority())
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
@@ -114,7 +116,8 @@ impl Files {
     pub(super) async fn throttle(&self, writer: &MutexGuard<'_, ()>, open: &Arc<OpenFile>) {
         let (publishes, filled) = {
             let mut draft = open.draft.lock();
-            let (mut filled, state) = (std::mem::take(&mut draft.sent.filled), &draft.state);
+            let mut filled = std::mem::take(&mut draft.sent.filled);
+            let state = &draft.state;
             if state.is_overdue || !state.is_unpublished() || draft.split_append.is_some() {
                 return;
             }

@@ -36,7 +36,8 @@ impl Files {
         must_exist: Option<bool>,
     ) -> Result<()> {
         let kind = value.map_or(Kind::Small, |value| Kind::Content(value.len() as u64));
-        let (name, value) = (name.to_vec(), value.map(<[u8]>::to_vec));
+        let name = name.to_vec();
+        let value = value.map(<[u8]>::to_vec);
         let set = move |files: &Self, tables: &Tables<'_>| {
             let why = "a file without a name has no extended attributes; link it first";
             tables.entry(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;

@@ -30,7 +30,8 @@ pub struct Connection {
 
 impl Connection {
     pub(super) fn new(devices: Vec<Device>, rings: Option<Rings>, max_write: u32) -> Arc<Self> {
-        let (left, requests_read) = (AtomicBool::new(false), AtomicU64::new(0));
+        let left = AtomicBool::new(false);
+        let requests_read = AtomicU64::new(0);
         Arc::new(Self { devices, rings, max_write, left, helper: OnceLock::new(), requests_read })
     }
 

@@ -66,7 +66,8 @@ pub fn mount(path: &Path, options: &MountOptions<'_>) -> io::Result<(Arc<Connect
 fn mount_as_root(path: &Path, options: &MountOptions<'_>) -> io::Result<Device> {
     let mode = std::fs::metadata(path)?.permissions().mode();
     let device = Device::open()?;
-    let (user, group) = (rustix::process::getuid(), rustix::process::getgid());
+    let user = rustix::process::getuid();
+    let group = rustix::process::getgid();
     let mut data = format!(
         "fd={},rootmode={mode:o},user_id={},group_id={},default_permissions,subtype={}",
         std::os::fd::AsFd::as_fd(&device).as_raw_fd(),

@@ -246,8 +246,12 @@ struct Header {
 impl Header {
     fn read(fields: &mut Fields<'_>) -> Option<Self> {
         let _len = fields.u32()?;
-        let (opcode, unique, node) = (fields.u32()?, fields.u64()?, INodeNo(fields.u64()?));
-        let (uid, gid, thread) = (fields.u32()?, fields.u32()?, fields.u32()?);
+        let opcode = fields.u32()?;
+        let unique = fields.u64()?;
+        let node = INodeNo(fields.u64()?);
+        let uid = fields.u32()?;
+        let gid = fields.u32()?;
+        let thread = fields.u32()?;
         // `total_extlen` and padding.
         fields.skip(4)?;
         Some(Self { opcode, unique, node, uid, gid, thread })
@@ -278,7 +282,9 @@ pub(super) struct Init {
 
 impl Init {
     pub fn read(unique: u64, mut fields: Fields<'_>) -> Option<Self> {
-        let (major, minor, max_readahead) = (fields.u32()?, fields.u32()?, fields.u32()?);
+        let major = fields.u32()?;
+        let minor = fields.u32()?;
+        let max_readahead = fields.u32()?;
         let low = u64::from(fields.u32()?);
         // Kernels before 5.17 have no second word.
         let high = u64::from(fields.u32().unwrap_or(0));
@@ -337,7 +343,8 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         32 => Operation::SetLock(lock(false, fields)?),
         33 => Operation::SetLock(lock(true, fields)?),
         35 => {
-            let (flags, mode) = (OpenFlags(fields.u32()?), fields.u32()?);
+            let flags = OpenFlags(fields.u32()?);
+            let mode = fields.u32()?;
             // The kernel has applied the umask.
             fields.skip(8)?;
             Operation::Create { name: fields.name()?, flags, mode }
@@ -396,9 +403,11 @@ fn reading(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {
 fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let (handle, offset, len) = reading(fields)?;
     let kind = fields.u32()?;
-    let (has_owner, is_mapped) = (kind & WRITE_HAS_OWNER != 0, kind & WRITE_IS_CACHED != 0);
+    let has_owner = kind & WRITE_HAS_OWNER != 0;
+    let is_mapped = kind & WRITE_IS_CACHED != 0;
     let owner = LockOwner(fields.u64()?);
-    let (flags, _padding) = (OpenFlags(fields.u32()?), fields.u32()?);
+    let flags = OpenFlags(fields.u32()?);
+    let _padding = fields.u32()?;
     let data = fields.0.get(..len as usize)?;
     Some(Operation::Write {
         handle,
@@ -429,7 +438,8 @@ fn forget_many<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
 fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     let sets = fields.u32()?;
     fields.skip(4)?;
-    let (handle, size) = (FileHandle(fields.u64()?), fields.u64()?);
+    let handle = FileHandle(fields.u64()?);
+    let size = fields.u64()?;
     // A lock owner comes first, then the seconds of three times, and then their nanoseconds. The mtime is the second of
     // the three.
     fields.skip(8 + 8)?;
@@ -439,7 +449,8 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     fields.skip(4)?;
     let mode = fields.u32()?;
     fields.skip(4)?;
-    let (owner, group) = (fields.u32()?, fields.u32()?);
+    let owner = fields.u32()?;
+    let group = fields.u32()?;
     Some(Attributes {
         handle: (sets & HAS_HANDLE != 0).then_some(handle),
         mode: (sets & SETS_MODE != 0).then_some(mode),

@@ -94,7 +94,8 @@ pub fn listen(address: SocketAddr, is_shared: bool) -> Result<TcpListener, Guard
 
 impl Forwarder {
     pub fn new(node: Arc<dyn Node>, to: Vec<SocketAddr>, proxy_protocol: bool) -> Arc<Self> {
-        let (route, open) = (watch::Sender::default(), watch::Sender::default());
+        let route = watch::Sender::default();
+        let open = watch::Sender::default();
         // A connection takes two descriptors. So does a listener, with the client that is next.
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) as usize;
         let places =

@@ -50,7 +50,8 @@ mod tests {
         drop(create("read.db", SQLITE_MAGIC));
         let _read = File::open(directory.path().join("read.db")).unwrap();
         fs::remove_file(directory.path().join("gone.db")).unwrap();
-        let (me, accepted) = ([std::process::id()], [directory.path().join("cache.db")]);
+        let me = [std::process::id()];
+        let accepted = [directory.path().join("cache.db")];
         let mut found = databases_outside(&me, "/proc".as_ref(), &accepted);
         found.retain(|path| path.starts_with(&directory));
         assert_eq!(found, BTreeSet::from([directory.path().join("app.db")]));

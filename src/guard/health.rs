@@ -153,7 +153,8 @@ impl FromStr for HealthUrl {
 
 /// The first line of a connection in version 1 of the PROXY protocol (`haproxy/doc/proxy-protocol.txt`, 2.1).
 pub fn proxy_header(client: SocketAddr, server: SocketAddr) -> String {
-    let (from, to) = (client.ip().to_canonical(), server.ip().to_canonical());
+    let from = client.ip().to_canonical();
+    let to = server.ip().to_canonical();
     let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
     format!("PROXY {family} {from} {to} {} {}\r\n", client.port(), server.port())
 }

@@ -55,7 +55,8 @@ pub fn one_line(text: &str) -> String {
 
 impl Heartbeat {
     pub fn new(node: Arc<dyn Node>, settings: &Settings, first: GuardReport) -> Self {
-        let (report, renewal) = (watch::Sender::new(first), watch::Sender::new(None));
+        let report = watch::Sender::new(first);
+        let renewal = watch::Sender::new(None);
         Self {
             node,
             lease: settings.lease(),
@@ -119,7 +120,8 @@ impl Heartbeat {
 
     /// Returns only if the node refuses this guard.
     pub async fn beat(&self) -> GuardError {
-        let (mut reports, mut is_failing) = (self.report.subscribe(), false);
+        let mut reports = self.report.subscribe();
+        let mut is_failing = false;
         loop {
             let report = reports.borrow_and_update().clone();
             // Rule 57: the lease counts from the moment of sending, because the answer may be delayed for any time.

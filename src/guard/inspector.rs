@@ -171,7 +171,8 @@ impl<'a> Inspector<'a> {
             self.is_prepared = true;
         }
         check_start(self.settings, payload).await?;
-        let (data, payload) = (self.settings.data(), Arc::clone(payload));
+        let data = self.settings.data();
+        let payload = Arc::clone(payload);
         let compare = move || {
             let (Some((own, last)), Some(observed)) = (payload.software(), &payload.observed)
             else {
@@ -226,7 +227,8 @@ impl<'a> Inspector<'a> {
             self.databases.clear();
         }
         let Some((_, ready_since)) = self.ready else { return gaps };
-        let (settings, payload) = (Arc::clone(self.settings), Arc::clone(self.payload));
+        let settings = Arc::clone(self.settings);
+        let payload = Arc::clone(self.payload);
         let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
         let look = move || {
             let records = [images::RECORD_FILE, owners::RECORD_FILE, software::RECORD_FILE]

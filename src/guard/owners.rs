@@ -156,7 +156,8 @@ pub fn renumber(
     groups: &Renumbering,
 ) -> io::Result<()> {
     let change = |(within, found): &(PathBuf, fs::Metadata)| {
-        let (uid, gid) = (users.get(&found.uid()).copied(), groups.get(&found.gid()).copied());
+        let uid = users.get(&found.uid()).copied();
+        let gid = groups.get(&found.gid()).copied();
         if uid.or(gid).is_some() {
             lchown(super::tree::join(top, within), uid, gid)
         } else {
@@ -184,13 +185,13 @@ pub fn adopt(data: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<
     let mut record = stored.clone();
     let mut is_changed = false;
     loop {
-        let (user_step, group_step) =
-            (record.users.next_step(users), record.groups.next_step(groups));
+        let user_step = record.users.next_step(users);
+        let group_step = record.groups.next_step(groups);
         if user_step.is_empty() && group_step.is_empty() {
             break;
         }
-        let (new_users, new_groups) =
-            (record.users.begin(&user_step), record.groups.begin(&group_step));
+        let new_users = record.users.begin(&user_step);
+        let new_groups = record.groups.begin(&group_step);
         store(&record)?;
         renumber(data, skipped, &new_users, &new_groups)?;
         record.users.finish(user_step);
@@ -213,7 +214,8 @@ mod tests {
         let machine = |numbers: [u32; 3]| {
             ["a", "b", "c"].map(String::from).into_iter().zip(numbers).collect::<BTreeMap<_, _>>()
         };
-        let (first, second) = (machine([101, 102, 103]), machine([102, 103, 101]));
+        let first = machine([101, 102, 103]);
+        let second = machine([102, 103, 101]);
         // Returns whether it has finished with at most this many changes of files.
         let run = |record: &mut Numbers,
                    files: &mut [u32],
@@ -232,8 +234,8 @@ mod tests {
         };
         for changes in 0..10 {
             for last in [&first, &second] {
-                let (mut record, mut files) =
-                    (Numbers::default(), [101, 102, 103, 101, 102, 103, 0]);
+                let mut record = Numbers::default();
+                let mut files = [101, 102, 103, 101, 102, 103, 0];
                 record.complete(&first);
                 run(&mut record, &mut files, &second, changes);
                 assert!(run(&mut record, &mut files, last, 100));

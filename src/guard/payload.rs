@@ -361,7 +361,8 @@ impl Payload {
             Kind::Command(_) => Condition::Up,
             Kind::Compose(project) => project.condition(self.observed.as_ref(), inquiry).await,
             Kind::Units(units) => {
-                let (units, observed) = (units.clone(), self.observed.clone());
+                let units = units.clone();
+                let observed = self.observed.clone();
                 let asked = tokio::task::spawn_blocking(move || {
                     units.condition(observed.as_ref(), inquiry)
                 })

@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn files_that_were_not_copied_keep_the_application_from_starting() {
-        let (local, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let local = tempfile::tempdir().unwrap();
+        let data = tempfile::tempdir().unwrap();
         let place = Place::of_host(local.path());
         fs::create_dir(local.path().join("empty")).unwrap();
         place.check_copied(data.path()).unwrap();

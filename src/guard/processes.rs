@@ -85,7 +85,8 @@ pub fn terminate_descendants() {
 
 /// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants.
 pub fn kill_marked(marker: &str) {
-    let (me, wanted) = (getpid().as_raw_nonzero().get(), format!("{MARKER_VARIABLE}={marker}"));
+    let me = getpid().as_raw_nonzero().get();
+    let wanted = format!("{MARKER_VARIABLE}={marker}");
     // A zombie has no environment any more.
     let is_marked = |pid: &i32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();

@@ -136,7 +136,8 @@ impl Supervisor<'_> {
     async fn run_instance(&self) -> Result<(String, Option<Duration>), End> {
         let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
         let images = checked.map_err(|error| End::Failed(error.to_string()))?;
-        let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));
+        let settings = Arc::clone(&self.settings);
+        let payload = Arc::clone(&self.payload);
         let making = spawn_blocking(move || {
             instance::make_directory(&settings, &payload)?;
             let data = settings.data_with_images().filter(|_| !images.is_empty());
@@ -294,7 +295,8 @@ impl Supervisor<'_> {
         instance: Option<&Instance>,
         work: impl Future<Output = T>,
     ) -> Result<T, End> {
-        let (mut work, mut renewals) = (pin!(work), self.heartbeat.renewal.subscribe());
+        let mut work = pin!(work);
+        let mut renewals = self.heartbeat.renewal.subscribe();
         let mut is_stopping = self.is_stopping.subscribe();
         renewals.mark_changed();
         loop {

@@ -128,7 +128,9 @@ async fn run_command(
         .stdin(Stdio::null())
         .process_group(0)
         .spawn()?;
-    let (main, mut how, mut is_terminating) = (Pid::from_child(&child), None, false);
+    let main = Pid::from_child(&child);
+    let mut how = None;
+    let mut is_terminating = false;
     loop {
         tokio::select! {
             _ = child_ended.recv() => {}
@@ -181,7 +183,8 @@ async fn run_units(units: &Units, mut orders: mpsc::UnboundedReceiver<u64>) -> i
 /// A stop or a restart that somebody has asked systemd for is no crash. The health check notices if it lasts.
 async fn until_crash(units: &Units) -> io::Result<String> {
     on_units(units, Units::start).await?;
-    let (mut restarts, mut is_first) = (u32::MAX, true);
+    let mut restarts = u32::MAX;
+    let mut is_first = true;
     loop {
         // systemd does not answer while it re-executes itself.
         let Ok(state) = on_units(units, Units::main_state).await else {
@@ -195,7 +198,8 @@ async fn until_crash(units: &Units) -> io::Result<String> {
             return Ok(why.clone());
         }
         restarts = state.restarts;
-        let (process, asked) = (format!("/proc/{}", state.pid), Instant::now());
+        let process = format!("/proc/{}", state.pid);
+        let asked = Instant::now();
         let has_no_process = state.pid == 0 && matches!(state.condition, Condition::Up);
         sleep(CHECK_INTERVAL).await;
         while Path::new(&process).exists()

@@ -183,7 +183,8 @@ impl Litefs {
         if kept.is_empty() {
             return Ok(stale);
         }
-        let (folder, aside) = (self.settings.folder.clone(), self.settings.aside.clone());
+        let folder = self.settings.folder.clone();
+        let aside = self.settings.aside.clone();
         let set_aside = tokio::task::spawn_blocking(move || set_all_aside(&folder, &aside, kept));
         let set_aside = set_aside.await??;
         self.attachment.set_aside.fetch_add(set_aside, Ordering::Relaxed);

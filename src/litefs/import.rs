@@ -68,7 +68,9 @@ impl Litefs {
             let port = self.tunnels.port(holder.node).await;
             port.map_err(|error| unavailable_now(format!("cannot reach the primary: {error}")))?
         };
-        let (bytes, page_size, pages) = (file.bytes(), file.page_size(), file.pages());
+        let bytes = file.bytes();
+        let page_size = file.page_size();
+        let pages = file.pages();
         let is_wal = as_wal || file.is_wal();
         let limit = IMPORT_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let pieces = read_ahead(file, is_wal);

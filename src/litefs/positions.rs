@@ -111,7 +111,8 @@ mod tests {
         let of = |list: &[(&str, u64)]| {
             list.iter().map(|(name, txid)| ((*name).to_owned(), at(*txid, 0))).collect()
         };
-        let (a, b): (Positions, Positions) = (of(&[("x", 3), ("y", 2)]), of(&[("x", 2)]));
+        let a: Positions = of(&[("x", 3), ("y", 2)]);
+        let b: Positions = of(&[("x", 2)]);
         assert!(holds_all_of(&a, &b) && !holds_all_of(&b, &a));
         let c: Positions = of(&[("x", 4)]);
         assert!(!holds_all_of(&a, &c) && !holds_all_of(&c, &a));

@@ -88,7 +88,8 @@ async fn accept(listener: TcpListener, mesh: Mesh, node: NodeId, cut: watch::Rec
                 continue;
             }
         };
-        let (mesh, mut cut) = (mesh.clone(), cut.clone());
+        let mesh = mesh.clone();
+        let mut cut = cut.clone();
         cut.mark_unchanged();
         tokio::spawn(async move {
             // Connecting to a frozen node takes long. LiteFS must not wait for it once another node

@@ -49,7 +49,8 @@ impl Litefs {
     pub(super) async fn update_wal_indexes(self: &Arc<Self>) {
         let update = async {
             let mut indexes = Arc::clone(&self.wal_indexes).lock_owned().await;
-            let (mount, positions) = (self.settings.mount.clone(), self.replicated_databases());
+            let mount = self.settings.mount.clone();
+            let positions = self.replicated_databases();
             tokio::task::spawn_blocking(move || indexes.update(&mount, &positions)).await
         };
         if timeout(MOUNT_TIMEOUT, update).await.is_err() {

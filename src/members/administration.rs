@@ -155,7 +155,8 @@ impl Membership {
         let now = unix_seconds();
         let expires = now + ttl_seconds;
         let part = if learner { Part::Learner } else { Part::Voter };
-        let (id, secret_sha256) = (token.id.clone(), secret_sha256(&token.secret()));
+        let id = token.id.clone();
+        let secret_sha256 = secret_sha256(&token.secret());
         let change = Change::CreateToken { id: id.clone(), secret_sha256, expires, part, now };
         self.change(change).await?;
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })

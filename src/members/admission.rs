@@ -171,7 +171,9 @@ mod tests {
     fn an_answer_is_repeated_for_the_same_name_only() {
         let mut state = State::default();
         let id = |index| EntryId { term: 1, index };
-        let (token, name, address) = ("ab".to_owned(), "n4".to_owned(), "h:1".to_owned());
+        let token = "ab".to_owned();
+        let name = "n4".to_owned();
+        let address = "h:1".to_owned();
         let create = Change::CreateToken {
             id: token.clone(),
             secret_sha256: [1; 32],
@@ -181,8 +183,10 @@ mod tests {
         };
         state.change(id(1), &create).unwrap();
         let node = NodeId(4);
-        let (key_sha256, now) = ([2; 32], 2);
-        let (admitted, at) = (name.clone(), address.clone());
+        let key_sha256 = [2; 32];
+        let now = 2;
+        let admitted = name.clone();
+        let at = address.clone();
         let admit = Change::Admit { token, key_sha256, node, name: admitted, address: at, now };
         state.change(id(2), &admit).unwrap();
         assert!(is_still_member(&state, node, "n4"));

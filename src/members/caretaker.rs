@@ -184,7 +184,8 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
 fn notice_removal(membership: &Membership, since: &mut Option<Instant>) {
     let known = membership.roster.now();
     let others = known.voters.iter().filter(|id| **id != membership.me);
-    let (mut all, mut refusing) = (0, 0);
+    let mut all = 0;
+    let mut refusing = 0;
     for id in others {
         all += 1;
         let reason = membership.mesh.rejected_by(*id);
@@ -275,7 +276,8 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
         let others = roster.others(*me).into_iter().filter(|id| membership.mesh.is_up(*id));
         let calls = others.map(|id| HereCall::call(mesh, id, &own.address, HERE_TIMEOUT));
         futures::future::join_all(calls).await;
-        let (name, address) = (listed.name.clone(), own.address.clone());
+        let name = listed.name.clone();
+        let address = own.address.clone();
         membership.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
         tracing::info!(before = listed.address, now = own.address, "this node has moved");
     }

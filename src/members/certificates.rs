@@ -61,7 +61,8 @@ impl Certificates {
         let identity = Identity { chain_pem: read(&settings.cert)?, key_pem: read(&settings.key)? };
         let ca_pem = read(&settings.ca)?;
         let current = Mutex::new(Loaded { identity, ca_pem, interim: Interim::Unused });
-        let (name, cluster) = (config.node.name.clone(), config.cluster.clone());
+        let name = config.node.name.clone();
+        let cluster = config.cluster.clone();
         Ok(Self { settings, name, cluster, current })
     }
 
@@ -132,7 +133,8 @@ impl Certificates {
 
     /// Shows an interim certificate for as long as the stored one is expired. `own_cas` may sign it.
     pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<Root>) {
-        let (loaded, now) = (self.current(), SystemTime::now());
+        let loaded = self.current();
+        let now = SystemTime::now();
         let has_expired = loaded.identity.expires().is_ok_and(|end| end <= now);
         let next = match &loaded.interim {
             Interim::Unused if !has_expired => return,
@@ -218,7 +220,8 @@ mod tests {
 
     #[test]
     fn a_bundle_is_split_into_its_certificates() {
-        let (one, two) = (Ca::create("test").unwrap(), Ca::create("test").unwrap());
+        let one = Ca::create("test").unwrap();
+        let two = Ca::create("test").unwrap();
         let bundle = format!("{}{}", one.certificate_pem(), two.certificate_pem());
         let parts = split(&bundle);
         assert_eq!(parts.len(), 2);

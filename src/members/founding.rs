@@ -58,7 +58,8 @@ pub fn remembered(config: &Config) -> Option<Known> {
 /// Writes the file, if it does not say the same already.
 pub fn remember(config: &Config, known: &Known) {
     let path = file_of(&config.mesh.tls.cert);
-    let (cluster, node) = (config.cluster.clone(), config.node.id);
+    let cluster = config.cluster.clone();
+    let node = config.node.id;
     let founded = Founded { cluster, node, known: known.clone() };
     let written = serde_json::to_vec_pretty(&founded).map_err(std::io::Error::from);
     let written = written.and_then(|bytes| {

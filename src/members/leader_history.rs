@@ -147,8 +147,8 @@ mod tests {
         assert_eq!(causes, [Cause::First, Cause::Silent, Cause::Died]);
         assert!(!history.merge(told));
         // Neither is the leader's: every node believes the same one.
-        let (one, other) =
-            (change(9, "n3", "n1", Cause::Died), change(9, "n3", "n2", Cause::Silent));
+        let one = change(9, "n3", "n1", Cause::Died);
+        let other = change(9, "n3", "n2", Cause::Silent);
         for (here, there) in [(&one, &other), (&other, &one)] {
             let mut history = history.clone();
             history.merge(vec![here.clone()]);

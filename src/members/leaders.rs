@@ -148,7 +148,8 @@ impl Leaders {
         let handover = Handover { term: status.term, cause, asked };
         *self.handover.lock() = Some((self.me, handover.clone(), Instant::now()));
         for other in status.voters.into_iter().filter(|id| *id != self.me && *id != to) {
-            let (mesh, handover) = (self.mesh.clone(), handover.clone());
+            let mesh = self.mesh.clone();
+            let handover = handover.clone();
             self.tasks.spawn(async move {
                 HandOverCall::call(&mesh, other, &handover, CALL_TIMEOUT).await
             });

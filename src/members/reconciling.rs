@@ -41,7 +41,8 @@ impl Membership {
     /// Brings Raft's membership to what the registry says, as far as that is possible now. The caller holds `busy`.
     pub(super) async fn reconcile(&self) -> Result<(), MemberRefusal> {
         while self.leads() {
-            let (present, mut reasons) = (self.raft.membership().borrow().clone(), Reasons::new());
+            let present = self.raft.membership().borrow().clone();
+            let mut reasons = Reasons::new();
             let step = steps::next(self.raft.state().registry().nodes(), &present);
             let changed = match step {
                 Some(step) => self.take(step).await.map(|()| true),
@@ -120,7 +121,8 @@ impl Membership {
         present: &raft::Membership,
         reasons: &mut Reasons,
     ) -> Vec<Voters> {
-        let (state, progress) = (self.raft.state(), self.raft.status());
+        let state = self.raft.state();
+        let progress = self.raft.status();
         let mut changing = steps::changing(state.registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
             if !self.mesh.is_up(*id) {

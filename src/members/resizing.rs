@@ -43,7 +43,9 @@ impl NodeGroup {
                 return Ok(());
             }
         }
-        let (database, base, page_size) = (commit.database.clone(), commit.base, commit.page_size);
+        let database = commit.database.clone();
+        let base = commit.base;
+        let page_size = commit.page_size;
         let resize = Resize { database, incarnation, base, page_size };
         let changed = raft.change_registry(Change::Resize(resize)).await;
         // If the database has changed since, the log refuses the transaction.

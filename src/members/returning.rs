@@ -69,7 +69,8 @@ impl Membership {
         }
         let is_lasting = refusal.since.get_or_insert_with(Instant::now).elapsed() >= REPORTED_AFTER;
         if is_lasting && !std::mem::replace(&mut refusal.is_reported, true) {
-            let (name, me) = (stranger.name, known.name_of(self.me));
+            let name = stranger.name;
+            let me = known.name_of(self.me);
             tracing::error!(
                 "{name} has joined while this node was away, and no member that this node knows confirms that; start \
                  one, and upgrade it. If all were replaced, run litefs-py member remove {me} on {name}, and \

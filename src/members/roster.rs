@@ -89,7 +89,8 @@ impl Roster {
             .members
             .iter()
             .map(|member| {
-                let (name, address) = (member.name.clone(), member.address.clone());
+                let name = member.name.clone();
+                let address = member.address.clone();
                 (NodeId(member.id), Named { name, address })
             })
             .collect();

@@ -53,7 +53,8 @@ impl Membership {
     pub async fn check_for_duplicate(&self) -> Result<(), DuplicateNode> {
         let known = self.roster.now();
         let Some(me) = known.members.get(&self.me) else { return Ok(()) };
-        let (name, address) = (me.name.clone(), me.address.clone());
+        let name = me.name.clone();
+        let address = me.address.clone();
         let asked =
             tokio::time::timeout(DUPLICATE_TIMEOUT, self.mesh.is_another_at(&address)).await;
         if asked == Ok(true) { Err(DuplicateNode { name, address }) } else { Ok(()) }

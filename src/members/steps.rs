@@ -219,8 +219,8 @@ mod tests {
             prop_assert!(best(&wanted, &members).is_none());
             let last = |id: &NodeId| members.voters == BTreeSet::from([*id]);
             for (id, node) in &wanted {
-                let (there, votes) =
-                    (members.members.contains_key(id), members.voters.contains(id));
+                let there = members.members.contains_key(id);
+                let votes = members.voters.contains(id);
                 let meant = match node.part {
                     Part::Voter => (true, true),
                     Part::Learner => (true, false),

@@ -219,7 +219,8 @@ impl Mesh {
     /// [`MeshError::Refused`]: no process listens there.
     pub async fn connect(&self, to: NodeId, purpose: Purpose) -> Result<Connection, MeshError> {
         let link = self.link(to).ok_or(MeshError::UnknownPeer(to))?;
-        let (peer, resolved) = (link.peer.clone(), Arc::clone(&link.resolved));
+        let peer = link.peer.clone();
+        let resolved = Arc::clone(&link.resolved);
         drop(link);
         let dialled = Dialer::new(&self.inner.shared).dial(&peer, &resolved, purpose).await?;
         Ok(dialled.connection)

@@ -73,7 +73,8 @@ impl Side {
 
     /// Sends a line ahead of the bytes of the other side.
     pub async fn send(&mut self, line: &str) -> io::Result<()> {
-        let (marks, mut chunk) = (Marks::default(), [&[0; HEADER_BYTES], line.as_bytes()].concat());
+        let marks = Marks::default();
+        let mut chunk = [&[0; HEADER_BYTES], line.as_bytes()].concat();
         self.split(&marks).1.write(&mut chunk).await
     }
 
@@ -95,8 +96,8 @@ impl Side {
                 sleep(RESET_DELAY).await;
             }
             Self::Tunnel(stream) => {
-                let ((mut reader, mut writer), mut sink) =
-                    (tokio::io::split(stream), tokio::io::sink());
+                let (mut reader, mut writer) = tokio::io::split(stream);
+                let mut sink = tokio::io::sink();
                 let _ = tokio::join!(writer.shutdown(), tokio::io::copy(&mut reader, &mut sink));
             }
             Self::Tcp(_) | Self::PlainTunnel(_) => {}
@@ -195,7 +196,9 @@ async fn pass_answers(
     mut to: Writer<'_>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
-    let (mut buffer, mut earned, mut late_bytes) = (vec![0; BUFFER_BYTES], Duration::ZERO, 0);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut earned = Duration::ZERO;
+    let mut late_bytes = 0;
     while late_bytes < LATE_BYTES_MAX {
         let deadline = Instant::now() + earned;
         let len = tokio::select! {
@@ -218,8 +221,9 @@ async fn pass_answers(
 /// Runs until the connection is over. Rule 60: once `epoch_ends` has returned, nothing more reaches the instance, and
 /// the client only gets what is already on its way.
 pub async fn relay(mut client: Side, mut instance: Side, epoch_ends: impl Future<Output = ()>) {
-    let (ended, of_client, of_instance) =
-        (CancellationToken::new(), Marks::default(), Marks::default());
+    let ended = CancellationToken::new();
+    let of_client = Marks::default();
+    let of_instance = Marks::default();
     let mut work = pin!(async {
         let outcome = {
             let (from_client, to_client) = client.split(&of_client);

@@ -28,7 +28,8 @@ pub struct SharedIdentity {
 
 impl SharedIdentity {
     pub fn create(validity: Duration) -> Result<Self, CaError> {
-        let (ca, (key, request)) = (Ca::create(NAME)?, request_certificate()?);
+        let ca = Ca::create(NAME)?;
+        let (key, request) = request_certificate()?;
         let (certificate, _) = ca.sign(NAME, &request, validity)?;
         Ok(Self { ca: ca.certificate_pem().to_owned(), certificate, key })
     }

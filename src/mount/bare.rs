@@ -291,7 +291,8 @@ mod tests {
     #[test]
     fn what_cannot_be_moved_stays_and_is_recorded() {
         let folder = tempfile::tempdir().unwrap();
-        let (data, path) = (folder.path(), folder.path().join("mount"));
+        let data = folder.path();
+        let path = folder.path().join("mount");
         fs::create_dir(&path).unwrap();
         BareFolder::prepare(&path, data, false, IfForeign::Refuse).unwrap();
         fs::write(aside_of(&path), "in the way").unwrap();

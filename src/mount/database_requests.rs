@@ -25,7 +25,8 @@ impl Shared {
         if let Some(key) = key_of(request) {
             return self.lock_caches.answer(key, request, reply);
         }
-        let (thread, inode) = (request.thread, Inode::of(node));
+        let thread = request.thread;
+        let inode = Inode::of(node);
         match &request.operation {
             Operation::Lookup { .. } if node != INodeNo::ROOT => {
                 reply.error(Errno::ENOTDIR);

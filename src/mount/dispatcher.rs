@@ -64,7 +64,8 @@ impl Dispatcher {
     }
 
     fn start_task(&self, tasks: &Arc<Tasks>, request: &Request<'_>, reply: Reply) {
-        let (owner, message) = (Arc::clone(tasks), request.message.to_vec());
+        let owner = Arc::clone(tasks);
+        let message = request.message.to_vec();
         let task = Box::pin(async move {
             if let Some(request) = fuse::parse(&message) {
                 owner.folders.answer(&request, reply).await;

@@ -112,7 +112,8 @@ impl Shared {
         }
         for files in self.inodes.databases.list().into_iter().filter(|files| files.name().is_flat())
         {
-            let (name, slot) = (files.name(), files.slot());
+            let name = files.name();
+            let slot = files.slot();
             for part in Part::ALL {
                 if part.file().is_none_or(|kind| part == Part::Database || files.exists(kind)) {
                     add(Inode::Part { slot, part }, format!("{name}{}", part.suffix()));

@@ -62,9 +62,11 @@ impl Offers {
         let Some(backing) = cache.and_then(|file| reply.open_backing(&file).ok()) else {
             return reply.locked(ASK_BYTE, ASK_BYTE, libc::F_UNLCK, 0);
         };
-        let (key, mut offers) = (rand::random_range(LOCK_CACHES), self.0.lock());
+        let key = rand::random_range(LOCK_CACHES);
+        let mut offers = self.0.lock();
         // Without a link, the kernel forgets it with the last close.
-        let (node, size) = (INodeNo(key), index.blksize.into());
+        let node = INodeNo(key);
+        let size = index.blksize.into();
         let attributes = FileAttr { node, ino: node, size, nlink: 0, ..index };
         offers.push_front(Offer { key, backing, asker: (request.thread, request.uid), attributes });
         offers.truncate(OFFERS_MAX);

@@ -74,7 +74,8 @@ impl Shared {
     ) {
         // readers-go-on: a read-only connection reads the WAL by itself, and must not be refused.
         let may_be_sqlite = is_like_sqlite(flags) && !process::reads_to_copy(thread);
-        let (shared, name) = (Arc::clone(self), known.name.clone());
+        let shared = Arc::clone(self);
+        let name = known.name.clone();
         let inode = Inode::Part { slot: known.slot, part: Part::Database };
         let then = move |completed: Result<(), file_api::Errno>| match completed {
             Err(error) if !may_be_sqlite => {
@@ -167,7 +168,8 @@ impl Shared {
         {
             return reply.error(Errno::from_i32(error.0));
         }
-        let (shared, opened) = (self.clone(), known.clone());
+        let shared = self.clone();
+        let opened = known.clone();
         let then = move |ready: Result<(), Errno>| match ready
             .and_then(|()| shared.open_file(&opened, FileKind::Shm, write))
         {

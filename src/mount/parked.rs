@@ -58,7 +58,8 @@ mod tests {
     #[tokio::test]
     async fn a_task_reaches_the_runtime_only_when_it_is_woken() {
         let runtime = Handle::current();
-        let ((wake, woken), (end, ended)) = (oneshot::channel(), oneshot::channel());
+        let (wake, woken) = oneshot::channel();
+        let (end, ended) = oneshot::channel();
         let task = async { end.send(woken.await).unwrap() };
         Parked::run(&runtime, Box::pin(task), |task| task);
         assert_eq!(runtime.metrics().num_alive_tasks(), 0);
@@ -68,7 +69,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_is_woken_during_its_first_poll_goes_on() {
-        let ((wake, woken), (end, ended)) = (oneshot::channel(), oneshot::channel());
+        let (wake, woken) = oneshot::channel();
+        let (end, ended) = oneshot::channel();
         let task = async {
             let (received, _) = futures::join!(woken, async { wake.send(7) });
             end.send(received).unwrap();

@@ -132,7 +132,8 @@ impl Mount {
         while !session.is_finished() {
             // A worker of `/dev/fuse` exits after its next request, so this causes one.
             if !self.connection.uses_io_uring() {
-                let (connection, asked) = (Arc::clone(&self.connection), path.clone());
+                let connection = Arc::clone(&self.connection);
+                let asked = path.clone();
                 std::thread::spawn(move || connection.stat(&asked));
             }
             std::thread::sleep(POLL_INTERVAL);

@@ -92,7 +92,8 @@ impl Mount {
         let workers = fuse::serve(&connection, &Arc::new(dispatcher), &path).map_err(failed)?;
         let (end, ended) = watch::channel(false);
         let (finish, finished) = mpsc::channel();
-        let (mounted, served) = (path.clone(), Arc::clone(&connection));
+        let mounted = path.clone();
+        let served = Arc::clone(&connection);
         let serve = move || {
             match workers.join() {
                 Ok(()) if served.is_left() => {

@@ -23,7 +23,8 @@ pub(super) fn when_opened(shared: &Arc<Shared>, known: &Arc<KnownDatabase>, then
         }
     }
     drop(state);
-    let (shared, opened) = (shared.clone(), known.clone());
+    let shared = shared.clone();
+    let opened = known.clone();
     let thread =
         std::thread::Builder::new().name("shm-open".into()).spawn(move || open(&shared, &opened));
     if let Err(error) = thread {

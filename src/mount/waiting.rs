@@ -14,7 +14,8 @@ const NAME: &str = "mount-waits";
 
 /// How much longer programs may be kept waiting. The wait begins with the first call after the previous daemon exited.
 pub fn time_left(data: &Path) -> Duration {
-    let (path, now) = (data.join(NAME), since_boot().as_secs());
+    let path = data.join(NAME);
+    let now = since_boot().as_secs();
     let written = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
     let began = written.filter(|began| *began <= now).unwrap_or_else(|| {
         // If this fails, each attempt gets the full time.

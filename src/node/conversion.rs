@@ -164,7 +164,8 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let _locks = keep_out(&[&from, &from.join(".."), &config.data_dir])?;
     let listed = LitefsDatabase::list(&from)?;
     let sources = listed.iter().map(|listed| {
-        let (name, position) = (listed.name.clone(), listed.position);
+        let name = listed.name.clone();
+        let position = listed.position;
         Ok(Source { name, position, opened: listed.open()? })
     });
     let sources = sources.collect::<Result<Vec<_>, SqliteFileError>>()?;
@@ -196,7 +197,8 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         DataFolder::prepare(into, &config.cluster, config.node.id)?;
     }
     for name in ["dbs", "raft"] {
-        let (made, place) = (unfinished.path.join(name), into.join(name));
+        let made = unfinished.path.join(name);
+        let place = into.join(name);
         if made.exists() {
             fs::rename(&made, &place).map_err(io("put in place", &place))?;
         }
@@ -213,11 +215,13 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     must_be_free(into, &["lock"])?;
     if config.engine == EngineKind::Litefs && config.data_dir.join("raft").exists() {
         // LiteFS would refuse to start: the log holds databases of the embedded engine.
-        let (path, what) = (config.data_dir.clone(), "a node's log".to_owned());
+        let path = config.data_dir.clone();
+        let what = "a node's log".to_owned();
         return Err(ConvertError::NotEmpty { path, what });
     }
     if !from.join("raft").is_dir() {
-        let (path, why) = (from.clone(), "it has no raft directory");
+        let path = from.clone();
+        let why = "it has no raft directory";
         return Err(ConvertError::NoSource { path, of: "litefs-py", why });
     }
     let _locks = keep_out(&[from])?;
@@ -316,7 +320,8 @@ pub(super) fn state_of<'a>(
     let term = unix_seconds();
     // Groups that two nodes found in the same second still get different numbers.
     let begin = term * 1024 + me.0 % 1024;
-    let (mut databases, mut records) = (BTreeMap::new(), Vec::new());
+    let mut databases = BTreeMap::new();
+    let mut records = Vec::new();
     for (index, (name, position, page_size, pages)) in (begin + 1..).zip(shapes) {
         let incarnation = Incarnation(index);
         databases
@@ -356,7 +361,8 @@ fn found_group(config: &Config, folder: &Path, state: &State) -> Result<(), Conv
 
 pub(super) fn configured_members(config: &Config) -> Members {
     let member = |member: &litefs_py_base::config::Member| {
-        let (name, address) = (member.name.clone(), member.address.clone());
+        let name = member.name.clone();
+        let address = member.address.clone();
         (NodeId(member.id), Member { name, address })
     };
     config.members.iter().map(member).collect()
@@ -406,7 +412,8 @@ fn unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
 
 fn check_apart(from: &Path, into: &Path) -> Result<(), ConvertError> {
     let whole = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let (a, b) = (whole(from), whole(into));
+    let a = whole(from);
+    let b = whole(into);
     if a.starts_with(&b) || b.starts_with(&a) {
         return Err(ConvertError::Nested { from: from.to_owned(), into: into.to_owned() });
     }

@@ -187,7 +187,8 @@ async fn start(
     let paused_mount =
         Arc::new(Mutex::new(resume(config, &folder, &databases, &blocks, inherited)?));
     if let Some(time_left) = time_left {
-        let (paused, databases) = (Arc::clone(&paused_mount), Arc::clone(&databases));
+        let paused = Arc::clone(&paused_mount);
+        let databases = Arc::clone(&databases);
         tasks.spawn(embedded::end_late_mount(paused, databases, time_left));
     }
     let service = wiring::write_service(&databases);

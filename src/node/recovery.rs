@@ -104,7 +104,8 @@ pub fn recover(
 /// The list of members from now on. The others are listed as removed, so that they are refused from the start.
 fn known_alone(config: &Config, survivor: &Survivor) -> Known {
     let me = NodeId(config.node.id);
-    let (mut members, mut removed) = (BTreeMap::new(), BTreeMap::new());
+    let mut members = BTreeMap::new();
+    let mut removed = BTreeMap::new();
     for (id, Member { name, address }) in survivor.members.clone() {
         if id == me {
             members.insert(id, Named { name, address });
@@ -127,7 +128,8 @@ pub async fn who_answers(
 ) -> Result<(Vec<String>, bool), NodeError> {
     let roster = Roster::open(config, folder.part(MEMBERS_FILE), members::remembered(config));
     let mesh = make_mesh(config, &roster, &Certificates::read(config)?)?;
-    let (known, others) = (roster.now(), roster.other_voters(NodeId(config.node.id)));
+    let known = roster.now();
+    let others = roster.other_voters(NodeId(config.node.id));
     let started = Instant::now();
     while started.elapsed() < CONNECT_TIMEOUT
         && others.iter().any(|id| mesh.peer_state(*id).is_none())

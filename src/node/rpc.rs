@@ -154,7 +154,8 @@ impl JoinHandler for Joins {
 }
 
 pub fn handlers(parts: &Parts, writes: Service, services: Services) -> Handlers {
-    let (raft, litefs) = (parts.raft.handlers(), parts.litefs.clone());
+    let raft = parts.raft.handlers();
+    let litefs = parts.litefs.clone();
     let membership = Arc::clone(&parts.membership);
     Handlers {
         raft: raft.raft(),

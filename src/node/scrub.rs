@@ -89,7 +89,8 @@ impl Scrubber {
 
     /// Reads one database, and replaces its damaged pages.
     async fn scrub(&self, name: DatabaseName, pause: Duration) {
-        let (databases, read) = (Arc::clone(&self.databases), name.clone());
+        let databases = Arc::clone(&self.databases);
+        let read = name.clone();
         let work = move || databases.scrub(&read, &|| std::thread::sleep(pause));
         let (incarnation, scrubbed) = match tokio::task::spawn_blocking(work).await {
             Ok(Ok(Some(scrubbed))) => scrubbed,
@@ -159,7 +160,8 @@ impl Scrubber {
                     continue;
                 }
             };
-            let (databases, name) = (Arc::clone(&self.databases), name.clone());
+            let databases = Arc::clone(&self.databases);
+            let name = name.clone();
             let put =
                 tokio::task::spawn_blocking(move || databases.repair_page(&name, pgno, &page))
                     .await;
@@ -179,7 +181,8 @@ impl Scrubber {
 
     /// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check passes.
     pub async fn check_copy(&self, name: DatabaseName, timeout: Duration) -> Copy {
-        let (databases, read) = (Arc::clone(&self.databases), name.clone());
+        let databases = Arc::clone(&self.databases);
+        let read = name.clone();
         let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
         let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
         if matches!(copy, Copy::Damaged { .. }) {

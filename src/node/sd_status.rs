@@ -22,7 +22,8 @@ pub async fn report(engine: Arc<dyn Engine>) {
     let watchdog = sd_notify::watchdog_enabled().map(|limit| limit / 3);
     let systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
     let interval = watchdog.map_or(POLL_INTERVAL, |limit| limit.min(POLL_INTERVAL));
-    let (mut last_line, mut last_ping) = (String::new(), Instant::now());
+    let mut last_line = String::new();
+    let mut last_ping = Instant::now();
     let mut majority = Majority::default();
     loop {
         let status = engine.status();

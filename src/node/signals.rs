@@ -16,7 +16,8 @@ pub struct StopSignals {
 impl StopSignals {
     pub fn new() -> Result<Self, NodeError> {
         let listen = |kind| signal(kind).map_err(NodeError::io("listen for signals"));
-        let (term, int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+        let term = listen(SignalKind::terminate())?;
+        let int = listen(SignalKind::interrupt())?;
         let hangup = Hangup::new().map_err(NodeError::io("listen for signals"))?;
         let restart = listen(SignalKind::user_defined2())?;
         Ok(Self { term, int, restart, hangup })

@@ -13,8 +13,9 @@ use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::{CheckRoom, RaftNode, WitnessReport};
 
 pub fn start(parts: &Parts, services: &Services) {
-    let (raft, files, services) =
-        (Arc::clone(&parts.raft), Arc::clone(&parts.files), services.clone());
+    let raft = Arc::clone(&parts.raft);
+    let files = Arc::clone(&parts.files);
+    let services = services.clone();
     parts.tasks.spawn(async move { raft.manage_loan(|| share(&services, &files)).await });
 }
 

@@ -101,7 +101,8 @@ impl Compactor {
         self.purge_goal
             .lock()
             .take_if(|goal| self.log.purged().is_some_and(|id| id.index >= *goal));
-        let (staged, log) = (Arc::clone(&self.staged), self.log.clone());
+        let staged = Arc::clone(&self.staged);
+        let log = self.log.clone();
         // Rule 19.
         blocking(move || staged.remove_unreferenced(&log.staged()))
             .await

@@ -663,7 +663,8 @@ fn network_of(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
 }
 
 async fn begin_replay(replica: &Arc<dyn Replica>, now: &Now) -> Result<(), RaftError> {
-    let (replica, state) = (Arc::clone(replica), Arc::clone(&now.state));
+    let replica = Arc::clone(replica);
+    let state = Arc::clone(&now.state);
     blocking(move || replica.begins(&state)).await.map_err(stopped)
 }
 

@@ -32,7 +32,8 @@ impl SpareStreams {
         }
         let links = Arc::clone(&self.links);
         let opening = tokio::spawn(async move { links.stream(to, Purpose::Raft).await });
-        let (id, me) = (opening.id(), Arc::downgrade(self));
+        let id = opening.id();
+        let me = Arc::downgrade(self);
         spares.insert(to, opening);
         tokio::spawn(async move {
             tokio::time::sleep(SPARE_TIME).await;

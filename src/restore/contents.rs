@@ -66,7 +66,8 @@ fn download_tree(
     joint: &JointPlan,
 ) -> Result<Option<TreeCopy>> {
     let Some(plan) = joint.plans.get(&DatabaseName::of_tree()) else { return Ok(None) };
-    let (file, target) = (workspace.path().join("tree"), source.target.clone());
+    let file = workspace.path().join("tree");
+    let target = source.target.clone();
     source.download(plan, &file, &source.progress("downloading the tree", plan.bytes()))?;
     Ok(Some(TreeCopy::open(&file, Box::new(move |block| block_from(&target, block)))?))
 }
@@ -140,7 +141,8 @@ impl Contents {
             }
             tree => tree?,
         };
-        let (root, plans) = (Path::new(name.as_str()), [(name.clone(), plan.clone())].into());
+        let root = Path::new(name.as_str());
+        let plans = [(name.clone(), plan.clone())].into();
         let joint = JointPlan { plans, time_ms: plan.time_ms, index: None, exclude: Vec::new() };
         let mut contents = Self::new(root, tree, joint)?;
         let entry = contents.tree.as_ref().map(|tree| tree.entry(root)).transpose();

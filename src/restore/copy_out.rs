@@ -79,7 +79,8 @@ impl Assembly<'_> {
             DirBuilder::new().mode(0o700).create(&self.top).map_err(cannot("make", &self.top))?;
         }
         for (path, item) in self.contents.items.iter().filter(|(_, item)| item.is_folder()) {
-            let (place, mode) = (self.place(path), item.entry().map_or(0o777, |_| 0o700));
+            let place = self.place(path);
+            let mode = item.entry().map_or(0o777, |_| 0o700);
             DirBuilder::new().mode(mode).create(&place).map_err(cannot("make", &place))?;
             item.entry().map_or(Ok(()), |entry| self.set_xattrs(entry, &place))?;
         }

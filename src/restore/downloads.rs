@@ -126,7 +126,9 @@ impl<'a> Downloads<'a> {
     /// Downloads the wanted items, except those of an earlier call. Afterwards they need the target no more. The disk
     /// must have room for `more_bytes` too.
     pub fn fetch(&mut self, is_wanted: impl Fn(&Path) -> bool, more_bytes: u64) -> Result<()> {
-        let (mut jobs, mut files, mut sizes) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut jobs = Vec::new();
+        let mut files = BTreeMap::new();
+        let mut sizes = BTreeMap::new();
         for (path, item) in &self.contents.items {
             match item {
                 Item::Damaged(why) => _ = self.damage.insert(path.clone(), why.clone()),
@@ -203,7 +205,8 @@ impl<'a> Downloads<'a> {
     }
 
     fn run(&mut self, jobs: &[Job<'_>]) -> Result<()> {
-        let (source, mut damaged) = (self.source, BTreeMap::new());
+        let source = self.source;
+        let mut damaged = BTreeMap::new();
         let progress = source.progress("downloading", jobs.iter().map(Job::bytes).sum());
         for (job, outcome) in
             jobs.iter().zip(in_parallel(THREADS, jobs, |job| job.run(source, &progress))?)
@@ -246,7 +249,8 @@ impl<'a> Downloads<'a> {
 
     /// Writes the content of a downloaded file or symbolic link under a free name, in a private directory.
     pub fn write(&self, path: &Path, entry: &Entry, to: &Path, progress: &Progress) -> Result<()> {
-        let (tree, failed) = (self.contents.tree_copy()?, cannot("write", path));
+        let tree = self.contents.tree_copy()?;
+        let failed = cannot("write", path);
         if !entry.is_file() {
             return std::os::unix::fs::symlink(tree.link_target(entry)?, to).map_err(failed);
         }

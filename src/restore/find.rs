@@ -18,7 +18,8 @@ pub fn find(
     needs_owner: bool,
 ) -> Result<Contents> {
     let wanted = at_ms.map(Wanted::At).or(position).unwrap_or(Wanted::Newest);
-    let (name, mut absence) = (database_name(root), None);
+    let name = database_name(root);
+    let mut absence = None;
     if let Some(name) = &name {
         match source.plan(name, wanted) {
             Err(error) if error.is_absence() && position.is_none() => absence = Some(error),

@@ -112,8 +112,8 @@ impl Application {
     /// Writes the project to `root`, and returns the options with the paths that it has there. It writes it only once
     /// for each seed, so that the user can correct it in place.
     pub fn unpack(&self, root: &Path, seed: &Seed) -> Result<Options, SeedError> {
-        let (stamp, version) =
-            (root.with_added_extension("seed-expiry"), seed.expires_seconds.to_string());
+        let stamp = root.with_added_extension("seed-expiry");
+        let version = seed.expires_seconds.to_string();
         let is_there = root.exists() && fs::read_to_string(&stamp).is_ok_and(|it| it == version);
         if !self.options.compose.is_empty() && !is_there {
             self.project.write(root)?;

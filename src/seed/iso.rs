@@ -51,7 +51,8 @@ pub fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
         image[sector * SECTOR_BYTES + offset..][..bytes.len()].copy_from_slice(bytes);
     };
     // 9.4: the table has only the root, which is its own parent.
-    let (sector, tables) = (ROOT_SECTOR as u32, PATH_TABLE_SECTOR as u32);
+    let sector = ROOT_SECTOR as u32;
+    let tables = PATH_TABLE_SECTOR as u32;
     let little = [&[1, 0], &sector.to_le_bytes()[..], &1_u16.to_le_bytes(), &[0, 0]].concat();
     let big = [&[1, 0], &sector.to_be_bytes()[..], &1_u16.to_be_bytes(), &[0, 0]].concat();
     // 8.4, by offsets from 0. The texts from 190 on are empty, and the four dates from 813 on are unspecified.

@@ -56,7 +56,8 @@ pub(crate) fn choose<'a>(
 
 /// Adds the seed's keys to those of root. `root` is the root directory of the machine.
 pub fn authorize_keys(seed: &Seed, root: &Path) -> Result<(), SeedError> {
-    let (directory, name) = (root.join("root/.ssh"), "authorized_keys");
+    let directory = root.join("root/.ssh");
+    let name = "authorized_keys";
     let path = directory.join(name);
     let unwritable = failed("write", &path);
     let present = match fs::read_to_string(&path) {

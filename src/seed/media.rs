@@ -55,7 +55,8 @@ pub fn write(seed: &Seed, directory: &Path) -> Result<(), SeedError> {
     let user_data = user_data(seed, &encoded);
     // With a new id, cloud-init also writes the seed of a machine that has booted before.
     let meta_data = format!("instance-id: litefs-py-{}-{}\n", seed.cluster, seed.expires_seconds);
-    let (encoded, user_data) = (encoded.as_bytes(), user_data.as_bytes());
+    let encoded = encoded.as_bytes();
+    let user_data = user_data.as_bytes();
     let image = iso::image(
         LABEL,
         &[

@@ -57,7 +57,8 @@ impl Project {
         excluded: &[PathBuf],
         room_bytes: &mut u64,
     ) -> Result<Self, SeedError> {
-        let (mut entries, mut waiting) = (BTreeMap::new(), vec![PathBuf::from(".")]);
+        let mut entries = BTreeMap::new();
+        let mut waiting = vec![PathBuf::from(".")];
         while let Some(within) = waiting.pop() {
             let path: PathBuf = root.join(&within).components().collect();
             let unreadable = failed("read", &path);
@@ -91,7 +92,8 @@ impl Project {
             } else {
                 return refuse("is neither a file nor a directory; move it out of the project");
             };
-            let (mode, owner) = (metadata.mode() & 0o777, (metadata.uid(), metadata.gid()));
+            let mode = metadata.mode() & 0o777;
+            let owner = (metadata.uid(), metadata.gid());
             entries.insert(within, Entry { mode, owner, content });
         }
         Ok(Self(entries))

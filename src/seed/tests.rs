@@ -116,7 +116,8 @@ fn each_mistake_has_its_line_and_its_cause() {
 
 #[test]
 fn a_project_arrives_without_the_secrets_and_the_seed_beside_it() {
-    let (given, unpacked) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let given = TempDir::new().unwrap();
+    let unpacked = TempDir::new().unwrap();
     let path = |name: &str| given.path().join(name);
     for directory in ["seed", ".git", "empty", "bin"] {
         fs::create_dir(path(directory)).unwrap();
@@ -326,11 +327,10 @@ fn a_machine_is_known_by_its_card_before_its_address() {
 
 #[test]
 fn a_blank_machine_gets_its_keys_its_name_and_its_network() {
-    let (seed, root) = (
+    let seed =
         with(&format!("gateway: 10.0.0.254\nssh_keys: ['{}']", KEY.replacen(' ', "\u{a0}", 1)))
-            .unwrap(),
-        TempDir::new().unwrap(),
-    );
+            .unwrap();
+    let root = TempDir::new().unwrap();
     let read = |path: &str| fs::read_to_string(root.path().join(path)).unwrap();
     fs::create_dir_all(root.path().join("root/.ssh")).unwrap();
     fs::write(root.path().join("root/.ssh/authorized_keys"), "an earlier key").unwrap();
@@ -389,8 +389,9 @@ impl Host for Member {
 #[tokio::test]
 async fn only_a_machine_with_the_same_valid_seed_gets_an_answer() {
     let create = |validity| SharedIdentity::create(validity).unwrap();
-    let (own, other, expired) =
-        (create(Duration::from_hours(1)), create(Duration::from_hours(1)), create(Duration::ZERO));
+    let own = create(Duration::from_hours(1));
+    let other = create(Duration::from_hours(1));
+    let expired = create(Duration::ZERO);
     // It trusts the right CA, but shows the certificate of another seed.
     let mut forged = serde_json::to_value(&other).unwrap();
     let both = [&own, &other]
@@ -399,9 +400,11 @@ async fn only_a_machine_with_the_same_valid_seed_gets_an_answer() {
     let forged: SharedIdentity = serde_json::from_value(forged).unwrap();
     let ask = async |server: &SharedIdentity, client: &SharedIdentity, name: &str| {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (host, port) = ("127.0.0.1".to_owned(), listener.local_addr().unwrap().port() + 1);
+        let host = "127.0.0.1".to_owned();
+        let port = listener.local_addr().unwrap().port() + 1;
         let machine = Machine { name: name.to_owned(), host, port, prefix: None, mac: None };
-        let (server, client) = (server.tls().unwrap(), client.tls().unwrap());
+        let server = server.tls().unwrap();
+        let client = client.tls().unwrap();
         let questions = async {
             let state = exchange::ask_for_states(&client, [&machine].into_iter()).await.remove(0).1;
             (state, exchange::ask_for_invitation(&client, &machine, "n2").await)

@@ -13,7 +13,8 @@ pub struct PageSet(Vec<u64>);
 
 impl PageSet {
     pub fn insert(&mut self, pgno: u32) {
-        let (word, bit) = ((pgno / 64) as usize, pgno % 64);
+        let word = (pgno / 64) as usize;
+        let bit = pgno % 64;
         if self.0.len() <= word {
             self.0.resize(word + 1, 0);
         }
@@ -97,7 +98,8 @@ mod tests {
     #[test]
     fn pages_are_collected_until_they_are_taken() {
         let mut watches = PageWatches::default();
-        let (first, second) = (watches.begin(), watches.begin());
+        let first = watches.begin();
+        let second = watches.begin();
         watches.note(&[1, 64, 5000].map(|pgno| (pgno, Checksum(0))));
         assert_eq!(first.take().iter().collect::<Vec<_>>(), [1, 64, 5000]);
         watches.note(&[63].map(|pgno| (pgno, Checksum(0))));

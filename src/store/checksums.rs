@@ -60,7 +60,8 @@ impl Changes {
             return Err(ChangeError::Order(pgno));
         }
         if bytes.len() != self.page_size as usize {
-            let (len, page_size) = (bytes.len(), self.page_size);
+            let len = bytes.len();
+            let page_size = self.page_size;
             return Err(ChangeError::Length { pgno, len, page_size });
         }
         if pgno > self.pages {

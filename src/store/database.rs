@@ -419,7 +419,8 @@ impl Database {
         if state.checksums_from_file && state.table.total() != expected.checksum {
             // The power failed while the checksum file was being written.
             tracing::info!(database = %self.name, "the checksum file is incomplete; reading all pages");
-            let (page_size, pages) = (state.table.page_size(), state.table.pages());
+            let page_size = state.table.page_size();
+            let pages = state.table.pages();
             state.table = ChecksumTable::scan(&self.files()?.main, page_size, pages)
                 .map_err(|e| self.io("computing the checksums", "database", e))?;
             (state.sums, state.checksums_from_file) = (ChecksumFile::Missing, false);
@@ -494,7 +495,8 @@ impl Database {
         if state.is_published() {
             Ok(())
         } else {
-            let (name, entry) = (self.name.clone(), state.head.entry);
+            let name = self.name.clone();
+            let entry = state.head.entry;
             Err(StoreError::Unpublished { name, entry })
         }
     }

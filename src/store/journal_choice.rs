@@ -139,7 +139,8 @@ impl Database {
     /// # Errors
     /// The overlay cannot be read or written.
     pub fn keep_versions(&self) -> Result<bool, StoreError> {
-        let (mut written, mut committed) = ([0; 2], [0; 2]);
+        let mut written = [0; 2];
+        let mut committed = [0; 2];
         self.read_with_overlay(VERSIONS, &mut written)?;
         self.read_database(VERSIONS, &mut committed)?;
         let leaves = written != committed;

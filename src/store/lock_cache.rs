@@ -48,7 +48,8 @@ impl Database {
 
     /// Opens the lock caches that the previous daemon left.
     pub fn lock_caches(&self) -> Result<Vec<LockCache>, StoreError> {
-        let (folder, mut caches) = (self.folder(), Vec::new());
+        let folder = self.folder();
+        let mut caches = Vec::new();
         let parse = |name: &str| {
             let (handle, owner) = name.strip_prefix(LOCK_CACHE)?.split_once('-')?;
             handle.parse().ok().zip(owner.parse().ok())

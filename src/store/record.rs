@@ -92,7 +92,8 @@ impl Record {
             return Err(DecodeError::Checksum);
         }
         let record: Self = postcard::from_bytes(body)?;
-        let (page_size, pages) = (record.page_size, record.pages);
+        let page_size = record.page_size;
+        let pages = record.pages;
         if (page_size == 0) != (pages == 0)
             || (page_size != 0 && !litefs_py_logic::sqlite::is_page_size(page_size))
         {

@@ -149,7 +149,8 @@ impl Database {
                 "it names a snapshot that is only partly in the database file".into(),
             ));
         }
-        let (page_size, pages) = (progress.page_size, progress.head.pages);
+        let page_size = progress.page_size;
+        let pages = progress.head.pages;
         let loaded = checksum_file::load(folder, page_size, pages);
         let is_right = |table: &ChecksumTable| table.total() == progress.head.position.checksum;
         let loaded =

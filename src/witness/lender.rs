@@ -67,7 +67,8 @@ impl Lender {
             tracing::info!(generation = record.generation, holder, "the record has changed");
             self.record = record;
         }
-        let (record, fault) = (self.record.clone(), self.fault.clone());
+        let record = self.record.clone();
+        let fault = self.fault.clone();
         Answer { record, is_swapped, unix_ms: signed_unix_ms(), fault, recognition }
     }
 

@@ -33,7 +33,8 @@ struct Server {
 /// Serves until it is dropped.
 pub async fn serve(listener: TcpListener, store: Store) {
     let server = Server::new(store);
-    let (mut strangers, mut nodes) = (JoinSet::new(), JoinSet::new());
+    let mut strangers = JoinSet::new();
+    let mut nodes = JoinSet::new();
     let mut arrivals: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         tokio::select! {
@@ -61,7 +62,8 @@ pub async fn serve(listener: TcpListener, store: Store) {
 
 impl Server {
     fn new(store: Store) -> Self {
-        let (tls, secret_sha256) = (store.tls.clone(), secret_sha256(&store.token().secret));
+        let tls = store.tls.clone();
+        let secret_sha256 = secret_sha256(&store.token().secret);
         Self { store: Arc::new(Mutex::new(store)), tls, secret_sha256 }
     }
 

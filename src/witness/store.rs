@@ -49,7 +49,8 @@ struct State {
 
 impl State {
     fn create() -> io::Result<Self> {
-        let (Identity { chain_pem, key_pem }, mut secret) = (self_signed()?, [0; 16]);
+        let Identity { chain_pem, key_pem } = self_signed()?;
+        let mut secret = [0; 16];
         OsRng.try_fill_bytes(&mut secret).map_err(io::Error::other)?;
         let record = Record::default();
         Ok(Self { version: VERSION, certificate_pem: chain_pem, key_pem, secret, record })

@@ -374,7 +374,8 @@ impl Cluster {
 
     /// A node that begins with nothing, and that nobody uses yet: it gets the log's entries by `more`.
     pub fn newcomer(&self, settings: Settings) -> Newcomer {
-        let (id, data) = (NodeId(99), self.folder.path().join("n99/data"));
+        let id = NodeId(99);
+        let data = self.folder.path().join("n99/data");
         std::fs::create_dir_all(data.join("staged")).unwrap();
         let (_, databases, arbiter) = Self::databases(id, &[id], &self.log, &data, settings);
         Newcomer {
@@ -396,7 +397,8 @@ impl Cluster {
             leadership
         };
         let seen = watch::Sender::new(seen_by(*log.leadership.borrow()));
-        let (sender, mut changes) = (seen.clone(), log.leadership.subscribe());
+        let sender = seen.clone();
+        let mut changes = log.leadership.subscribe();
         runtime.spawn(async move {
             while changes.changed().await.is_ok() {
                 sender.send_replace(seen_by(*changes.borrow_and_update()));

@@ -85,7 +85,9 @@ impl Subject for Node {
 
     fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
         let mut last = BTreeMap::new();
-        let (mut written, mut other, mut begun) = (false, false, false);
+        let mut written = false;
+        let mut other = false;
+        let mut begun = false;
         for note in known {
             match note {
                 Note::Boot(cluster, boot) => drop(last.insert(*cluster, *boot)),

@@ -153,8 +153,10 @@ impl Subject for Install {
 
     fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
         let (_, recovered) = Store::open(folder, SystemTime::UNIX_EPOCH).expect("it opens");
-        let (mut logged, mut durable) = (0, 0);
-        let (mut installing, mut installed) = (false, false);
+        let mut logged = 0;
+        let mut durable = 0;
+        let mut installing = false;
+        let mut installed = false;
         for note in known {
             match note {
                 Note::Logged(count) => logged = *count,

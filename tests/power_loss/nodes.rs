@@ -153,7 +153,8 @@ fn run(seed: u64, rounds: u64) {
             cluster.check();
         }
     }
-    let (rows, files) = (cluster.check(), cluster.files);
+    let rows = cluster.check();
+    let files = cluster.files;
     assert!(files > 0, "no file was acknowledged");
     println!(
         "seed {seed}: {rounds} rounds, {losses} power losses, {rows} rows and {files} files acknowledged, none lost"

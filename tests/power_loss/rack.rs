@@ -441,7 +441,8 @@ impl fuser::Filesystem for Files {
             if disk != to_disk || !flags.is_empty() {
                 return Err(Errno::EXDEV);
             }
-            let (name, to_name) = (text(name)?, text(to_name)?);
+            let name = text(name)?;
+            let to_name = text(to_name)?;
             shelf.change(Op::Rename { folder, name, to_folder, to_name })
         };
         answer!(reply, result(), done);

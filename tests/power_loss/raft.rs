@@ -264,7 +264,9 @@ impl Subject for Group {
     }
 
     fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
-        let (mut committed, mut led, mut durable) = (0, 0, (0, EntryId::default()));
+        let mut committed = 0;
+        let mut led = 0;
+        let mut durable = (0, EntryId::default());
         for note in known {
             match note {
                 Note::Committed(number) => committed = number + 1,

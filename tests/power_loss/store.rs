@@ -202,7 +202,9 @@ impl Subject for Databases {
         let damaged: Vec<_> = recovered.set_aside.iter().map(|(_, why)| why.to_string()).collect();
         assert!(damaged.is_empty(), "set aside: {damaged:?}");
         let mut log = Vec::new();
-        let (mut purged, mut going, mut gone) = (0, false, false);
+        let mut purged = 0;
+        let mut going = false;
+        let mut gone = false;
         for note in known {
             match note {
                 Note::Logged(index, entry) => log.push((*index, *entry)),

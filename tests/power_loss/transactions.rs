@@ -39,7 +39,8 @@ pub fn history(page_size: u32, wal: bool, statements: &[&str]) -> Vec<Transactio
     let connection = rusqlite::Connection::open(&path).unwrap();
     let settings = format!("PRAGMA page_size={page_size}; PRAGMA journal_mode=MEMORY");
     connection.execute_batch(&settings).unwrap();
-    let (mut image, mut position) = (Vec::new(), Position::EMPTY);
+    let mut image = Vec::new();
+    let mut position = Position::EMPTY;
     let mut made = Vec::new();
     for statement in statements {
         connection.execute_batch(statement).unwrap();
@@ -56,7 +57,8 @@ pub fn history(page_size: u32, wal: bool, statements: &[&str]) -> Vec<Transactio
 
 /// The whole database after the last of them, as a snapshot.
 pub fn snapshot(page_size: u32, of: &Transaction) -> Transaction {
-    let (base, image) = (Position::EMPTY, of.image.clone());
+    let base = Position::EMPTY;
+    let image = of.image.clone();
     let mut whole = transaction(page_size as usize, &[], base, image);
     whole.position.txid = of.position.txid;
     whole.ltx = encode(page_size as usize, &[], base, &whole.image, whole.position, Txid(1));

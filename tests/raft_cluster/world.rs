@@ -276,7 +276,8 @@ impl World {
         command: Command,
     ) -> Result<EntryId, ProposeError> {
         let Running { node, replica, .. } = &self.running[&leader];
-        let (id, mut applied) = (command.id(), node.applied());
+        let id = command.id();
+        let mut applied = node.applied();
         node.submit(leader, term, command).await?;
         loop {
             if let Some(entry) = replica.entry_of(id) {

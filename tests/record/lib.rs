@@ -24,7 +24,8 @@ pub fn parse(name: &str, bytes: &[u8]) -> Vec<Op> {
         bytes[*at - 1]
     };
     let number = |at: &mut usize| {
-        let (mut value, mut shift) = (0, 0);
+        let mut value = 0;
+        let mut shift = 0;
         loop {
             let next = byte(at);
             value |= u64::from(next & 127) << shift;
@@ -35,10 +36,12 @@ pub fn parse(name: &str, bytes: &[u8]) -> Vec<Op> {
         }
     };
     while at < bytes.len() {
-        let (what, file) = (byte(&mut at), byte(&mut at));
+        let what = byte(&mut at);
+        let file = byte(&mut at);
         ops.push(match what {
             b'W' => {
-                let (offset, len) = (number(&mut at), number(&mut at) as usize);
+                let offset = number(&mut at);
+                let len = number(&mut at) as usize;
                 let mut data = Vec::new();
                 while data.len() < len {
                     let kept = number(&mut at) as usize;
@@ -52,7 +55,9 @@ pub fn parse(name: &str, bytes: &[u8]) -> Vec<Op> {
             b'T' => Op::Truncate { file, len: number(&mut at) },
             b'U' => Op::Unlink { file },
             b'L' => {
-                let (start, len, kind) = (number(&mut at), number(&mut at), number(&mut at));
+                let start = number(&mut at);
+                let len = number(&mut at);
+                let kind = number(&mut at);
                 Op::Lock { file, start, len, kind }
             }
             b'X' => Op::Exit,

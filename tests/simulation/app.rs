@@ -367,7 +367,8 @@ impl App {
     }
 
     fn write(&self, connection: &Connection) -> Result<(), Failed> {
-        let (node, name) = (self.node, &self.name);
+        let node = self.node;
+        let name = &self.name;
         let id = number() * 1000 + node as u64;
         let began = machine().now;
         // The outcome counts as unknown until COMMIT returns.
@@ -413,7 +414,9 @@ impl App {
         connection.execute("insert into list(id) values (?1)", [id as i64])?;
         connection.execute("update counter set n = n + 1", [])?;
         let below = |end| chance().below(end) as i64;
-        let (from, to, amount) = (1 + below(4), 1 + below(4), below(50));
+        let from = 1 + below(4);
+        let to = 1 + below(4);
+        let amount = below(50);
         connection
             .execute("update bank set balance = balance - ?1 where account = ?2", [amount, from])?;
         if chance().one_in(8) {
@@ -427,7 +430,8 @@ impl App {
             connection.execute_batch("drop index if exists i; create index i on pad(bytes)")?;
         }
         if chance().one_in(self.sim.work.large) {
-            let (keys, bytes) = (1 + below(20), 500 + below(6000));
+            let keys = 1 + below(20);
+            let bytes = 500 + below(6000);
             for _ in 0..keys {
                 let key = below(40);
                 connection.execute(
@@ -445,7 +449,8 @@ impl App {
 
     /// Reads everything in one snapshot.
     fn read(&self, connection: &Connection) -> Result<(), Failed> {
-        let (node, name) = (self.node, &self.name);
+        let node = self.node;
+        let name = &self.name;
         let known = self.sim.ledger.lock().unwrap().known(name, node);
         connection.execute_batch("begin")?;
         let read = self.look(connection);

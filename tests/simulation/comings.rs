@@ -236,7 +236,8 @@ impl Player<'_> {
                 let (process, handle) = self.with(file)?;
                 process.writes(kind(file), handle, offset, data.clone())?;
                 let raw = self.raw.entry(file).or_default();
-                let (from, end) = (offset as usize, offset as usize + data.len());
+                let from = offset as usize;
+                let end = offset as usize + data.len();
                 raw.resize(raw.len().max(end), 0);
                 raw[from..end].copy_from_slice(&data);
                 Ok(())

@@ -226,7 +226,8 @@ fn many(asked: &Asked) {
     let held = std::mem::take(&mut *held.lock().unwrap());
     let mut failed = std::mem::take(&mut *failed.lock().unwrap());
     let passed = held.len();
-    let (done, all) = (held.len() + failed.len(), seeds.len());
+    let done = held.len() + failed.len();
+    let all = seeds.len();
     if done < all {
         failed.push(format!("{done} of {all} seeds were run; the next run goes on with the rest"));
     }

@@ -73,7 +73,9 @@ pub fn runs(node: usize) -> bool {
 
 /// Starts the program of a node. It ends with the node's daemon.
 pub fn begin(sim: &Arc<Sim>, up: &Up) {
-    let (sim, files, node) = (Arc::clone(sim), Arc::clone(&up.files), up.life.node);
+    let sim = Arc::clone(sim);
+    let files = Arc::clone(&up.files);
+    let node = up.life.node;
     files.start(Duration::ZERO).unwrap();
     RUNNING[node].store(true, Ordering::Relaxed);
     let _runs = std::thread::spawn(move || {
@@ -95,9 +97,11 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
 fn round(sim: &Sim, files: &Files, node: usize) -> Result<()> {
     create(sim, files, &format!("lock-{}", machine().now / sim.plan.file_pause_ns))?;
     let number = app::number();
-    let (draft, name) = (format!("{number}.new"), number.to_string());
+    let draft = format!("{number}.new");
+    let name = number.to_string();
     write(files, &create(sim, files, &draft)?, &content(number), None)?;
-    let (from, to) = ((ROOT, draft.as_bytes()), (ROOT, name.as_bytes()));
+    let from = (ROOT, draft.as_bytes());
+    let to = (ROOT, name.as_bytes());
     block_on(files.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
 
     // The block that this replaces expires, and the nodes remove it while others arrive (Rules 64 and 65).
@@ -179,9 +183,11 @@ fn leave_open(files: &Files, sim: &Sim) -> Result<()> {
 }
 
 fn count(files: &Files, sim: &Sim) -> Result<()> {
-    let (lock, counter) = (create(sim, files, "counter.lock")?, create(sim, files, "counter")?);
+    let lock = create(sim, files, "counter.lock")?;
+    let counter = create(sim, files, "counter")?;
     let locker = Locker { file: lock.id, is_flock: true, owner: app::number().cast_signed() };
-    let (range, holder) = (ByteRange { start: 0, end: u64::MAX }, Holder::new(0, UNSEEN));
+    let range = ByteRange { start: 0, end: u64::MAX };
+    let holder = Holder::new(0, UNSEEN);
     let request = LockRequest {
         locker,
         holder,
@@ -239,7 +245,8 @@ fn with_open<T>(
     writes: bool,
     work: impl FnOnce(Instance) -> Result<T>,
 ) -> Result<T> {
-    let (instance, handle) = (files.open_files.instance_of(entry, |_| false)?, app::number());
+    let instance = files.open_files.instance_of(entry, |_| false)?;
+    let handle = app::number();
     files.open(instance, handle, writes, Opener::default())?;
     let done = work(instance);
     block_on(files.release(instance, handle)).and(done)
@@ -272,7 +279,8 @@ pub fn read_all(up: &Up, _name: &str) -> std::result::Result<Contents, ReadError
             return Err(ReadError::WrongContent(*number));
         }
     }
-    let (slots, counter) = (read(files, "slots")?, read(files, "counter")?);
+    let slots = read(files, "slots")?;
+    let counter = read(files, "counter")?;
     if let Some(node) =
         (0..NODES).find(|node| number_in(&slots, *node) < SLOTS[*node].load(Ordering::Relaxed))
     {

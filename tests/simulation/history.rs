@@ -133,7 +133,8 @@ impl History {
         let step = self.last_step;
         self.write(files, "new", 0, &content(step)).ok()?;
         let name = step.to_string();
-        let (from, to) = ((self.directory, &b"new"[..]), (self.directory, name.as_bytes()));
+        let from = (self.directory, &b"new"[..]);
+        let to = (self.directory, name.as_bytes());
         block_on(files.rename(from, to, Renaming::Replace, (0, 0))).ok()?;
         self.finish_step(files).ok()?;
         match app::chance().below(6) {

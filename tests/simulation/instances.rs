@@ -56,7 +56,8 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
     if !sim.plan.has_application || up.life.node == CLONE {
         return;
     }
-    let (guard, node) = (Guard { sim: Arc::clone(sim), up: up.clone() }, up.life.node);
+    let guard = Guard { sim: Arc::clone(sim), up: up.clone() };
+    let node = up.life.node;
     RUNNING[node].store(true, Ordering::Relaxed);
     let run = move || {
         let mut instances: Vec<Instance> = Vec::new();
@@ -113,8 +114,8 @@ impl Guard {
     fn take(&self, base: u64, step: Step) -> Option<Application> {
         let change = ApplicationChange::Step { name: NAME.into(), base, step };
         let request = postcard::to_allocvec(&change).unwrap();
-        let (up, links) =
-            (self.up.clone(), NetLinks { net: self.sim.net.clone(), me: self.up.life });
+        let up = self.up.clone();
+        let links = NetLinks { net: self.sim.net.clone(), me: self.up.life };
         let commit = async move {
             let leader = up.raft.leadership().borrow().leader?;
             if leader == NodeId(up.life.node as u64) {
@@ -153,8 +154,8 @@ impl Guard {
     fn make(&self, parent: FileId, path: &str, kind: u32) -> Option<Entry> {
         let request = RequestId { number: app::number(), is_resent: false };
         let permissions = Permissions { mode: kind | 0o755, uid: 0, gid: 0 };
-        let (new, name) =
-            (NewEntry { permissions, target: Vec::new(), request }, path.rsplit('/').next()?);
+        let new = NewEntry { permissions, target: Vec::new(), request };
+        let name = path.rsplit('/').next()?;
         match block_on(self.up.files.make(parent, name.as_bytes(), new)) {
             Err(FileError::Errno(libc::EEXIST)) => self.up.files.entry_at(path.as_bytes()).ok()?,
             made => made.ok(),
@@ -162,7 +163,8 @@ impl Guard {
     }
 
     fn start(&self, epoch: u64) -> Option<Instance> {
-        let (files, databases) = (&self.up.files, Arc::clone(&self.up.databases));
+        let files = &self.up.files;
+        let databases = Arc::clone(&self.up.databases);
         self.wait(async move { databases.until_directory_shows(NAME, epoch).await })?;
         block_on(files.begin_epoch(NAME)).ok()?;
         let directory = self.make(ROOT, NAME, libc::S_IFDIR)?;
@@ -221,7 +223,8 @@ impl Guard {
     }
 
     fn connect(&self) -> Option<Connection> {
-        let (name, number) = (DatabaseName::of_path("web/counts.db").unwrap(), app::number());
+        let name = DatabaseName::of_path("web/counts.db").unwrap();
+        let number = app::number();
         let file = format!("p{number}");
         vfs::admit(&file, &Process::new(&self.up.kernel, &name, number).ok()?);
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE

@@ -73,7 +73,8 @@ impl KernelCache for PageCache {
 
 impl Kernel {
     pub fn new(daemon: Option<Daemon>) -> Arc<Self> {
-        let (requests, caches) = (Arc::default(), Mutex::default());
+        let requests = Arc::default();
+        let caches = Mutex::default();
         Arc::new(Self { daemon, requests, caches, handles: AtomicU64::new(1) })
     }
 
@@ -178,13 +179,15 @@ pub struct Process {
 impl Process {
     /// Opens, or creates, the database.
     pub fn new(kernel: &Arc<Kernel>, name: &DatabaseName, number: u64) -> Result<Arc<Self>, Errno> {
-        let (mount, wanted) = (Arc::clone(kernel), name.clone());
+        let mount = Arc::clone(kernel);
+        let wanted = name.clone();
         let (life, files, cache) = kernel.ask(move |daemon, reply| {
             let found =
                 daemon.databases.get(&wanted).map_or_else(|| daemon.databases.create(&wanted), Ok);
             reply(found.map(|files| (daemon.life, Arc::clone(&files), mount.cache(&files))));
         })?;
-        let (slot, files) = (files.slot(), Mutex::new((life, files)));
+        let slot = files.slot();
+        let files = Mutex::new((life, files));
         Ok(Arc::new(Self {
             kernel: Arc::clone(kernel),
             database: Arc::new(Opened { name: name.clone(), slot, files }),
@@ -341,7 +344,8 @@ impl Process {
     ) -> Result<(), Errno> {
         self.step();
         let len = data.len() as u64;
-        let (owner, pid) = (self.owner, self.pid);
+        let owner = self.owner;
+        let pid = self.pid;
         let done = self.asks(move |files, reply| {
             let writer = Writer { owner: Some(owner), pid: &|| pid };
             files.write(kind, handle, writer, at, data.clone(), reply);
@@ -350,7 +354,8 @@ impl Process {
             // The cache writes through, so these pages are read again.
             let mut pages = self.cache.lock();
             pages.drops += 1;
-            let (first, end) = (at / PAGE, (at + len).div_ceil(PAGE));
+            let first = at / PAGE;
+            let end = (at + len).div_ceil(PAGE);
             pages.kept.retain(|page, _| *page < first || *page >= end);
             if done.is_ok() {
                 pages.size = pages.size.max(at + len);

@@ -34,7 +34,8 @@ impl Subscriber for Log {
             return;
         }
         let seconds = machine().now as f64 / 1e9;
-        let (level, target) = (event.metadata().level(), event.metadata().target());
+        let level = event.metadata().level();
+        let target = event.metadata().target();
         let mut line = format!("{seconds:.6} n{} {level} {target}:", threads::node());
         event.record(&mut |field: &Field, value: &dyn Debug| {
             let _ = match field.name() {

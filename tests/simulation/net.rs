@@ -374,7 +374,8 @@ impl Links for NetLinks {
                     continue;
                 }
                 let at = inner.arrival();
-                let (from, request) = (self.me, request.clone());
+                let from = self.me;
+                let request = request.clone();
                 inner.push(at, Event::Request { from, to, method, request, call });
             }
             call
@@ -476,7 +477,8 @@ impl Half {
         let mut inner = self.net.inner();
         let breaks = inner.loses > 0 && chance().one_in(inner.loses * 4);
         let arrival = inner.arrival();
-        let (stream, there) = (self.stream, self.there);
+        let stream = self.stream;
+        let there = self.there;
         let Some(open) = inner.streams.get_mut(&stream) else {
             return Err(LinkError::new("the stream is broken"));
         };

@@ -157,7 +157,8 @@ impl SimGroup {
         if !self.raft.connect(raft) {
             return;
         }
-        let (group, sim) = (Arc::clone(self), Arc::clone(sim));
+        let group = Arc::clone(self);
+        let sim = Arc::clone(sim);
         tokio::spawn(async move {
             loop {
                 let now = *leadership.borrow_and_update();
@@ -270,7 +271,8 @@ impl Replica for Observed {
     }
 
     fn applied(&self, applied: Applied) {
-        let (entry, effect) = (applied.entry, applied.effect);
+        let entry = applied.entry;
+        let effect = applied.effect;
         self.sim.ledger.lock().unwrap().applied(self.me, entry, applied.command.as_ref(), effect);
         Replica::applied(&*self.databases, applied);
     }

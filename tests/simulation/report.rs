@@ -74,8 +74,11 @@ pub fn print(
     for (name, count) in more {
         let _ = write!(counted, "\"{name}\":{count},");
     }
-    let (acknowledged, unknown, trace) = (ledger.acknowledged, ledger.unknown, machine.trace());
-    let (seconds, switches) = (machine.now as f64 / 1e9, machine.switches);
+    let acknowledged = ledger.acknowledged;
+    let unknown = ledger.unknown;
+    let trace = machine.trace();
+    let seconds = machine.now as f64 / 1e9;
+    let switches = machine.switches;
     let all: u64 = faults.counts.values().sum();
     crate::say(&format!(
         "seed {seed}: {switches} steps, {acknowledged} acknowledged, {unknown} unknown, {rows} rows, \

@@ -55,9 +55,11 @@ impl Requests {
         let mut state = lock(&self.state);
         state.last += 1;
         let number = state.last;
-        let (me, answers) = (Arc::clone(self), Arc::clone(&answer));
+        let me = Arc::clone(self);
+        let answers = Arc::clone(&answer);
         let request = move |daemon: &Daemon| {
-            let (me, answer) = (Arc::clone(&me), Arc::clone(&answers));
+            let me = Arc::clone(&me);
+            let answer = Arc::clone(&answers);
             let reply = move |given| {
                 let request = lock(&me.state).open.remove(&number);
                 if request.is_some() {
@@ -88,7 +90,8 @@ impl Requests {
         state.busy = 0;
         drop(state);
         for _ in 0..WORKERS {
-            let (me, daemon) = (Arc::clone(self), daemon.clone());
+            let me = Arc::clone(self);
+            let daemon = daemon.clone();
             let _runs = std::thread::spawn(move || me.work(&daemon));
         }
     }

@@ -390,7 +390,8 @@ unsafe extern "C" fn check_reserved_lock(file: *mut ffi::sqlite3_file, out: *mut
     // SAFETY: opened by `open`; SQLite hands in a place for the answer.
     unsafe {
         let inner = opened(file);
-        let (process, file) = (&inner.process, LockFile::Database);
+        let process = &inner.process;
+        let file = LockFile::Database;
         let held = process.lock_of(inner.handle, file, RESERVED, 1, LockKind::Exclusive);
         *out = c_int::from(inner.level > ffi::SQLITE_LOCK_SHARED || held.is_some());
     }
@@ -465,7 +466,8 @@ unsafe extern "C" fn shm_lock(
     } else {
         LockKind::Shared
     };
-    let (start, len) = (WRITE + offset as u64, n as u64);
+    let start = WRITE + offset as u64;
+    let len = n as u64;
     match inner.process.locks(shm.handle, LockFile::Shm, start, len, kind) {
         Ok(()) => ffi::SQLITE_OK,
         Err(_) => ffi::SQLITE_BUSY,

@@ -36,7 +36,8 @@ impl Witness for SimWitness {
 
 /// Manages the node's loans. While the node leads, it adds the witness whenever there is none.
 pub fn begin(up: &Up) {
-    let (raft, files) = (Arc::clone(&up.raft), Arc::clone(&up.files));
+    let raft = Arc::clone(&up.raft);
+    let files = Arc::clone(&up.files);
     tokio::spawn(async move {
         raft.manage_loan(|| async { files.outdate_sent_blocks().await.is_ok() }).await;
     });

@@ -184,7 +184,8 @@ fn the_longest_waiting_writer_gets_another_nodes_lock_first() {
         eventually("it is in WAL mode on both", || {
             (1..=2).all(|node| sqlite(&path(node), "pragma journal_mode") == Ok("wal".into()))
         });
-        let (mut holder, mut restless) = (Client::open(&path(1)), Client::open(&path(2)));
+        let mut holder = Client::open(&path(1));
+        let mut restless = Client::open(&path(2));
         restless.run("pragma busy_timeout = 0");
         let first = (1..=ROUNDS).filter(|round| {
             assert_eq!(holder.run("begin immediate"), "");
@@ -345,7 +346,8 @@ fn asks(database: &Database, owner: u64, range: ByteRange, kind: LockKind, wait:
 }
 
 fn request(owner: u64, file: LockFile, range: ByteRange, kind: LockKind) -> LockRequest {
-    let (handle, pid) = (Handle(owner), std::process::id());
+    let handle = Handle(owner);
+    let pid = std::process::id();
     LockRequest { handle, owner: Owner(owner), pid, file, range, kind, wait: false }
 }
 
@@ -398,7 +400,8 @@ fn a_wal_is_not_restarted_beneath_a_checkpoint() {
         });
         let database = cluster.database(1, "app.db");
         let asks = |range, kind| asks(&database, 7, range, kind, false).recv().unwrap();
-        let (write, checkpoint) = (byte(locks::WRITE), byte(locks::CKPT));
+        let write = byte(locks::WRITE);
+        let checkpoint = byte(locks::CKPT);
         let marks = ByteRange { start: locks::READ0 + 1, end: locks::READ0 + 4 };
         // One thread writes: another does not begin to checkpoint.
         assert!(asks(write, LockKind::Exclusive));
@@ -497,7 +500,8 @@ fn a_writer_is_known_by_name() {
 fn a_large_transaction_is_not_forgotten_over_many_small_ones() {
     let settings = Settings { staged_above: 100_000, ..Settings::default() };
     with_cluster(2, settings, |cluster| {
-        let (large, small) = (cluster.path(2, "large.db"), cluster.path(2, "small.db"));
+        let large = cluster.path(2, "large.db");
+        let small = cluster.path(2, "small.db");
         assert_eq!(sqlite(&large, "create table t(a)"), Ok(String::new()));
         assert_eq!(sqlite(&small, "create table t(a)"), Ok(String::new()));
         eventually("both are in WAL mode", || {
@@ -531,7 +535,8 @@ fn halfway(cluster: &Cluster, rows: usize) -> (Newcomer, Arc<Database>, usize, u
     assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
     let writes = "insert into t values(randomblob(2000));".repeat(rows);
     assert_eq!(sqlite(&path, &writes), Ok(String::new()));
-    let (half, all) = (cluster.entries() / 2, cluster.entries());
+    let half = cluster.entries() / 2;
+    let all = cluster.entries();
     let mut newcomer = cluster.newcomer(Settings::default());
     newcomer.more(half);
     let database = newcomer.databases.find(&DatabaseName::new("app.db").unwrap()).unwrap();

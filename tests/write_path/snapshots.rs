@@ -25,7 +25,8 @@ impl Installation {
     fn begin(cluster: &Cluster, state: &State) -> Self {
         let mut snapshot = cluster.nodes[0].databases.databases_for_snapshot(state).unwrap();
         snapshot.sort_by_key(|database| !database.name.is_tree());
-        let (node, state) = (cluster.nodes[1].databases.clone(), state.clone());
+        let node = cluster.nodes[1].databases.clone();
+        let state = state.clone();
         let (steps, next_step) = mpsc::channel();
         let (asks, asked) = mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -34,8 +35,10 @@ impl Installation {
                 let _only_the_first_is_awaited = asks.send(());
                 let _all_steps_if_closed = next_step.recv();
                 let database = snapshot.next()?;
-                let (name, incarnation) = (database.name, database.incarnation);
-                let (index, content) = (database.index, Content::Ltx(database.reader));
+                let name = database.name;
+                let incarnation = database.incarnation;
+                let index = database.index;
+                let content = Content::Ltx(database.reader);
                 Some(Ok(IncomingDatabase { name, incarnation, index, content }))
             });
             node.install_snapshot(&state, &mut incoming).unwrap();
@@ -246,7 +249,8 @@ fn a_snapshot_is_not_installed_on_another_incarnation() {
         let installs = install(cluster, &cluster.state(1));
         hold(LockKind::Unlock);
         installs.join().unwrap();
-        let (here, there) = (cluster.database(2, "app.db"), cluster.database(1, "app.db"));
+        let here = cluster.database(2, "app.db");
+        let there = cluster.database(1, "app.db");
         assert_eq!(here.store().position(), there.store().position());
         assert_eq!(here.incarnation(), there.incarnation());
         let counters = &cluster.nodes[1].databases.shared().counters;

@@ -25,8 +25,8 @@ fn number(name: &str, description: &str, required: bool) -> Value {
 }
 
 pub fn describe(paths: &mut Paths) {
-    let (all, one) =
-        (paths.schema::<Vec<ApplicationStatus>>(), paths.schema::<ApplicationStatus>());
+    let all = paths.schema::<Vec<ApplicationStatus>>();
+    let one = paths.schema::<ApplicationStatus>();
     paths.add(Operation {
         path: "/applications",
         method: "get",
@@ -77,7 +77,8 @@ fn log(paths: &mut Paths) {
 }
 
 fn actions(paths: &mut Paths) {
-    let (to, start) = (Some(paths.schema::<MoveBody>()), Some(paths.schema::<StartBody>()));
+    let to = Some(paths.schema::<MoveBody>());
+    let start = Some(paths.schema::<StartBody>());
     let one = (
         "The application's status once it has settled or the timeout has passed, or null if it was forgotten.",
         paths.schema::<Option<ApplicationStatus>>(),
@@ -133,14 +134,17 @@ fn actions(paths: &mut Paths) {
             &all,
         ),
     ] {
-        let (id, answers) = (id.to_owned(), vec![(200, *meaning, Some(answer.clone()))]);
-        let (access, parameters) = (Access::Change, vec![timeout()]);
+        let id = id.to_owned();
+        let answers = vec![(200, *meaning, Some(answer.clone()))];
+        let access = Access::Change;
+        let parameters = vec![timeout()];
         add(paths, Operation { path, method, id, summary, access, parameters, body, answers });
     }
 }
 
 fn for_guards(paths: &mut Paths) {
-    let (approvals, error) = (paths.schema::<Approvals>(), paths.schema::<ErrorBody<'static>>());
+    let approvals = paths.schema::<Approvals>();
+    let error = paths.schema::<ErrorBody<'static>>();
     paths.add(Operation {
         path: "/approvals",
         method: "get",
@@ -154,7 +158,8 @@ fn for_guards(paths: &mut Paths) {
             (412, "The node cannot run applications.", Some(error)),
         ],
     });
-    let (report, answer) = (paths.schema::<GuardReport>(), paths.schema::<GuardAnswer>());
+    let report = paths.schema::<GuardReport>();
+    let answer = paths.schema::<GuardAnswer>();
     let operation = Operation {
         path: "/applications/{name}/reports",
         method: "post",

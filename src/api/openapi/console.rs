@@ -11,8 +11,10 @@ use litefs_py_base::console::{
 use litefs_py_base::engine::StopCheck;
 
 pub fn describe(paths: &mut Paths) {
-    let (nodes, checks) = (paths.schema::<Vec<ReportedNode>>(), paths.schema::<Vec<Check>>());
-    let (last, page) = (paths.schema::<Option<RestoreStatus>>(), json!({"text": "text/html"}));
+    let nodes = paths.schema::<Vec<ReportedNode>>();
+    let checks = paths.schema::<Vec<Check>>();
+    let last = paths.schema::<Option<RestoreStatus>>();
+    let page = json!({"text": "text/html"});
     for (path, id, summary, access, schema) in [
         ("/ui", "ui", "The cluster's web page, which contains no data", Access::Health, page),
         ("/nodes", "nodes", "The report of each member about itself", Access::Read, nodes),
@@ -38,7 +40,8 @@ pub fn describe(paths: &mut Paths) {
 }
 
 fn can_stop(paths: &mut Paths) {
-    let (check, error) = (paths.schema::<StopCheck>(), paths.schema::<ErrorBody<'static>>());
+    let check = paths.schema::<StopCheck>();
+    let error = paths.schema::<ErrorBody<'static>>();
     let path = "/members/{name}/can-stop";
     let mut parameters = path_parameters(path);
     parameters.push(json!({
@@ -62,7 +65,8 @@ fn can_stop(paths: &mut Paths) {
 }
 
 fn restore(paths: &mut Paths) {
-    let (request, status) = (paths.schema::<RestoreRequest>(), paths.schema::<RestoreStatus>());
+    let request = paths.schema::<RestoreRequest>();
+    let status = paths.schema::<RestoreStatus>();
     let error = paths.schema::<ErrorBody<'static>>();
     paths.add(Operation {
         path: "/restore",
@@ -82,8 +86,8 @@ fn restore(paths: &mut Paths) {
 }
 
 fn backup_contents(paths: &mut Paths) {
-    let (contents, error) =
-        (paths.schema::<BackupContents>(), paths.schema::<ErrorBody<'static>>());
+    let contents = paths.schema::<BackupContents>();
+    let error = paths.schema::<ErrorBody<'static>>();
     let parameter = |name: &str, description: &str| json!({"name": name, "in": "query", "required": false, "description": description, "schema": {"type": "string"}});
     paths.add(Operation {
         path: "/backup/contents",
@@ -124,7 +128,8 @@ fn events(paths: &mut Paths) {
     // OpenAPI 3.1 cannot give the items of a stream a schema. This puts it among the components.
     paths.schema::<Event>();
     let parameter = |name: &str, place: &str, description: &str, schema: Value| json!({"name": name, "in": place, "required": false, "description": description, "schema": schema});
-    let (text, event_type) = (json!({"type": "string"}), paths.schema::<EventType>());
+    let text = json!({"type": "string"});
+    let event_type = paths.schema::<EventType>();
     let list = |items: &Value| json!({"type": "array", "items": items});
     let after = "The id of the last event that the client has. If exactly one database is selected, it may also be a position.";
     let parameters = vec![

@@ -73,7 +73,8 @@ fn plain_choices(schema: &mut Value) {
         Value::Object(keys) => {
             keys.values_mut().for_each(plain_choices);
             let Some(choices) = keys.get("oneOf").and_then(Value::as_array) else { return };
-            let (mut words, mut meanings) = (Vec::new(), Vec::new());
+            let mut words = Vec::new();
+            let mut meanings = Vec::new();
             for choice in choices {
                 let word = choice.get("const").cloned();
                 let several = choice.get("enum").and_then(Value::as_array).cloned();
@@ -202,8 +203,8 @@ fn reading(paths: &mut Paths) {
     });
     let error = paths.schema::<ErrorBody<'static>>();
     for (path, id, summary, access, schema) in looks {
-        let (mut parameters, mut answers) =
-            (Vec::new(), vec![(200, "The requested information.", Some(schema))]);
+        let mut parameters = Vec::new();
+        let mut answers = vec![(200, "The requested information.", Some(schema))];
         if path == "/databases" {
             parameters.push(tree.clone());
             answers.push((503, "The node's disk hangs.", Some(error.clone())));
@@ -259,7 +260,8 @@ fn changing(paths: &mut Paths) {
             told(503, "There is no leader or no quorum."),
         ],
     });
-    let (asked, checked) = (paths.schema::<CheckBody>(), paths.schema::<CheckedDatabase>());
+    let asked = paths.schema::<CheckBody>();
+    let checked = paths.schema::<CheckedDatabase>();
     paths.add(Operation {
         path: "/check",
         method: "post",
@@ -270,7 +272,8 @@ fn changing(paths: &mut Paths) {
         body: Some(asked),
         answers: vec![(200, "The result for each node.", Some(checked))],
     });
-    let (asked, targets) = (paths.schema::<BackupRequest>(), paths.schema::<Vec<BackupStatus>>());
+    let asked = paths.schema::<BackupRequest>();
+    let targets = paths.schema::<Vec<BackupStatus>>();
     paths.add(Operation {
         path: "/backup",
         method: "post",

@@ -24,8 +24,10 @@ pub fn describe(paths: &mut Paths) {
         body: None,
         answers: vec![(200, "The members.", Some(json!({"type": "array", "items": members})))],
     });
-    let (add, token) = (paths.schema::<AddBody>(), paths.schema::<TokenBody>());
-    let (address, witness) = (paths.schema::<AddressBody>(), paths.schema::<WitnessBody>());
+    let add = paths.schema::<AddBody>();
+    let token = paths.schema::<TokenBody>();
+    let address = paths.schema::<AddressBody>();
+    let witness = paths.schema::<WitnessBody>();
     let changes: [Change; 13] = [
         ("post", "/members", "add_member", "Add a node that has a certificate already", Some(add)),
         (

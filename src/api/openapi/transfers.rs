@@ -23,7 +23,8 @@ pub fn describe(paths: &mut Paths) {
             ..Details::default()
         },
     );
-    let (begin, uploaded) = (paths.schema::<BeginBody>(), paths.schema::<Uploaded>());
+    let begin = paths.schema::<BeginBody>();
+    let uploaded = paths.schema::<Uploaded>();
     add(
         paths,
         "post",
@@ -60,7 +61,8 @@ pub fn describe(paths: &mut Paths) {
             ..Details::default()
         },
     );
-    let (done, at_work) = (paths.schema::<Imported>(), paths.schema::<AtWork>());
+    let done = paths.schema::<Imported>();
+    let at_work = paths.schema::<AtWork>();
     let summary = "Check a complete upload, and create the database on all nodes";
     add(
         paths,

@@ -37,7 +37,8 @@ pub fn put_block(
     content: &Content,
     time_ms: i64,
 ) -> Result<(), BackupError> {
-    let (path, mut bytes) = (path_of(&block_name(target, block)), content.chunks.concat());
+    let path = path_of(&block_name(target, block));
+    let mut bytes = content.chunks.concat();
     if target.is_encrypted() {
         bytes.resize(block.bytes.next_multiple_of(PIECE_BYTES) as usize, 0);
         bytes = target.seal(&path, &bytes)?;
@@ -102,8 +103,8 @@ impl FirstBlocks {
 
     pub fn put(&self, target: &Target, line: &LineRecord) -> Result<(), BackupError> {
         let numbers = [&self.last_number].into_iter().chain(&self.ids);
-        let (path, bytes): (_, Vec<u8>) =
-            (Self::path(line), numbers.flat_map(|n| n.to_be_bytes()).collect());
+        let path = Self::path(line);
+        let bytes: Vec<u8> = numbers.flat_map(|n| n.to_be_bytes()).collect();
         let hash = Content::of_bytes(bytes.clone()).sha256;
         let sealed = target.seal(&path, &[&hash[..], &bytes].concat())?;
         target.storage.put(&path, &mut Cursor::new(sealed), line.began_ms)
@@ -111,7 +112,8 @@ impl FirstBlocks {
 
     /// The file begins with the SHA-256 of its numbers, because a damaged list would cost blocks.
     pub fn read(target: &Target, line: &LineRecord) -> Result<Self, BackupError> {
-        let (path, mut hash) = (Self::path(line), target.read_all(&Self::path(line))?);
+        let path = Self::path(line);
+        let mut hash = target.read_all(&Self::path(line))?;
         let bytes = hash.split_off(hash.len().min(32));
         let mut numbers = bytes.as_chunks().0.iter().copied().map(i64::from_be_bytes);
         match numbers.next().filter(|_| Content::of_bytes(bytes.clone()).sha256 == hash[..]) {

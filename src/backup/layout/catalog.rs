@@ -184,7 +184,8 @@ impl Catalog {
     pub(crate) fn write(&mut self, target: &Target) -> Result<(), BackupError> {
         // This also covers most of what a storage without conditional writes lets through.
         self.check_claim(target)?;
-        let (name, full) = (path(self.next), self.next - self.next % FULL_PERIOD);
+        let name = path(self.next);
+        let full = self.next - self.next % FULL_PERIOD;
         let listed = self
             .databases
             .iter()

@@ -99,7 +99,8 @@ impl Download<'_> {
 
     /// Applies the rest of the plan, and checks the result.
     fn apply_from(&mut self, first: usize) -> Result<(), BackupError> {
-        let (target, plan) = (self.target, self.plan);
+        let target = self.target;
+        let plan = self.plan;
         for file in plan.files.iter().skip(first) {
             let decoder = LitestreamDecoder::new(BufReader::with_capacity(
                 BUFFER_BYTES,
@@ -110,7 +111,8 @@ impl Download<'_> {
                 decoder.map_err(|error| BackupError::decoding(target.place(file), &error))?,
             )?;
         }
-        let (found, expected) = (self.partial.checksum().0, plan.position.checksum.0);
+        let found = self.partial.checksum().0;
+        let expected = plan.position.checksum.0;
         if found != expected {
             return Err(BackupError::Damaged {
                 place: target.place(plan.files.last().map_or("", String::as_str)),
@@ -129,7 +131,8 @@ impl Download<'_> {
     ) -> Result<(), BackupError> {
         let decoding = |error| BackupError::decoding(self.target.place(file), &error);
         let writing = io_at("writing", self.path);
-        let (mut page, mut unmarked_bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut unmarked_bytes = 0;
         while let Some(pgno) = decoder.next_page(&mut page).map_err(decoding)? {
             self.partial.write(pgno, &page).map_err(&writing)?;
             unmarked_bytes += page.len();

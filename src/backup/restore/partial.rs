@@ -73,8 +73,9 @@ impl Partial {
         if self.run.len() < RUN_BYTES_MAX {
             return self.file.write_all_at(&self.run, self.run_offset).map(|()| self.run.clear());
         }
-        let (file, mut run, offset) =
-            (self.file.try_clone()?, std::mem::replace(&mut self.run, spare), self.run_offset);
+        let file = self.file.try_clone()?;
+        let mut run = std::mem::replace(&mut self.run, spare);
+        let offset = self.run_offset;
         self.writer = Some(thread::Builder::new().spawn(move || {
             file.write_all_at(&run, offset)?;
             // Linux begins to write these pages now (`generic_fadvise`, mm/fadvise.c), so the last sync has little

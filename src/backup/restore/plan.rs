@@ -111,7 +111,9 @@ fn chain(
         Wanted::At(ms) => Ok(header_of(target, &file.path(target, folder))?.timestamp_ms <= ms),
     };
     let mut chain = vec![FileName::whole(line.whole).path(target, folder)];
-    let (mut reached, mut end, mut goes_on) = (line.whole, line.position.txid, false);
+    let mut reached = line.whole;
+    let mut end = line.position.txid;
+    let mut goes_on = false;
     for level in (0..LEVELS).rev() {
         let files = files_of(target, folder, level, reached)?;
         end = end.max(files.last().map_or(end, |file| file.last));

@@ -25,7 +25,8 @@ impl Address {
         if bucket.is_empty() {
             return Err(BackupError::Url { url: url.to_owned() });
         }
-        let (mut endpoint, mut region) = (None, "us-east-1");
+        let mut endpoint = None;
+        let mut region = "us-east-1";
         for option in query.split('&').filter(|option| !option.is_empty()) {
             match option.split_once('=') {
                 Some(("endpoint", value)) => endpoint = Some(value.trim_end_matches('/')),

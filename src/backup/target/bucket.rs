@@ -191,7 +191,8 @@ impl Bucket {
         after: &str,
         delimiter: &str,
     ) -> Result<Vec<String>, BackupError> {
-        let (mut names, mut token) = (Vec::new(), String::new());
+        let mut names = Vec::new();
+        let mut token = String::new();
         let after = if after.is_empty() { String::new() } else { format!("{prefix}{after}") };
         loop {
             let query = [
@@ -375,7 +376,9 @@ impl Storage for Bucket {
 
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError> {
         let download = |body| {
-            let (bucket, name, retries) = (self.clone(), name.to_owned(), None);
+            let bucket = self.clone();
+            let name = name.to_owned();
+            let retries = None;
             Box::new(Download { bucket, name, rest: range.clone(), body, retries }) as Reader
         };
         Ok(self.get(name, &range)?.map(download))
@@ -439,10 +442,8 @@ impl Read for Download {
                 // It must not look like a file that is too short.
                 Err(error) => io::Error::other(error),
             };
-            let (retries, why) = (
-                self.retries.get_or_insert_with(Retries::new),
-                self.bucket.failed("reading", &self.name, &error),
-            );
+            let retries = self.retries.get_or_insert_with(Retries::new);
+            let why = self.bucket.failed("reading", &self.name, &error);
             if !retries.back_off(self.bucket.patience.as_ref(), &why) {
                 return Err(error);
             }
@@ -492,7 +493,9 @@ fn digests(content: &mut Payload<'_>) -> io::Result<(String, Option<String>)> {
         Payload::Bytes(bytes) => Box::new(*bytes),
         Payload::Nothing => Box::new(io::empty()),
     };
-    let (mut sha256, mut md5, mut buffer) = (Sha256::new(), None, vec![0; 64 << 10]);
+    let mut sha256 = Sha256::new();
+    let mut md5 = None;
+    let mut buffer = vec![0; 64 << 10];
     while let len @ 1.. = body.read(&mut buffer)? {
         sha256.update(&buffer[..len]);
         md5.get_or_insert_with(Md5::new).update(&buffer[..len]);

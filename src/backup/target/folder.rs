@@ -96,7 +96,8 @@ impl Storage for Folder {
 
     /// Creates a hard link, which is safe because files never change. A file system without hard links gets a copy.
     fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError> {
-        let (from, path) = (self.path(from), self.prepare(to)?);
+        let from = self.path(from);
+        let path = self.prepare(to)?;
         if fs::hard_link(&from, &path).is_ok() {
             return durable::sync_parent(&path).map_err(io_at("writing", &path));
         }

@@ -75,7 +75,8 @@ mod tests {
     #[test]
     fn a_patient_request_outlasts_ten_minutes_and_another_one_seconds() {
         for (is_patient, seconds) in [(false, 3..4), (true, 600..611)] {
-            let (mut count, mut elapsed) = (0, Duration::ZERO);
+            let mut count = 0;
+            let mut elapsed = Duration::ZERO;
             while let Some(wait) = delay(count, elapsed, is_patient) {
                 (count, elapsed) = (count + 1, elapsed + wait);
             }

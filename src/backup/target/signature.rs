@@ -43,7 +43,8 @@ impl Credentials {
         let first = format!("AWS4{}", self.secret).into_bytes();
         let parts = [date, region, "s3", "aws4_request", &to_sign];
         let signature = parts.iter().fold(first, |key, part| mac(&key, part));
-        let (key_id, signature) = (&self.key_id, hex(&signature));
+        let key_id = &self.key_id;
+        let signature = hex(&signature);
         format!(
             "AWS4-HMAC-SHA256 Credential={key_id}/{scope}, SignedHeaders={names}, Signature={signature}"
         )

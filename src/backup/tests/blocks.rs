@@ -62,7 +62,8 @@ impl States {
 /// Rule 69.
 #[test]
 fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
-    let (world, states) = (World::new(), States::default());
+    let world = World::new();
+    let states = States::default();
     let mut leader = world.leader(View::default());
     for _ in 0..30 {
         world.pass(DAY_MS);
@@ -84,9 +85,12 @@ fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
     States::default().run_rounds(&world, &mut world.leader(View::default()));
     let requests = world.storage.state.lock().requests;
     for request in 0..requests {
-        let (world, states) = (World::new(), Arc::new(States::default()));
+        let world = World::new();
+        let states = Arc::new(States::default());
         let mut paused = world.leader(View::default());
-        let (same, node, known) = (Arc::clone(&world), paused.node.clone(), Arc::clone(&states));
+        let same = Arc::clone(&world);
+        let node = paused.node.clone();
+        let known = Arc::clone(&states);
         let meanwhile = move || {
             known.check(&same);
             known.run_rounds(&same, &mut same.next_leader(&node));
@@ -101,7 +105,8 @@ fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
 #[test]
 fn lost_blocks_reach_the_backup_when_they_turn_up() {
     for occasion in ["request", "time", "next leader"] {
-        let (world, states) = (World::new(), States::default());
+        let world = World::new();
+        let states = States::default();
         let mut leader = world.leader(View::default());
         leader.node.view.lock().are_blocks_lost = true;
         // One block is skipped when the line begins, and one when it is extended.

@@ -86,7 +86,9 @@ fn a_leader_is_paused_at_every_request() {
     for (writes, is_long) in [(false, false), (true, false), (true, true)] {
         at_every_request(|world, mut paused, request| {
             let next = Arc::new(Mutex::new(None));
-            let (same, node, elected) = (Arc::clone(world), paused.node.clone(), Arc::clone(&next));
+            let same = Arc::clone(world);
+            let node = paused.node.clone();
+            let elected = Arc::clone(&next);
             let meanwhile = move || {
                 let mut next = same.next_leader(&node);
                 if is_long {
@@ -106,7 +108,8 @@ fn a_leader_is_paused_at_every_request() {
                 let _ = world.round(&mut paused);
             }
             let mut next = next.lock().take().unwrap();
-            let (written, found) = (&next.tenure.as_ref().unwrap().catalog, world.backup().1);
+            let written = &next.tenure.as_ref().unwrap().catalog;
+            let found = world.backup().1;
             assert_eq!(found.summary.claim, written.summary.claim);
             world.write(&next, "a", 8);
             assert!(world.round(&mut next).unwrap(), "the catalog is still the next leader's");
@@ -157,7 +160,8 @@ fn a_recreated_database_gets_a_new_line() {
 #[test]
 fn another_cluster_is_refused_until_it_takes_over() {
     let (world, mut first) = begin(8);
-    let (mut other, before) = (world.leader(View::default()), files(&world));
+    let mut other = world.leader(View::default());
+    let before = files(&world);
     (0..9).for_each(|_| world.write(&other, "a", 8));
     assert!(matches!(world.round(&mut other), Err(BackupError::OtherCluster { .. })));
     assert_eq!(files(&world), before);
@@ -243,7 +247,8 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     let whole_bytes = world.storage.state.lock().sent_bytes;
     for (is_replaced, new_files_max) in [(false, 3), (true, 5)] {
         let stored_ms = |leader: &Leader| leader.tenure.as_ref().unwrap().catalog.summary.stored_ms;
-        let (before, before_ms) = (files(&world), stored_ms(&leader));
+        let before = files(&world);
+        let before_ms = stored_ms(&leader);
         world.storage.state.lock().is_down = true;
         for _ in 0..5 {
             world.pass(HOUR_MS);

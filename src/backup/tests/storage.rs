@@ -98,8 +98,8 @@ impl Storage for Memory {
     }
 
     fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
-        let (prefix, after) =
-            (format!("{folder}/").trim_start_matches('/').to_owned(), after.to_owned());
+        let prefix = format!("{folder}/").trim_start_matches('/').to_owned();
+        let after = after.to_owned();
         self.request(move |files| {
             let below =
                 files.range(prefix.clone()..).map_while(|(name, _)| name.strip_prefix(&prefix));
@@ -109,7 +109,8 @@ impl Storage for Memory {
     }
 
     fn put(&self, name: &str, content: &mut dyn Content, _: i64) -> Result<(), BackupError> {
-        let (name, mut bytes) = (name.to_owned(), Vec::new());
+        let name = name.to_owned();
+        let mut bytes = Vec::new();
         self.state.lock().sent_bytes += content.read_to_end(&mut bytes).unwrap();
         self.request(|files| _ = files.insert(name, bytes))
     }
@@ -118,12 +119,14 @@ impl Storage for Memory {
         if self.state.lock().is_full {
             return Err(failure());
         }
-        let (name, bytes) = (name.to_owned(), bytes.to_vec());
+        let name = name.to_owned();
+        let bytes = bytes.to_vec();
         self.request(|files| !files.contains_key(&name) && files.insert(name, bytes).is_none())
     }
 
     fn copy(&self, from: &str, to: &str, _: i64) -> Result<(), BackupError> {
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         self.request(move |files| {
             files.get(&from).cloned().map(|bytes| _ = files.insert(to, bytes))
         })?

@@ -73,7 +73,8 @@ impl Base {
 
     /// Copies it into the new line.
     pub fn copy_to(&self, target: &Target, folder: &str) -> Result<(), BackupError> {
-        let (file, time_ms) = (FileName::whole(self.header.max_txid), self.header.timestamp_ms);
+        let file = FileName::whole(self.header.max_txid);
+        let time_ms = self.header.timestamp_ms;
         target.storage.copy(&sums_path(&self.folder), &sums_path(folder), time_ms)?;
         target.storage.copy(&file.path(target, &self.folder), &file.path(target, folder), time_ms)
     }

@@ -23,7 +23,8 @@ pub type Skipped = BTreeSet<BlockId>;
 
 /// Rule 68: returns when the target has all of these that are not skipped.
 pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<Skipped, BackupError> {
-    let (next, skipped) = (AtomicUsize::new(0), Mutex::new(Skipped::new()));
+    let next = AtomicUsize::new(0);
+    let skipped = Mutex::new(Skipped::new());
     let send_next = || {
         while let Some(block) = blocks.get(next.fetch_add(1, Ordering::Relaxed)) {
             let sent = route.cluster.read_block(block).and_then(|content| {
@@ -81,7 +82,8 @@ pub fn begin_line(
 
 /// Rule 69. The catalog is read after the blocks are listed, so that no block of a later writer is among them.
 pub fn remove_unneeded(route: &Route, claim: Claim) -> Result<(), BackupError> {
-    let (target, tree) = (&route.target, DatabaseName::of_tree());
+    let target = &route.target;
+    let tree = DatabaseName::of_tree();
     let mut names = Vec::from_iter(stored_blocks(target)?);
     if names.is_empty() {
         return Ok(());

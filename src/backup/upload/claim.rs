@@ -89,7 +89,8 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, Backu
 /// The time of the quorum, unless it is earlier than what the backup has (Rule 27).
 pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError> {
     route.cluster.compare_clocks()?;
-    let (now_ms, written_ms) = (route.cluster.now_ms(), catalog.summary.time_ms);
+    let now_ms = route.cluster.now_ms();
+    let written_ms = catalog.summary.time_ms;
     // The last leader may have been ahead of the quorum by as much as this one is behind.
     if now_ms + 2 * SKEW_MAX_MS < written_ms {
         let place = route.target.place("");

@@ -67,7 +67,8 @@ impl Line {
         let target = &route.target;
         let base = before.map(|line| Base::read(target, database, line)).transpose()?.flatten();
         let watch = route.cluster.watch(database)?;
-        let (mut sums, read_at) = (Vec::new(), since_boot());
+        let mut sums = Vec::new();
+        let read_at = since_boot();
         let image = watch.read(&mut PageSet::default(), Some(&mut sums))?;
         // The files of a new leader may still lack what the last leader has sent.
         let image = image.filter(|image| image.version().covers(wanted));
@@ -126,7 +127,8 @@ impl Line {
         let changed = base.map(|(changed, _)| changed).unwrap_or_default();
         let mut levels = vec![Level { after: whole, changed, made_ms: time_ms }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
-        let (database, blocks_sent) = (database.clone(), list.map(|list| list.last_number));
+        let database = database.clone();
+        let blocks_sent = list.map(|list| list.last_number);
         Ok((
             Self {
                 database,
@@ -158,7 +160,8 @@ impl Line {
 
     /// Sends what is new. Returns false if the database needs a new line, because it was replaced (Rule 23).
     pub fn extend(&mut self, route: &Route, pause: Option<Pause>) -> Result<bool, BackupError> {
-        let (mut changed, read_at) = (PageSet::default(), since_boot());
+        let mut changed = PageSet::default();
+        let read_at = since_boot();
         let image = self.watch.read(&mut changed, None);
         drop(pause);
         for level in &mut self.levels {

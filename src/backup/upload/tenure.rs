@@ -152,7 +152,8 @@ impl Tenure {
         let now_ms = self.route.cluster.now_ms();
         self.compare(settings, now_ms);
         self.moment_index = self.wanted.index;
-        let (wanted, summary) = (&self.wanted.databases, &self.catalog.summary);
+        let wanted = &self.wanted.databases;
+        let summary = &self.catalog.summary;
         let moment = Moment {
             time_ms: now_ms.max(summary.time_ms).max(summary.moments_since_ms.unwrap_or_default()),
             index: self.wanted.index,
@@ -348,7 +349,8 @@ impl Tenure {
         let is_complete =
             self.wanted.databases.get(&database).is_some_and(|wanted| self.has(&database, wanted));
         let Some(pending) = self.pending.get_mut(&database) else { return };
-        let (reached, failure) = (pending.running.take(), pending.failure.take());
+        let reached = pending.running.take();
+        let failure = pending.failure.take();
         match outcome {
             Ok(()) if is_complete => _ = self.pending.remove(&database),
             Ok(()) => pending.backlog = reached.unwrap_or(pending.backlog),

@@ -268,7 +268,8 @@ impl Worker {
     }
 
     fn claim(&mut self) -> Result<Tenure, BackupError> {
-        let (cluster, scratch) = (Arc::clone(&self.cluster), self.scratch.clone());
+        let cluster = Arc::clone(&self.cluster);
+        let scratch = self.scratch.clone();
         Tenure::begin(
             Route { cluster, scratch, target: Target::open(&self.target)? },
             &mut self.context,
@@ -281,8 +282,9 @@ impl Worker {
             && self.jobs < if tenure.extends_next() { EXTENDING_JOBS_MAX } else { JOBS_MAX }
             && let Some(mut job) = tenure.next_job(pause.as_ref())
         {
-            let (route, claim, events) =
-                (tenure.route.clone(), tenure.catalog.summary.claim, self.events.clone());
+            let route = tenure.route.clone();
+            let claim = tenure.catalog.summary.claim;
+            let events = self.events.clone();
             let started = spawn(move || {
                 let outcome = job.run(&route);
                 // Nobody listens after a stop.
@@ -300,7 +302,8 @@ impl Worker {
         let Some(tenure) = &mut self.tenure else { return Ok(()) };
         let (index, behind_since) = tenure.commit()?;
         (self.failing_since, self.context.takes_over) = (None, false);
-        let (summary, last) = (&tenure.catalog.summary, self.report.borrow().clone());
+        let summary = &tenure.catalog.summary;
+        let last = self.report.borrow().clone();
         let progress = Progress {
             index,
             // While nothing arrives, the backlog is as old as it was.

@@ -106,7 +106,9 @@ fn check_members(config: &Config, problems: &mut Problems) {
         config.members.iter().any(|member| member.id == me.id && member.name == me.name),
         format!("members: no member has this node's id {} and name {:?}; add it", me.id, me.name),
     );
-    let (mut ids, mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut names = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     for member in &config.members {
         problems.unless(member.id > 0, "members: an id is 0; they begin at 1");
         problems
@@ -344,7 +346,8 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
 }
 
 fn check_times(config: &Config, problems: &mut Problems) {
-    let (raft, write) = (&config.raft, &config.write);
+    let raft = &config.raft;
+    let write = &config.write;
     problems
         .unless(raft.heartbeat >= Duration::from_millis(1), "raft.heartbeat must be at least 1ms");
     problems.unless(

@@ -126,7 +126,8 @@ impl Overlay {
         };
         let mut leaves = Leaves::default();
         leaves.collect("", patch, &known);
-        let (mut overlay, mut restart) = (self.clone(), Vec::new());
+        let mut overlay = self.clone();
+        let mut restart = Vec::new();
         for (key, value) in leaves.values {
             if value.is_null() {
                 overlay.0.remove(&key);

@@ -82,7 +82,8 @@ impl Number {
 /// When the text is not made of numbers with units.
 pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     let wrong = || UnitError::Duration(text.to_owned());
-    let (mut rest, mut micros) = (text.trim(), 0_u64);
+    let mut rest = text.trim();
+    let mut micros = 0_u64;
     loop {
         let (number, unit, more) = Number::split(rest).ok_or_else(wrong)?;
         let (_, factor) =

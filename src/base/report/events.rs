@@ -201,7 +201,8 @@ mod tests {
             databases: vec![pattern.to_owned()],
             types: vec![EventType::Leader],
         };
-        let (app, tree) = (DatabaseName::new("app.db").unwrap(), DatabaseName::of_tree());
+        let app = DatabaseName::new("app.db").unwrap();
+        let tree = DatabaseName::of_tree();
         assert!(EventFilter::default().has_database(&app) && filter("a*").has_database(&app));
         assert!(!filter("b*").has_database(&app));
         assert!(!EventFilter::default().has_database(&tree) && !filter("*").has_database(&tree));

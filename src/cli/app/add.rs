@@ -86,14 +86,16 @@ pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<S
     if let Err(why) = check_command(&definition.command) {
         return refuse(why.into());
     }
-    let (status, own) = (cluster.status()?, &settings.options);
+    let status = cluster.status()?;
+    let own = &settings.options;
     if let Some(node) =
         own.preferred.as_ref().filter(|it| !status.members.iter().any(|one| one.name == **it))
     {
         return refuse(format!("there is no member {node:?}; litefs-py member list shows them"));
     }
     for other in status.applications.iter().filter(|other| other.name != cluster.name) {
-        let (ours, theirs) = (own.directory.as_bytes(), other.options.directory.as_bytes());
+        let ours = own.directory.as_bytes();
+        let theirs = other.options.directory.as_bytes();
         if is_within(ours, theirs) || is_within(theirs, ours) {
             return refuse(format!(
                 "its directory overlaps with that of {}; choose another --data",

@@ -83,7 +83,8 @@ fn plain(text: &str) -> String {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     block_on(async {
-        let (client, name) = (args.target.client().await?, &args.name);
+        let client = args.target.client().await?;
+        let name = &args.name;
         let status: Status = client.get("/cluster").await?;
         let mut machines = BTreeMap::new();
         for member in &status.members {

@@ -34,7 +34,8 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let (cluster, name) = (Cluster::open(&args.target, &args.name)?, &args.name);
+    let cluster = Cluster::open(&args.target, &args.name)?;
+    let name = &args.name;
     let is_repeated = cluster.approval()?.is_some_and(|it| it.definition.is_none());
     if is_repeated && cluster.store().newest().is_some() {
         if args.copy_to.is_some() {
@@ -46,8 +47,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return forget(&cluster);
     }
     let (approval, id) = defined(&cluster)?;
-    let (mut steps, mut handback) =
-        (format!("{name} will be stopped, and removed from all machines.\n"), None);
+    let mut steps = format!("{name} will be stopped, and removed from all machines.\n");
+    let mut handback = None;
     if let Some(directory) = &args.copy_to {
         if cluster.installation().approval().as_ref() != Some(&approval) {
             let why = format!(

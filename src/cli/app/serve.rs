@@ -69,7 +69,8 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
     let machine = Arc::new(Machine { target: target.clone(), program });
     // Each application has a thread, so that a slow pull delays no other one.
     let mut workers: BTreeMap<String, (Approval, mpsc::Sender<Approval>)> = BTreeMap::new();
-    let (mut exchanged, mut trouble) = (None::<Instant>, None);
+    let mut exchanged = None::<Instant>;
+    let mut trouble = None;
     loop {
         let all: Result<Approvals, String> =
             if exchanged.is_some_and(|at| at.elapsed() < EXCHANGE_INTERVAL) {
@@ -91,7 +92,8 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
                 }
                 continue;
             }
-            let ((worker, approvals), machine) = (mpsc::channel(), Arc::clone(&machine));
+            let (worker, approvals) = mpsc::channel();
+            let machine = Arc::clone(&machine);
             workers.insert(name.clone(), (approval.clone(), worker));
             std::thread::spawn(move || machine.follow(&name, approval, &approvals));
         }
@@ -101,7 +103,8 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
 
 impl Machine {
     fn follow(&self, name: &str, mut approval: Approval, later: &mpsc::Receiver<Approval>) {
-        let (mut delay, mut is_installed) = (RETRY_DELAY, false);
+        let mut delay = RETRY_DELAY;
+        let mut is_installed = false;
         loop {
             let outcome = self.apply(name, &approval, &mut is_installed);
             if let Err(failure) = &outcome {
@@ -125,7 +128,8 @@ impl Machine {
         approval: &Approval,
         is_installed: &mut bool,
     ) -> Result<(), Failure> {
-        let (cluster, installation) = (Cluster::open(&self.target, name)?, Installation::new(name));
+        let cluster = Cluster::open(&self.target, name)?;
+        let installation = Installation::new(name);
         installation.update(approval, &cluster.store())?;
         if approval.definition.is_none() {
             return Ok(());
@@ -187,7 +191,8 @@ pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> 
     })?;
     let (_, settings) = installed(&cluster, &approval)?;
     let config = cluster.config;
-    let (data_dir, name) = (config.data_dir.clone(), name.clone());
+    let data_dir = config.data_dir.clone();
+    let name = name.clone();
     let is_outdated =
         move || approvals::read(&data_dir).is_ok_and(|all| all.get(&name) > Some(&approval));
     run::run_guard(settings, target, &config, is_outdated)

@@ -30,8 +30,8 @@ struct Trial {
 }
 
 async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
-    let (began, mut status) =
-        (Instant::now(), control(named, "move", &to_json!({ "to": node })).await?);
+    let began = Instant::now();
+    let mut status = control(named, "move", &to_json!({ "to": node })).await?;
     let _progress = Progress::start(format!("waiting for {} on {node}", named.name));
     while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
         && began.elapsed() < MOVE_TIMEOUT
@@ -97,7 +97,8 @@ async fn await_proof(client: &Client, name: &str, node: &str) -> Result<(), Fail
 
 pub fn run(named: &Named) -> Result<(), Failure> {
     block_on(async {
-        let (client, name) = (named.common.target.client().await?, &named.name);
+        let client = named.common.target.client().await?;
+        let name = &named.name;
         let status: ApplicationStatus =
             client.get(&format!("/applications/{}", percent_encode(name))).await?;
         let unavailable = |why: String| Failure::new(Exit::Unavailable, why);

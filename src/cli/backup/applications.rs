@@ -32,7 +32,8 @@ impl<'a> Stopped<'a> {
     /// `root` is the path on the mount that will be written.
     pub fn stop_for(node: &'a Target, mount: &Path, root: &Path) -> Result<Self, Failure> {
         let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
-        let (mut stopped, folder) = (Self { node, applications: Vec::new() }, private_folder()?);
+        let mut stopped = Self { node, applications: Vec::new() };
+        let folder = private_folder()?;
         for application in status.applications {
             let directory = Path::new(&application.options.directory);
             if directory.starts_with(root) || root.starts_with(directory) {
@@ -46,7 +47,8 @@ impl<'a> Stopped<'a> {
     }
 
     fn stop(&mut self, status: ApplicationStatus, mark: PathBuf) -> Result<(), Failure> {
-        let (name, is_inherited) = (status.name, mark.exists());
+        let name = status.name;
+        let is_inherited = mark.exists();
         if status.state == ApplicationState::Stopped && !is_inherited {
             tell(&format!("{name} is stopped, and stays so; litefs-py app start {name} starts it"));
             return Ok(());

@@ -121,12 +121,15 @@ fn check_complete(status: &Status) -> Result<(), Failure> {
 }
 
 fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
-    let (urls, scratch) = (args.urls()?, private_folder()?);
-    let (mut targets, mut failures) = (Vec::new(), Vec::new());
+    let urls = args.urls()?;
+    let scratch = private_folder()?;
+    let mut targets = Vec::new();
+    let mut failures = Vec::new();
     for url in &urls {
         let (findings, line) = match args.open_at(url) {
             Ok(source) => {
-                let (target, catalog) = (&source.target, &source.catalog);
+                let target = &source.target;
+                let catalog = &source.catalog;
                 let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
                 let findings = while_showing(format!("restoring everything from {url}"), || {
                     litefs_py_backup::drill(target, catalog, None, &scratch, &|_| None, blocks)

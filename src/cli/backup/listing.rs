@@ -103,7 +103,8 @@ fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
         }
     });
     if as_json {
-        let (time_ms, index) = (contents.joint.time_ms, contents.joint.index);
+        let time_ms = contents.joint.time_ms;
+        let index = contents.joint.index;
         return print(&json(&BackupContents { time_ms, index, entries: entries.collect() })?);
     }
     let rows = entries.map(|entry| {

@@ -81,7 +81,8 @@ impl RestoreArgs {
 impl Downloaded {
     /// Makes the downloads the databases of the new cluster, which may continue to back up to the same target.
     pub fn found(self, config: &Config) -> Result<(), Failure> {
-        let (downloaded, blocks) = (self.folder.join(BLOCKS), config.data_dir.join(BLOCKS));
+        let downloaded = self.folder.join(BLOCKS);
+        let blocks = config.data_dir.join(BLOCKS);
         if downloaded.exists() {
             // An earlier try may have moved its blocks, and may have been interrupted then.
             let _ = std::fs::remove_dir_all(&blocks);

@@ -19,7 +19,8 @@ pub fn back_up(
     request: BackupRequest,
     timeout: Duration,
 ) -> Result<Vec<BackupStatus>, Failure> {
-    let (began, body) = (Instant::now(), serde_json::json!(request).to_string());
+    let began = Instant::now();
+    let body = serde_json::json!(request).to_string();
     block_on(async {
         let client = node.client().await?;
         loop {

@@ -301,7 +301,9 @@ impl Report<'_> {
     fn describe(&self, args: &Args) -> String {
         let Restored { database, position, bytes, file, undo_position, undo_at, .. } =
             self.of(&self.contents.root);
-        let (items, as_of, bytes) = (&self.contents.items, self.contents.as_of(), size(bytes));
+        let items = &self.contents.items;
+        let as_of = self.contents.as_of();
+        let bytes = size(bytes);
         let mut lines = vec![match items.get(&self.contents.root) {
             Some(Item::Database(..)) => {
                 format!("{database} {as_of}, at {position}: {bytes} in {file}")

@@ -45,7 +45,8 @@ struct Reading {
 
 /// Returns milliseconds since 1970, and prints how the text was read unless the output is JSON.
 pub fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
-    let (zone, now_ms) = (local_zone(), signed_unix_ms());
+    let zone = local_zone();
+    let now_ms = signed_unix_ms();
     let Reading { mut ms, mut local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
         let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
         Failure::new(Exit::Usage, format!("--at {text:?} is not a time: {forms}"))
@@ -100,7 +101,8 @@ fn from_local(digits_ms: i64, zone: &TimeZone) -> i64 {
 
 fn local(ms: i64, zone: &TimeZone) -> String {
     let offset = offset_ms(ms, zone);
-    let (sign, minutes) = (if offset < 0 { '-' } else { '+' }, offset.abs() / 60_000);
+    let sign = if offset < 0 { '-' } else { '+' };
+    let minutes = offset.abs() / 60_000;
     let digits = utc(ms + offset);
     let digits = digits.trim_end_matches('Z').trim_end_matches(".000");
     format!("{digits} {sign}{:02}:{:02}", minutes / 60, minutes % 60)

@@ -207,7 +207,8 @@ fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
 }
 
 fn make(dir: &Path, args: &Args) -> Result<SavedLayout, Failure> {
-    let (engine, files) = (args.engine, !args.flat);
+    let engine = args.engine;
+    let files = !args.flat;
     let count = args.nodes.unwrap_or(NODES_DEFAULT - u8::from(args.witness));
     let each = if engine == EngineKind::Litefs { 3 } else { 2 };
     let ports = free_ports(each * usize::from(count) + 1)?;

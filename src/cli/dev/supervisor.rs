@@ -206,7 +206,8 @@ impl Cluster<'_> {
                     // A killed instance could wait for the mount, and would keep the port that its successor needs.
                     slot.fd_store.clear();
                 }
-                let (name, dir) = (&slot.node.name, self.layout.dir().display());
+                let name = &slot.node.name;
+                let dir = self.layout.dir().display();
                 say(&format!(
                     "{name} ended ({how}); litefs-py dev --dir {dir} restart {name} starts it again"
                 ));

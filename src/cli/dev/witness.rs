@@ -44,7 +44,8 @@ impl Witness {
             process.signal(Signal::KILL);
             process.wait().await;
         }
-        let (data, listen) = (self.dir.join("data"), format!("--listen={}", self.address));
+        let data = self.dir.join("data");
+        let listen = format!("--listen={}", self.address);
         let arguments = vec![NAME.into(), "--data-dir".into(), data.into(), listen.into()];
         let log = self.dir.join("log");
         let program = NodeProgram { arguments, log: Some(log.clone()), applications: None };
@@ -60,7 +61,8 @@ impl Witness {
     }
 
     pub async fn add_once(&self, through: &Node) -> Result<(), Failure> {
-        let (added, file) = (self.dir.join(ADDED_FILE), self.dir.join("data").join(TOKEN_FILE));
+        let added = self.dir.join(ADDED_FILE);
+        let file = self.dir.join("data").join(TOKEN_FILE);
         if added.exists() {
             return Ok(());
         }

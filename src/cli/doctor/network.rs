@@ -17,7 +17,9 @@ const ROUND_TRIP_MAX_MS: u64 = 300;
 
 /// What the running node has measured of another member, or what that has reported.
 pub fn measured(member: &MemberStatus) -> Option<Check> {
-    let (name, round_trip_ms, disk) = ("latency", member.round_trip_ms?, member.disk.as_ref()?);
+    let name = "latency";
+    let round_trip_ms = member.round_trip_ms?;
+    let disk = member.disk.as_ref()?;
     let [round_trip, sync] = [round_trip_ms, disk.sync_ms].map(milliseconds);
     let found = format!("{}: a round trip takes {round_trip}, and a sync {sync}", member.name);
     Some(match &disk.fault {

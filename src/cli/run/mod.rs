@@ -107,9 +107,11 @@ pub fn run_guard(
     } else {
         logging::init(&config.log)?;
     }
-    let (name, node) = (settings.name.clone(), &config.node.name);
+    let name = settings.name.clone();
+    let node = &config.node.name;
     block_on(async {
-        let (path, is_outdated) = (format!("/applications/{name}"), Box::new(is_outdated));
+        let path = format!("/applications/{name}");
+        let is_outdated = Box::new(is_outdated);
         let api = ApiNode { client: target.client().await?, path, is_outdated };
         let on_start = || tracing::info!("{node} is ready to run {name}");
         Ok(Box::pin(guard::run(settings, Arc::new(api), on_start)).await?)

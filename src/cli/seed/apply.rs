@@ -133,7 +133,9 @@ fn follow(
         );
         return Err(Failure::new(Exit::Data, why));
     }
-    let (settings, tls, target) = (seed.settings()?, seed.tls()?, Target::of(&args.config));
+    let settings = seed.settings()?;
+    let tls = seed.tls()?;
+    let target = Target::of(&args.config);
     let own = Arc::new(OwnMachine {
         seed,
         settings,
@@ -142,7 +144,8 @@ fn follow(
         target,
         is_entering: AtomicBool::new(false),
     });
-    let (_listening, mut is_done) = (own.listen()?, false);
+    let _listening = own.listen()?;
+    let mut is_done = false;
     while is_current() && !own.seed.has_expired() {
         let outcome = if is_done { Ok(None) } else { advance(&own, progress) };
         is_done = outcome == Ok(None);

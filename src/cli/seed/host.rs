@@ -35,7 +35,8 @@ pub struct OwnMachine {
 
 impl OwnMachine {
     async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
-        let (client, name) = (self.target.client().await?, &machine.name);
+        let client = self.target.client().await?;
+        let name = &machine.name;
         let later = |why: String| Err(Failure::new(Exit::TryAgain, why));
         let members: Vec<MemberStatus> = client.get("/members").await?;
         match members.iter().find(|member| member.name == *name) {
@@ -82,7 +83,8 @@ impl OwnMachine {
         };
         let listener = TcpListener::bind(address).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
-        let (own, (stop, stopped)) = (Arc::clone(self), oneshot::channel());
+        let own = Arc::clone(self);
+        let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             let served = block_on(async {
                 let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
@@ -108,7 +110,8 @@ impl Host for OwnMachine {
         if self.is_entering.load(Ordering::SeqCst) {
             return Ok(State::Entering);
         }
-        let (config, data_dir) = (&self.target.config, &self.settings.data_dir);
+        let config = &self.target.config;
+        let data_dir = &self.settings.data_dir;
         if config.try_exists().unwrap_or(true) {
             let cluster = load_config(config).map_err(|it| it.message)?.cluster;
             let other = || {

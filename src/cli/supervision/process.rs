@@ -143,7 +143,8 @@ impl Process {
             Some(log) => log.try_clone().map(Stdio::from),
             None => Ok(Stdio::inherit()),
         };
-        let (out, errors) = (output(), output());
+        let out = output();
+        let errors = output();
         let (stdin, descriptors) = match fd_store.hand_out().map_err(|error| failed(&error))? {
             Some((socket, count)) => (Stdio::from(socket), count),
             // This reads as empty like /dev/null, which a container may not have.

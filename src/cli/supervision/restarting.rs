@@ -46,13 +46,15 @@ async fn supervise(program: &NodeProgram, fd_store: &FdStore) -> Result<(), Fail
             Failure::new(Exit::OsError, format!("cannot listen for signals: {error}"))
         })
     };
-    let (mut term, mut int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut term = listen(SignalKind::terminate())?;
+    let mut int = listen(SignalKind::interrupt())?;
     let mut again = listen(SignalKind::user_defined2())?;
     let mut backoff = Backoff::new(RESTART_DELAY, RESTART_DELAY_MAX);
     loop {
         // The first process of a container inherits the helpers of earlier daemons. tokio has no child at this moment.
         while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
-        let (mut node, started) = (Process::start(program, fd_store)?, Instant::now());
+        let mut node = Process::start(program, fd_store)?;
+        let started = Instant::now();
         let request = tokio::select! {
             () = node.wait() => None,
             _ = term.recv() => Some(Request::Stop),

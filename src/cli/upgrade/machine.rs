@@ -184,7 +184,9 @@ impl Machine {
     }
 
     fn wait_for_turn(&self) -> Result<Turn, Failure> {
-        let (mut patience, mut claim, mut holders) = (self.patience(), None, BTreeMap::new());
+        let mut patience = self.patience();
+        let mut claim = None;
+        let mut holders = BTreeMap::new();
         loop {
             let next = passing(self.check_stop())?.map(|mut check| {
                 let next = next_move(&self.name, &check);
@@ -206,8 +208,8 @@ impl Machine {
                     let status: Status = self.get("/cluster")?;
                     let guarded =
                         status.applications.into_iter().filter(|it| it.guards.contains(&self.name));
-                    let (stage, was_drained) =
-                        (UpgradeStage::Asking, status.drained.contains(&self.name));
+                    let stage = UpgradeStage::Asking;
+                    let was_drained = status.drained.contains(&self.name);
                     let turn = Turn {
                         stage,
                         applications: guarded.map(|it| it.name).collect(),

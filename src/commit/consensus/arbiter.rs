@@ -462,7 +462,8 @@ impl Arbiter {
         let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits(node)) else {
             return;
         };
-        let (arbiter, term) = (Arc::clone(self), leading.term);
+        let arbiter = Arc::clone(self);
+        let term = leading.term;
         self.runtime.spawn(async move {
             match ask(&arbiter.group, node, &Request::Held { term }, RETURN_TIME).await {
                 Ok(Answer::Held { databases }) => {

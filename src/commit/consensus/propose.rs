@@ -250,7 +250,8 @@ impl Proposer {
         if kept.len() == OPEN_OUTCOMES_MAX {
             kept.pop_front();
         }
-        let (transaction, answered_ms) = (id.to_string(), signed_unix_ms());
+        let transaction = id.to_string();
+        let answered_ms = signed_unix_ms();
         let outcome = Outcome::Open;
         kept.push_back(Indeterminate { transaction, database, answered_ms, outcome });
     }

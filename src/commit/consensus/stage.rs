@@ -74,7 +74,8 @@ impl StagedPayload {
     /// Returns when a quorum has the file and the other nodes have had as long again, or when all transfers have ended.
     async fn to_quorum(self, group: &SharedGroup) {
         let send = async |node: NodeId| self.transfer(group, node).await.ok().map(|()| node);
-        let (began, quorum) = (Instant::now(), group.write_quorum_set());
+        let began = Instant::now();
+        let quorum = group.write_quorum_set();
         let reachable = group.others().into_iter().filter(|node| group.reaches(*node));
         let mut transfers: FuturesUnordered<_> = reachable.map(send).collect();
         let mut holders = BTreeSet::from([group.me()]);

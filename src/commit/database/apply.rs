@@ -67,7 +67,8 @@ impl Database {
             count(&self.shared.counters.applied);
             self.with_state(|state, deferred| {
                 state.lock_caches.offer_read_mark(&self.storage, state.gate.locks());
-                let (incarnation, index) = (queued.incarnation, queued.entry.index);
+                let incarnation = queued.incarnation;
+                let index = queued.entry.index;
                 self.step_in(state, Event::Applied { incarnation, index }, deferred);
                 if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
                     self.replayed.notify_all();

@@ -111,7 +111,8 @@ impl Database {
             Payload::Staged { len, .. } => *len,
         };
         let (preparation, batch) = self.prepare_proposal(&built.payload, limit);
-        let (database, incarnation) = (self.name.clone(), state.gate.incarnation);
+        let database = self.name.clone();
+        let incarnation = state.gate.incarnation;
         let me = Arc::clone(self);
         let make = move |id| {
             // This is recorded before it can be committed, so that the next daemon can ask for its verdict.

@@ -91,7 +91,8 @@ pub fn unasked_write_lock(state: &State) -> Option<LockRequest> {
     }
     let handle = state.handles.database_handle_of(owner)?;
     let range = ByteRange { start: locks::RESERVED, end: locks::RESERVED };
-    let (file, kind) = (LockFile::Database, LockKind::Exclusive);
+    let file = LockFile::Database;
+    let kind = LockKind::Exclusive;
     Some(LockRequest { handle, owner, pid, file, range, kind, wait: true })
 }
 

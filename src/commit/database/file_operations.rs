@@ -79,7 +79,8 @@ impl Database {
 
     /// It gives up on a database that programs use meanwhile, because no copy of that is sure to be complete. Blocks.
     fn checkpoint_fully(&self, retry_for: Duration) -> Result<(), Errno> {
-        let (position, deadline) = (self.position(), Instant::now() + retry_for);
+        let position = self.position();
+        let deadline = Instant::now() + retry_for;
         loop {
             match self.run_checkpoint(&self.checkpointer.lock()) {
                 Ok(()) | Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}

@@ -93,7 +93,8 @@ impl Shared {
     pub(crate) fn tell_release(self: &Arc<Self>, name: &DatabaseName, term: u64, ticket: Ticket) {
         let now = *self.group.leadership().borrow();
         let Some(leader) = now.leader.filter(|_| now.term == term) else { return };
-        let (shared, database) = (Arc::clone(self), name.clone());
+        let shared = Arc::clone(self);
+        let database = name.clone();
         self.runtime.spawn(async move {
             if leader == shared.group.me() {
                 shared.arbiter().release(term, &database, leader, ticket);

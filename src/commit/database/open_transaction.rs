@@ -95,8 +95,12 @@ impl Follow {
 
 impl OpenTransaction {
     pub fn new(base: Position, follow: Follow) -> Self {
-        let (writes_as, withheld, inherited) = (None, None, None);
-        let (has_own_index, is_next, leaves_wal) = (false, false, None);
+        let writes_as = None;
+        let withheld = None;
+        let inherited = None;
+        let has_own_index = false;
+        let is_next = false;
+        let leaves_wal = None;
         Self { writes_as, base, follow, withheld, has_own_index, is_next, leaves_wal, inherited }
     }
 
@@ -130,7 +134,8 @@ impl OpenTransaction {
 /// Whether the end of a journal is a commit rather than a ROLLBACK.
 fn changes_anything(store: &store::Database, commit: &JournalCommit) -> Result<bool, StoreError> {
     let size = commit.page_size as usize;
-    let (mut written, mut committed) = (vec![0; size], vec![0; size]);
+    let mut written = vec![0; size];
+    let mut committed = vec![0; size];
     if store.size_with_overlay()? != store.sizes()?.database {
         return Ok(true);
     }

@@ -54,7 +54,8 @@ impl Database {
         let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
         let (hold, id) = match writes {
             Some(hold) => {
-                let (head, applied) = (self.store.head(), self.store.applied().index);
+                let head = self.store.head();
+                let applied = self.store.applied().index;
                 // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
                 let is_idle =
                     hold.phase == Phase::Writing && is_alone && !self.storage.journal_is_hot();
@@ -103,7 +104,8 @@ impl Database {
 
     /// Asks the log for the verdict on a proposal of the previous daemon.
     fn settle_inherited(self: &Arc<Self>, id: TransactionId) {
-        let (me, name) = (Arc::clone(self), self.name.clone());
+        let me = Arc::clone(self);
+        let name = self.name.clone();
         let limit = self.shared.settings.now().commit_timeout;
         let on_event = Box::new(move |id, event| match event {
             propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
@@ -125,7 +127,8 @@ impl Database {
 
     /// Delivers the verdict on another thread, once the log has applied the entry, which is then in the queue.
     fn inherited_verdict(self: &Arc<Self>, verdict: Verdict) {
-        let (me, mut applied) = (Arc::clone(self), self.shared.applied.subscribe());
+        let me = Arc::clone(self);
+        let mut applied = self.shared.applied.subscribe();
         self.shared.runtime.spawn(async move {
             if let Verdict::Accepted { index, .. } = verdict {
                 // It fails when the node stops.
@@ -172,7 +175,8 @@ impl Database {
         if inherited.verdict.is_none() || (inherited.withheld.is_none() && !asks_no_more) {
             return;
         }
-        let (base, inherited) = (transaction.base, transaction.inherited.take());
+        let base = transaction.base;
+        let inherited = transaction.inherited.take();
         let Some(InheritedProposal { verdict: Some(verdict), withheld }) = inherited else {
             return;
         };
@@ -304,8 +308,10 @@ mod tests {
     /// The writer of a transaction on the fifth; `proposed`: what the last daemon had proposed last leads there; and
     /// the last committed one is `head`.
     fn inherited(phase: Phase, proposed: u64, head: u64) -> (Phase, Option<TransactionId>) {
-        let (owner, handle) = (LockOwner::App(Owner(7)), Handle(1));
-        let (since, file) = (Duration::from_secs(9), LockFile::Shm);
+        let owner = LockOwner::App(Owner(7));
+        let handle = Handle(1);
+        let since = Duration::from_secs(9);
+        let file = LockFile::Shm;
         let hold = Hold { owner, handle, pid: 7, since, file, phase };
         let proposal = Some((id(proposed), at(proposed)));
         let (hold, undecided) = inherited_hold(hold, Some(at(5)), proposal, at(head), APPLIED);

@@ -96,7 +96,8 @@ impl Storage {
             }),
         };
         if let Some(header) = read.ok().and_then(|()| Header::from_bytes(head).ok()) {
-            let (txid, unix_ms) = (commit.new.txid.0, header.timestamp_ms);
+            let txid = commit.new.txid.0;
+            let unix_ms = header.timestamp_ms;
             self.last_commit.set(CommitTime {
                 index,
                 txid,

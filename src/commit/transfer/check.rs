@@ -27,7 +27,8 @@ impl AllDatabases {
             Ok(Err(copy)) => return copy,
             Err(error) => return Copy::Unread { why: error.to_string() },
         };
-        let (position, pages) = (snapshot.position, snapshot.pages);
+        let position = snapshot.position;
+        let pages = snapshot.pages;
         // The last read fails if the pages do not add up to the position's checksum.
         match io::copy(&mut snapshot, &mut io::sink()) {
             Ok(_) => Copy::Sound { incarnation, position, pages },

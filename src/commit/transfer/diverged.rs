@@ -26,7 +26,8 @@ impl AllDatabases {
         let kept = self.kept(id)?;
         let fits = |one: &&AsideDatabase| database.is_none() || name_of(one) == database;
         let mut fitting = kept.databases.iter().filter(fits);
-        let (found, more) = (fitting.next(), fitting.next());
+        let found = fitting.next();
+        let more = fitting.next();
         match (found, more) {
             (Some(one), None) => {
                 let opened = one.open();

@@ -46,13 +46,15 @@ impl AllDatabases {
         if image.mode != JournalMode::Wal {
             return copied(name, image, folder);
         }
-        let (position, bytes) = (Some(image.position), image.bytes());
+        let position = Some(image.position);
+        let bytes = image.bytes();
         Ok(Export { position, bytes, file: Box::new(image) })
     }
 }
 
 fn copied(name: &DatabaseName, mut image: Image, folder: &Path) -> Result<Export, TransferError> {
-    let (position, bytes) = (image.position, image.bytes());
+    let position = image.position;
+    let bytes = image.bytes();
     let mut copy = || {
         let path = folder.join(format!("export-{}", rand::random::<u64>()));
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;

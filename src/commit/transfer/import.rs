@@ -102,7 +102,8 @@ impl Intake for AllDatabases {
         data: PathBuf,
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
-            let (me, what) = (Arc::clone(&self), upload.clone());
+            let me = Arc::clone(&self);
+            let what = upload.clone();
             let prepared = tokio::task::spawn_blocking(move || {
                 let file = look_through(&what, &data)?;
                 prepare_file(me.shared(), &what.database, &file, id.as_str(), false)
@@ -174,7 +175,8 @@ impl AllDatabases {
             let begun = Instant::now();
             let given = others.iter().map(|node| staged.to_node(group, *node));
             let given = futures::future::join_all(given).await;
-            let (mut holders, mut without) = (vec![group.me()], Vec::new());
+            let mut holders = vec![group.me()];
+            let mut without = Vec::new();
             for (node, given) in others.iter().zip(&given) {
                 match given {
                     Ok(()) => holders.push(*node),

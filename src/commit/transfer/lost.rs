@@ -214,7 +214,8 @@ impl AllDatabases {
         if let Some(tree) = self.find(&DatabaseName::of_tree()) {
             tree.until_shown(index).await;
         }
-        let (all, database) = (Arc::clone(self), Arc::clone(database));
+        let all = Arc::clone(self);
+        let database = Arc::clone(database);
         let work = move || all.put_in_place(&database, incoming);
         Ok(tokio::task::spawn_blocking(work).await??)
     }

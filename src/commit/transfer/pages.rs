@@ -93,8 +93,10 @@ impl AllDatabases {
         if held.incarnation != Some(incarnation) {
             return Err(refused("was deleted and created again meanwhile"));
         }
-        let (position, page_size) = (held.position, held.page_size());
-        let (incarnation, held) = (held.incarnation, Some(held));
+        let position = held.position;
+        let page_size = held.page_size();
+        let incarnation = held.incarnation;
+        let held = Some(held);
         let pages =
             Box::new(Live { database: store, incarnation, page_size, held, is_beside_writer });
         Ok(Offered { index, position, page_size, sums, pages })
@@ -109,7 +111,8 @@ impl AllDatabases {
             // Rule 102: a writer with a rollback journal may keep readers out until this snapshot brings its verdict.
             let begin = || store.snapshot_beside_writers();
             let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
-            let (incarnation, page_size) = (held.incarnation, held.page_size());
+            let incarnation = held.incarnation;
+            let page_size = held.page_size();
             return Some(Box::new(Live {
                 database: store,
                 incarnation,

@@ -213,7 +213,8 @@ impl AllDatabases {
                 self.decide_by(state);
                 needs_install(&database, state, &incoming)
             };
-            let (life, page_size) = (incoming.incarnation, incoming.content.page_size());
+            let life = incoming.incarnation;
+            let page_size = incoming.content.page_size();
             if let Some(held) = database.hold_to_apply(life, page_size, &is_needed) {
                 break (database, held);
             }
@@ -232,7 +233,8 @@ impl AllDatabases {
             return Ok(false);
         }
         let entry = EntryId { term, index: incoming.index };
-        let (name, life) = (&incoming.name, incoming.incarnation);
+        let name = &incoming.name;
+        let life = incoming.incarnation;
         let store = self.store().create_from(name, pages.file(), entry, life)?;
         if !self.adopt_new(name, &store, life, entry)? {
             // An application has just created one.

@@ -207,7 +207,8 @@ impl Uploads {
                 idle
             });
             if begun {
-                let (uploads, known) = (Arc::clone(self), Arc::clone(&known));
+                let uploads = Arc::clone(self);
+                let known = Arc::clone(&known);
                 tokio::spawn(async move {
                     let result = uploads.import(&id, upload).await;
                     known.outcome.send_replace(Outcome::Over(result));

@@ -202,8 +202,10 @@ impl Draft {
         let state = self.state.encode()?;
         if self.spool.is_none() && self.state.change == Change::None {
             let Instance { file, number } = self.instance;
-            let (serial, has_blocks) = (self.serial, self.format >= Format::Two);
-            let (state, pieces) = (state.clone(), self.pieces.clone());
+            let serial = self.serial;
+            let has_blocks = self.format >= Format::Two;
+            let state = state.clone();
+            let pieces = self.pieces.clone();
             let record = SlotContent { file, number, serial, has_blocks, state, pieces };
             if self.folder.slots.write(&mut self.slot, &record)? {
                 return Ok(());
@@ -237,7 +239,8 @@ impl Draft {
 
     /// The ranges that programs have written, in order.
     pub fn written(&mut self) -> io::Result<Vec<Range<u64>>> {
-        let (count, last) = (self.state.edits.ranges, self.state.edits.last_range.clone());
+        let count = self.state.edits.ranges;
+        let last = self.state.edits.last_range.clone();
         let mut ranges = self.spool()?.ranges(count)?;
         ranges.push(last);
         Ok(joined(ranges))
@@ -249,7 +252,8 @@ impl Draft {
     }
 
     fn mark_written(&mut self, range: Range<u64>) -> io::Result<()> {
-        let (count, last) = (self.state.edits.ranges, self.state.edits.last_range.clone());
+        let count = self.state.edits.ranges;
+        let last = self.state.edits.last_range.clone();
         self.state.edits.last_range = if last.is_empty() {
             range
         } else if count == RANGES_MAX || (range.start <= last.end && last.start <= range.end) {
@@ -266,9 +270,11 @@ impl Draft {
     /// Returns fewer bytes only at the end of the file.
     pub fn read(&self, tree: &Tree, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; len.min(self.state.entry.size.saturating_sub(offset)) as usize];
-        let (mut rest, mut at) = (bytes.as_mut_slice(), offset);
+        let mut rest = bytes.as_mut_slice();
+        let mut at = offset;
         while !rest.is_empty() {
-            let (index, within) = ((at / PIECE_BYTES) as usize, (at % PIECE_BYTES) as usize);
+            let index = (at / PIECE_BYTES) as usize;
+            let within = (at % PIECE_BYTES) as usize;
             let id = self.pieces.get(index).copied().unwrap_or(HOLE);
             // The spool gives several pieces in one call.
             let following =
@@ -353,8 +359,8 @@ impl Draft {
         earlier: &[Self],
     ) -> Result<()> {
         let read = |draft: &Self| draft.read(tree, offset, pages.len() as u64);
-        let (mut bytes, earlier) =
-            (read(self)?, earlier.iter().map(read).collect::<Result<Vec<_>>>()?);
+        let mut bytes = read(self)?;
+        let earlier = earlier.iter().map(read).collect::<Result<Vec<_>>>()?;
         let changes = take_changes(&mut bytes, pages, &earlier);
         let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(()) };
         self.put(tree, offset + first.start as u64, &bytes[first.start..last.end])?;
@@ -378,7 +384,8 @@ impl Draft {
     }
 
     fn put(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
-        let (size, end) = (self.state.entry.size, offset.saturating_add(bytes.len() as u64));
+        let size = self.state.entry.size;
+        let end = offset.saturating_add(bytes.len() as u64);
         self.resize(size.max(end))?;
         let mut touched = offset / PIECE_BYTES..end.div_ceil(PIECE_BYTES);
         let done = touched.try_for_each(|index| self.edit_piece(tree, index as usize));
@@ -407,11 +414,12 @@ impl Draft {
 
     /// Fills a range with zeros, up to the end of the file. Whole pieces become holes.
     pub fn punch_hole(&mut self, tree: &Tree, range: Range<u64>) -> Result<()> {
-        let (mut at, end) = (range.start, range.end.min(self.state.entry.size));
+        let mut at = range.start;
+        let end = range.end.min(self.state.entry.size);
         let zeros = vec![0; PIECE_BYTES as usize];
         while at < end {
-            let (index, len) =
-                ((at / PIECE_BYTES) as usize, (PIECE_BYTES - at % PIECE_BYTES).min(end - at));
+            let index = (at / PIECE_BYTES) as usize;
+            let len = (PIECE_BYTES - at % PIECE_BYTES).min(end - at);
             // A piece that is made local again must find zeros in the spool.
             if self.pieces[index] == LOCAL || (len < PIECE_BYTES && self.pieces[index] != HOLE) {
                 self.put(tree, at, &zeros[..len as usize])?;
@@ -428,7 +436,8 @@ impl Draft {
 
     fn resize(&mut self, size: u64) -> Result<()> {
         self.format.check_size(size)?;
-        let (old, new) = (self.pieces.len(), size.div_ceil(PIECE_BYTES) as usize);
+        let old = self.pieces.len();
+        let new = size.div_ceil(PIECE_BYTES) as usize;
         if size < self.state.entry.size {
             self.spool()?.truncate(size)?;
             self.sent.forget_from(new);
@@ -440,7 +449,8 @@ impl Draft {
     }
 
     fn changed(&mut self, tree: &Tree, change: Change) -> Result<()> {
-        let (now_ns, state) = (now_ns(), &mut self.state);
+        let now_ns = now_ns();
+        let state = &mut self.state;
         if state.change == Change::None {
             let newest = tree.entry(self.instance.file).ok().flatten();
             state.edits.seen_version = newest.map_or(state.entry.version, |entry| entry.version);

@@ -64,7 +64,8 @@ mod tests {
     /// Rule 43: another node has changed the second record, and the kernel still had the page from before that.
     #[test]
     fn bytes_that_are_only_old_in_a_mapping_are_no_change() {
-        let (mut current, earlier) = (*b"aa BB cc", [b"aa bb cc".to_vec()]);
+        let mut current = *b"aa BB cc";
+        let earlier = [b"aa bb cc".to_vec()];
         assert_eq!(take_changes(&mut current, b"AA bb cC", &earlier), [0..2, 7..8]);
         assert_eq!(&current, b"AA BB cC");
     }

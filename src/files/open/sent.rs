@@ -47,8 +47,8 @@ impl Sent {
 
     /// A piece is about to change. Returns whether it was sent, or is being sent.
     pub fn forget(&mut self, index: usize) -> bool {
-        let (mut was_sent, bit) =
-            (self.pieces.remove(&index).is_some(), 1 << (index % RANGE_PIECES));
+        let mut was_sent = self.pieces.remove(&index).is_some();
+        let bit = 1 << (index % RANGE_PIECES);
         for sending in self.sending.iter_mut().filter(|one| one.range == index / RANGE_PIECES) {
             was_sent |= sending.outdated & bit == 0;
             sending.outdated |= bit;

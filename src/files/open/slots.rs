@@ -41,9 +41,11 @@ impl Slots {
     pub fn load(folder: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(!is_resumed);
-        let (mut file, mut bytes) = (options.open(folder.join(NAME))?, Vec::new());
+        let mut file = options.open(folder.join(NAME))?;
+        let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        let (mut records, mut free) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut free = Vec::new();
         for (slot, bytes) in (0..).zip(bytes.chunks(SLOT_BYTES)) {
             match postcard::from_bytes(bytes) {
                 Ok(Some(record)) => records.push((slot, record)),

@@ -126,8 +126,8 @@ impl DraftState {
             return Some(state);
         }
         // Version 0.1.0 kept no ranges, and published a draft as a whole.
-        let (entry, is_whole) =
-            (&state.entry, matches!(state.change, Change::Emptied | Change::Rewritten));
+        let entry = &state.entry;
+        let is_whole = matches!(state.change, Change::Emptied | Change::Rewritten);
         state.users.path.clone_from(&entry.name);
         state.users.openers = state
             .handles

@@ -282,7 +282,8 @@ impl Tables<'_> {
             "INSERT INTO entries (id, parent, name, node, content) VALUES (?, ?, ?, ?, ?)",
             params![id, parent, name, node, target],
         )?;
-        let (name, size) = (name.to_vec(), target.len() as u64);
+        let name = name.to_vec();
+        let size = target.len() as u64;
         let mut entry = Entry {
             id,
             parent,

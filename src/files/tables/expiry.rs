@@ -68,7 +68,8 @@ impl ExpiryTimers {
 
 impl Tables<'_> {
     pub fn unused_rows(&self) -> Result<Vec<UnusedRow>> {
-        let (mut all, blocks) = (Vec::new(), self.has_blocks().then_some(Table::Blocks));
+        let mut all = Vec::new();
+        let blocks = self.has_blocks().then_some(Table::Blocks);
         for table in [Table::Entries, Table::Pieces].into_iter().chain(blocks) {
             all.extend(self.rows(
                 &format!("{} LIMIT ?", table.unused()),

@@ -88,13 +88,15 @@ impl Tables<'_> {
 
     /// Returns whether the locker has any lock afterwards.
     pub fn lock(&self, locker: Locker, pid: u32, range: ByteRange, kind: LockKind) -> Result<bool> {
-        let (mut table, owner) = (self.lock_table(locker)?, (self.node, locker.owner));
+        let mut table = self.lock_table(locker)?;
+        let owner = (self.node, locker.owner);
         table.try_lock(owner, pid, range, kind).map_err(|_| FileError::Errno(libc::EAGAIN))?;
         self.unlock(locker)?;
         let mut rows = 0;
         for Lock { pid, range, kind, .. } in table.locks().filter(|lock| lock.owner == owner) {
-            let (first, last, is_exclusive) =
-                (range.start.cast_signed(), range.end.cast_signed(), *kind == LockKind::Exclusive);
+            let first = range.start.cast_signed();
+            let last = range.end.cast_signed();
+            let is_exclusive = *kind == LockKind::Exclusive;
             let values = params![
                 locker.file,
                 locker.is_flock,
@@ -128,7 +130,8 @@ impl Tables<'_> {
 
     /// Whether the locker would still have a lock if it released this range.
     pub fn has_lock_outside(&self, locker: Locker, range: ByteRange) -> Result<bool> {
-        let (mut table, owner) = (self.lock_table(locker)?, (self.node, locker.owner));
+        let mut table = self.lock_table(locker)?;
+        let owner = (self.node, locker.owner);
         table.unlock(owner, range);
         Ok(table.locks().any(|lock| lock.owner == owner))
     }

@@ -171,8 +171,8 @@ impl Tables<'_> {
     /// Changes where the content is, and nothing that programs see.
     pub fn set_pieces(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         let old = self.pieces(file)?;
-        let (mut of_pieces, mut of_blocks) =
-            (BTreeMap::<PieceId, i64>::new(), BTreeMap::<BlockId, i64>::new());
+        let mut of_pieces = BTreeMap::<PieceId, i64>::new();
+        let mut of_blocks = BTreeMap::<BlockId, i64>::new();
         for index in 0..old.len().max(pieces.len()) {
             let [before, now] = [&old, pieces].map(|all| all.get(index).copied().unwrap_or(HOLE));
             for (id, change) in [(before, -1), (now, 1)] {

@@ -24,7 +24,8 @@ fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
 
 /// Tidies as a leader does, so many seconds after its start. Its wall clock is a day ahead.
 fn leader(sql: &Connection) -> impl FnMut(u64) {
-    let (mut timers, start) = (ExpiryTimers::default(), Instant::now());
+    let mut timers = ExpiryTimers::default();
+    let start = Instant::now();
     move |seconds| {
         let tables = on(sql, 1, 86_400 + seconds.cast_signed());
         // The second pass finds what the first has freed.
@@ -42,7 +43,8 @@ fn leader(sql: &Connection) -> impl FnMut(u64) {
 fn content_stays_equally_long_whatever_the_writers_clock_says() {
     for clock in [0, 86_400, 9_000_000] {
         let sql = tree();
-        let (writer, mut tidy) = (on(&sql, 2, clock), leader(&sql));
+        let writer = on(&sql, 2, clock);
+        let mut tidy = leader(&sql);
         let (block, _) = writer.register_block([7; 32], 9).unwrap();
         let ahead = writer.store(&Piece::new(vec![1])).unwrap();
         let mut left_at = |seconds| {
@@ -124,7 +126,8 @@ fn a_full_tree_and_a_later_format_are_refused() {
 #[test]
 fn a_lease_that_was_renewed_meanwhile_is_not_ended() {
     let sql = tree();
-    let (first, second) = (on(&sql, 1, 0), on(&sql, 2, 0));
+    let first = on(&sql, 1, 0);
+    let second = on(&sql, 2, 0);
     let locker = Locker { file: 5, is_flock: true, owner: 9 };
     let lock = |tables: &Tables<'_>| {
         tables.lock(locker, 1, ByteRange { start: 0, end: 9 }, LockKind::Exclusive).is_ok()

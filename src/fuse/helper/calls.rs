@@ -157,7 +157,8 @@ pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<Order>> {
     let Some(RecvAncillaryMessage::ScmRights(mut sent)) = ancillary.drain().next() else {
         return Ok(None);
     };
-    let (file, devices) = (sent.next().map(File::from), sent.map(Device::of).collect());
+    let file = sent.next().map(File::from);
+    let devices = sent.map(Device::of).collect();
     Ok(match (postcard::from_bytes(&packet), file) {
         (Ok(Some(call)), Some(answer)) => Some(Order::Call { call, answer, devices }),
         (Ok(None), Some(stat)) => Some(Order::Watch { stat, devices }),

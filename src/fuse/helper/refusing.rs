@@ -39,7 +39,9 @@ pub(super) fn refuse_until(
     // This causes a request, in case no program makes one.
     let mount = mount.to_owned();
     let asking = thread::Builder::new().spawn(move || rustix::fs::statfs(mount).is_ok())?;
-    let (mut buffer, mut anchor, mut depth) = (vec![0; BUFFER_BYTES], None, DEPTH_MIN);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut anchor = None;
+    let mut depth = DEPTH_MIN;
     let mut next_round = Instant::now();
     while !(own.has_ended() || is_over() && asking.is_finished()) {
         wait_for_input(&own, Some(POLL_INTERVAL));

@@ -79,8 +79,10 @@ fn broadcast_arp(socket: &OwnedFd, interface: u32, packet: &[u8]) -> io::Result<
 /// machine does not have (`inet_sk_flowi_flags`, `include/net/inet_sock.h`).
 #[expect(unsafe_code, reason = "neither std nor rustix has this option")]
 pub fn allow_any_source(socket: BorrowedFd<'_>) -> io::Result<()> {
-    let (descriptor, on): (_, libc::c_int) = (socket.as_raw_fd(), 1);
-    let (value, bytes) = ((&raw const on).cast(), size_of_val(&on) as libc::socklen_t);
+    let descriptor = socket.as_raw_fd();
+    let on: libc::c_int = 1;
+    let value = (&raw const on).cast();
+    let bytes = size_of_val(&on) as libc::socklen_t;
     // SAFETY: the descriptor is open, and the kernel only reads `bytes` bytes of `on` during the call.
     let result =
         unsafe { libc::setsockopt(descriptor, libc::SOL_IP, libc::IP_TRANSPARENT, value, bytes) };

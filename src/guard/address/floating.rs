@@ -41,7 +41,8 @@ fn bits(ip: IpAddr) -> (u128, u8) {
 }
 
 fn is_in_network(ip: IpAddr, own: Address) -> bool {
-    let ((ours, len), (theirs, own_len)) = (bits(ip), bits(own.ip));
+    let (ours, len) = bits(ip);
+    let (theirs, own_len) = bits(own.ip);
     len == own_len && (ours ^ theirs).unbounded_shr(len.saturating_sub(own.prefix_len).into()) == 0
 }
 

@@ -84,13 +84,14 @@ fn find_attribute(message: &[u8], fixed_bytes: usize, kind: u16) -> Option<&[u8]
 /// Sends one request, and returns the bodies of the answers.
 fn request(kind: u16, flags: i32, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    let (len, flags) =
-        ((HEADER_BYTES + body.len()) as u32, flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK);
+    let len = (HEADER_BYTES + body.len()) as u32;
+    let flags = flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK;
     let flags = flags.cast_unsigned() as u16;
     let message =
         [&len.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body];
     send(&socket, &message.concat(), SendFlags::empty())?;
-    let (mut answers, mut buffer) = (Vec::new(), vec![0; RECEIVE_BYTES]);
+    let mut answers = Vec::new();
+    let mut buffer = vec![0; RECEIVE_BYTES];
     let malformed = || io::Error::other("the kernel's answer cannot be read");
     loop {
         let (received, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;

@@ -103,7 +103,8 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
         json!({"type": ["container"], "event": ["create", "start"], "label": [project_label]});
     let mut adopted = BTreeSet::new();
     loop {
-        let (since_ms, began) = (unix_ms(), Instant::now());
+        let since_ms = unix_ms();
+        let began = Instant::now();
         let waiting = match inspect(project, settings).await {
             Ok(Finding::Refused(why)) => return why,
             Ok(Finding::ToAdopt(ids)) => ids,

@@ -81,7 +81,8 @@ impl Image {
             GuardError::Obstacle(format!("it cannot run the image of {service}: {why}"))
         };
         let version: serde_json::Value = docker.get("/version").await?.unwrap_or_default();
-        let (own, its) = (version["Arch"].as_str().unwrap_or_default(), self.architecture.as_str());
+        let own = version["Arch"].as_str().unwrap_or_default();
+        let its = self.architecture.as_str();
         let emulators = fs::read_dir("/proc/sys/fs/binfmt_misc").into_iter().flatten().flatten();
         let is_emulated =
             emulators.into_iter().any(|it| it.file_name().to_string_lossy().starts_with("qemu"));

@@ -306,7 +306,8 @@ impl Adoption {
     fn check_room(&self) -> Result<(), GuardError> {
         let mount = &self.settings.mount;
         let room = rustix::fs::statvfs(mount).map_err(|it| failed("measure", mount)(it.into()))?;
-        let (free, needed) = (room.f_bavail.saturating_mul(room.f_frsize), self.extent().bytes);
+        let free = room.f_bavail.saturating_mul(room.f_frsize);
+        let needed = self.extent().bytes;
         // An interrupted copy gives its space back.
         if needed <= free || begun_on(&self.settings.data()).is_some() {
             return Ok(());

@@ -31,7 +31,9 @@ pub(super) fn refresh(
 ) -> io::Result<BTreeSet<PathBuf>> {
     let entries = files_in(new)?;
     let is_conflict = |within: &Path| {
-        let (own, last, new) = (editable.join(within), last.join(within), new.join(within));
+        let own = editable.join(within);
+        let last = last.join(within);
+        let new = new.join(within);
         own.symlink_metadata().is_ok()
             && !is_same(&own, &new)
             && !is_same(&own, &last)
@@ -78,9 +80,11 @@ pub fn first_changed<'a>(
     copy: &Path,
 ) -> Option<&'a PathBuf> {
     let has_changed = |within: &&PathBuf| {
-        let (own, copy) = (editable.join(within), copy.join(within));
+        let own = editable.join(within);
+        let copy = copy.join(within);
         let differs = |(below, found): &(PathBuf, fs::Metadata)| {
-            let (own, copy) = (crate::tree::join(&own, below), crate::tree::join(&copy, below));
+            let own = crate::tree::join(&own, below);
+            let copy = crate::tree::join(&copy, below);
             let stamp = |path: &Path| {
                 path.metadata()
                     .ok()

@@ -136,7 +136,8 @@ impl Installation {
     }
 
     fn install_project(&self, definition: &Definition, store: &Store) -> Result<(), GuardError> {
-        let (copy, new) = (self.project_directory(), self.directory.join("project.new"));
+        let copy = self.project_directory();
+        let new = self.directory.join("project.new");
         remove_tree(&new)?;
         let Some(project) = &definition.project else { return remove_tree(&copy) };
         project.unpack(store, &new)?;
@@ -273,7 +274,9 @@ impl Installation {
 
     /// `config` is the node's configuration file.
     pub fn start_guard(&self, program: &Path, config: &Path) -> Result<(), GuardError> {
-        let (name, program, config) = (&self.name, quoted(program), quoted(config));
+        let name = &self.name;
+        let program = quoted(program);
+        let config = quoted(config);
         let search = std::env::var("PATH").unwrap_or_default();
         let search = word(format!("PATH={search}").as_ref());
         let text = format!(

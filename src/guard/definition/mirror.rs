@@ -72,7 +72,8 @@ fn copy_xattrs(from: &Path, to: &Path) {
     if !rustix::fs::llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|len| len > 0) {
         return;
     }
-    let (mut names, mut value) = (vec![0_u8; XATTR_BYTES_MAX], vec![0_u8; XATTR_BYTES_MAX]);
+    let mut names = vec![0_u8; XATTR_BYTES_MAX];
+    let mut value = vec![0_u8; XATTR_BYTES_MAX];
     let len = rustix::fs::llistxattr(from, &mut names[..]).unwrap_or(0);
     for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         if let Ok(len) = rustix::fs::lgetxattr(from, name, &mut value[..]) {
@@ -253,7 +254,8 @@ impl Mirror {
         found: &Metadata,
         advance: &dyn Fn(u64),
     ) -> io::Result<Option<Vec<u64>>> {
-        let (from, to) = (join(&self.from, within), join(&self.to, within));
+        let from = join(&self.from, within);
+        let to = join(&self.to, within);
         let mut hashes = Vec::new();
         if found.is_symlink() {
             let Some(target) = unless_removed(fs::read_link(&from))? else { return Ok(None) };
@@ -369,7 +371,8 @@ mod tests {
     #[test]
     fn a_later_pass_brings_every_kind_of_change() {
         let top = tempfile::tempdir().unwrap();
-        let (from, to) = (top.path().join("from"), top.path().join("to"));
+        let from = top.path().join("from");
+        let to = top.path().join("to");
         let shell = |script: &str| {
             assert!(
                 std::process::Command::new("sh")

@@ -30,7 +30,8 @@ pub struct Store {
 
 /// Copies a stream, and returns its id.
 fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<String> {
-    let (mut hash, mut buffer) = (Sha256::new(), vec![0; BUFFER_BYTES]);
+    let mut hash = Sha256::new();
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let len = from.read(&mut buffer)?;
         if len == 0 {

@@ -15,7 +15,9 @@ const PROPERTIES: &str =
 
 /// Splits a list as `systemctl show` prints it. It quotes a word that has spaces.
 fn words(list: &str) -> Vec<String> {
-    let (mut all, mut is_quoted, mut rest) = (vec![String::new()], false, list.chars());
+    let mut all = vec![String::new()];
+    let mut is_quoted = false;
+    let mut rest = list.chars();
     while let Some(next) = rest.next() {
         match next {
             '"' => is_quoted = !is_quoted,
@@ -48,7 +50,8 @@ pub(super) fn working_directory(shown: &Properties) -> &Path {
 
 /// The directories that hold a service's state, and the others that it may write.
 fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
-    let (named, mut state) = (words(shown.get("StateDirectory")), state_directories(shown));
+    let named = words(shown.get("StateDirectory"));
+    let mut state = state_directories(shown);
     // With a dynamic user, this is a link to the private directory.
     let is_state = |path: &Path| {
         named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(path_in(one))))
@@ -78,7 +81,8 @@ pub fn derive_places(
     choices: &Choices,
     mount: &Path,
 ) -> Result<Vec<Place>, GuardError> {
-    let (mut state, mut writable) = (Vec::new(), Vec::new());
+    let mut state = Vec::new();
+    let mut writable = Vec::new();
     for unit in units.all().filter(|unit| unit.is_service()) {
         let shown = unit.show(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
         let uid = numbers_of(shown.get("User")).map_or(0, |(uid, _)| uid);

@@ -190,11 +190,13 @@ impl Unit {
 
     /// It takes effect at the next reload of systemd. A lasting drop-in survives a reboot.
     pub fn install_drop_in(&self, application: &str, is_lasting: bool) -> io::Result<()> {
-        let (program, permit) = (own_program()?, self.permit_path());
+        let program = own_program()?;
+        let permit = self.permit_path();
         // systemd checks no condition of [Unit] before an automatic restart. The plus sign lifts the service's
         // sandbox, except for its root directory.
         let mut text = if self.is_service() {
-            let (program, permit) = (quoted(&program), quoted(&permit));
+            let program = quoted(&program);
+            let permit = quoted(&permit);
             // Whoever installs a lasting drop-in also removes it.
             let option = if is_lasting {
                 format!(" --application={application}")

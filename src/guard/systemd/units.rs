@@ -150,8 +150,8 @@ impl Units {
 
     pub fn main_state(&self) -> io::Result<MainState> {
         let shown = self.main.show("ActiveState,SubState,MainPID,NRestarts")?;
-        let (state, is_restarting) =
-            (shown.get("ActiveState"), shown.get("SubState").contains("auto-restart"));
+        let state = shown.get("ActiveState");
+        let is_restarting = shown.get("SubState").contains("auto-restart");
         let text = format!("{} is {state}", self.main.0);
         Ok(MainState {
             condition: match state {

@@ -159,7 +159,8 @@ mod tests {
         for line in RECORDED.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
             let (request, meant) = line.split_once(" => ").unwrap();
             let mut parts = request.splitn(3, ' ');
-            let (method, url) = (parts.next().unwrap(), parts.next().unwrap());
+            let method = parts.next().unwrap();
+            let url = parts.next().unwrap();
             let body = parts.next().unwrap_or_default();
             let (path, query) = url.split_once('?').unwrap_or((url, ""));
             assert_eq!(

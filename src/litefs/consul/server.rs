@@ -75,9 +75,11 @@ impl ConsulServer {
                     continue;
                 }
             };
-            let (litefs, token) = (Arc::clone(&litefs), Arc::clone(&token));
+            let litefs = Arc::clone(&litefs);
+            let token = Arc::clone(&token);
             let service = service_fn(move |request| {
-                let (litefs, token) = (Arc::clone(&litefs), Arc::clone(&token));
+                let litefs = Arc::clone(&litefs);
+                let token = Arc::clone(&token);
                 async move { Ok::<_, Infallible>(litefs.respond(request, &token).await) }
             });
             connections.spawn(async move {
@@ -104,7 +106,8 @@ impl Litefs {
         let (head, body) = request.into_parts();
         let has_token = head.headers.get("X-Consul-Token").is_some_and(|given| given == token);
         let query = head.uri.query().unwrap_or_default().to_owned();
-        let (method, path) = (head.method.as_str().to_owned(), head.uri.path().to_owned());
+        let method = head.method.as_str().to_owned();
+        let path = head.uri.path().to_owned();
         let answered = async {
             if !has_token {
                 return Reply::Forbidden;
@@ -184,10 +187,12 @@ impl Litefs {
             // LiteFS asks again for a lease that it has. Nothing changes in the log.
             return Reply::Granted(true);
         }
-        let (requested, asked) = (session.clone(), Instant::now());
+        let requested = session.clone();
+        let asked = Instant::now();
         self.lease.requested.lock().insert(requested.clone());
         let ttl_ms = u64::try_from(self.settings.ttl.as_millis()).unwrap_or(u64::MAX);
-        let (node, now_ms) = (self.me, unix_ms());
+        let node = self.me;
+        let now_ms = unix_ms();
         let change = LeaseChange::Acquire { node, session, ttl_ms, now_ms };
         match self.propose(change, within).await {
             Ok(Ok(())) => {
@@ -218,7 +223,8 @@ impl Litefs {
         if others || (!requested && holder.is_none()) {
             return Reply::Granted(false);
         }
-        let (node, now_ms) = (self.me, unix_ms());
+        let node = self.me;
+        let now_ms = unix_ms();
         let change =
             LeaseChange::End { node, session: session.clone(), end: End::Released, now_ms };
         let done = self.propose(change, within).await;

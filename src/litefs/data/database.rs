@@ -75,7 +75,8 @@ impl LitefsDatabase {
     pub fn open(&self) -> Result<SqliteFile, SqliteFileError> {
         let [database, wal, journal] = self.parts();
         let file = SqliteFile::open_parts(&database, &wal, &journal)?;
-        let (expected, found) = (self.position.checksum, file.checksum()?);
+        let expected = self.position.checksum;
+        let found = file.checksum()?;
         if found == expected {
             return Ok(file);
         }

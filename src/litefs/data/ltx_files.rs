@@ -51,7 +51,8 @@ pub fn txids(path: &Path) -> Option<(u64, u64)> {
 /// Reads the header and the trailer of an LTX file.
 pub fn read_ends(path: &Path) -> Result<Ends, SqliteFileError> {
     let mut file = File::open(path).map_err(SqliteFileError::io("open", path))?;
-    let (mut head, mut tail) = ([0; Header::SIZE], [0; Trailer::SIZE]);
+    let mut head = [0; Header::SIZE];
+    let mut tail = [0; Trailer::SIZE];
     let mut read = || {
         file.read_exact(&mut head)?;
         let end = file.metadata()?.len();

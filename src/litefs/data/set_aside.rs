@@ -77,7 +77,8 @@ mod tests {
         let aside = place.path().join("aside");
         let folder = fixture();
         let database = LitefsDatabase::list(&folder).unwrap().remove(0);
-        let (name, position) = (&database.name, database.position);
+        let name = &database.name;
+        let position = database.position;
         let set = |position| set_litefs_aside(&folder, name, position, &aside, "n2", 1_764_300_000);
         let kept = set(position).unwrap().unwrap();
         assert!(kept.ends_with(format!("{name}-0-1764300000")), "{}", kept.display());

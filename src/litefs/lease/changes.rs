@@ -153,7 +153,8 @@ impl Litefs {
             return true;
         };
         let within = if self.is_retiring() && self.lacks_quorum() { RETRY_DELAY } else { within };
-        let (node, session) = (self.me, holder.session.clone());
+        let node = self.me;
+        let session = holder.session.clone();
         let change = LeaseChange::End { node, session, end, now_ms: unix_ms() };
         let done = self.propose(change, within).await;
         if let Err(error) = &done {

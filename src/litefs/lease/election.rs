@@ -104,7 +104,8 @@ mod tests {
     /// caught-up.
     #[test]
     fn the_most_advanced_voter_of_a_quorum_is_chosen() {
-        let (behind, ahead) = (seen(&[("a", 4)]), seen(&[("a", 5), ("b", 1)]));
+        let behind = seen(&[("a", 4)]);
+        let ahead = seen(&[("a", 5), ("b", 1)]);
         assert_eq!(ask(&[(2, ahead.clone())], true, None), Choice::NoMajority);
         let two = [(1, behind.clone()), (2, ahead.clone())];
         assert_eq!(ask(&two, false, None), Choice::Node(NodeId(2)));
@@ -141,7 +142,9 @@ mod tests {
     #[test]
     fn a_later_tenure_wins_over_more_transactions() {
         let of = |tenure, txid| LitefsStatus { tenure: Some(tenure), ..seen(&[("a", txid)]) };
-        let (cut_off, new_primary, behind) = (of(1, 9), of(2, 5), of(2, 4));
+        let cut_off = of(1, 9);
+        let new_primary = of(2, 5);
+        let behind = of(2, 4);
         let two = [(1, cut_off.clone()), (2, new_primary.clone())];
         assert_eq!(ask(&two, false, Some(1)), Choice::Node(NodeId(2)));
         let other = [(1, cut_off.clone()), (3, behind.clone())];

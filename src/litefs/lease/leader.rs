@@ -92,7 +92,8 @@ impl Litefs {
         if overdue {
             let name = self.name_of(holder.node);
             tracing::warn!("{name} has not renewed its lease for {lost:?}; the lease ends");
-            let (node, session) = (holder.node, holder.session.clone());
+            let node = holder.node;
+            let session = holder.session.clone();
             let change = LeaseChange::End { node, session, end: End::Expired, now_ms: unix_ms() };
             if let Err(error) = self.propose(change, COMMIT_TIMEOUT).await {
                 tracing::warn!(why = error.to_string(), "cannot end the lease yet");

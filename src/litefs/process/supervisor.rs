@@ -243,7 +243,8 @@ impl Litefs {
             *self.process.unopenable.lock() = Some(name);
             return Ok(());
         }
-        let (folder, aside) = (self.settings.folder.clone(), self.settings.aside.clone());
+        let folder = self.settings.folder.clone();
+        let aside = self.settings.aside.clone();
         let set_aside = tokio::task::spawn_blocking(move || {
             let database = DatabaseName::new(name.clone())?;
             let failed = |source| SetAsideError::Io { name: name.clone(), source };

@@ -18,7 +18,8 @@ pub struct Confirmation {
 
 impl Default for Confirmation {
     fn default() -> Self {
-        let (session, granted) = (String::new(), Instant::now());
+        let session = String::new();
+        let granted = Instant::now();
         Self { session, confirmed: None, granted, ended: false }
     }
 }
@@ -65,7 +66,8 @@ mod tests {
     /// ended.
     #[test]
     fn time_counts_from_the_request() {
-        let (mut confirmation, asked) = (Confirmation::default(), Instant::now());
+        let mut confirmation = Confirmation::default();
+        let asked = Instant::now();
         assert!(!confirmation.is_fresh("", LONG, asked), "nothing was confirmed");
         confirmation.confirm("s", asked);
         assert!(confirmation.is_fresh("s", LONG, asked + LONG - BIT));

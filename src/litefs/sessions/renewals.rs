@@ -87,7 +87,8 @@ mod tests {
     /// one-primary: a renewed session is not ended, and one that is being ended is not renewed.
     #[test]
     fn a_session_is_renewed_or_ended_but_never_both() {
-        let (mut renewals, begun) = (Renewals::default(), Instant::now());
+        let mut renewals = Renewals::default();
+        let begun = Instant::now();
         assert!(!renewals.end_if_overdue(1, "s", LONG, begun), "found just now");
         let renewed = begun + LONG / 2;
         assert!(renewals.renew(1, "s", renewed));
@@ -102,7 +103,8 @@ mod tests {
     /// one-primary: a new leader counts from when it began, and so does one that was paused.
     #[test]
     fn a_new_term_restarts_the_timeout() {
-        let (mut renewals, begun) = (Renewals::default(), Instant::now());
+        let mut renewals = Renewals::default();
+        let begun = Instant::now();
         assert!(renewals.renew(1, "s", begun));
         assert!(!renewals.end_if_overdue(2, "s", LONG, begun + LONG * 2));
         renewals.restart();

@@ -2,7 +2,8 @@ use super::*;
 use litefs_py_base::config::{parse, show_changed};
 
 fn options() -> ImportOptions {
-    let (cluster, hostname) = ("app".to_owned(), "Host_1.example".to_owned());
+    let cluster = "app".to_owned();
+    let hostname = "Host_1.example".to_owned();
     ImportOptions { cluster, id: 1, hostname, expand_env: true }
 }
 

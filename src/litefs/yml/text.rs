@@ -63,7 +63,8 @@ fn value(name: &str, get: &mut dyn FnMut(&str) -> String) -> String {
     let is_name = |text: &str| !text.is_empty() && text.bytes().all(is_word);
     let sides = ["==", "!="].into_iter().filter_map(|operator| {
         let (left, right) = name.split_once(operator)?;
-        let (left, right) = (left.trim_end(), right.trim_start());
+        let left = left.trim_end();
+        let right = right.trim_start();
         is_name(left).then_some((left, operator, right))
     });
     for (left, operator, right) in sides {

@@ -12,7 +12,8 @@ const MAX: usize = 1 << 17;
 /// The end of the last transaction that SQLite's recovery would consider committed.
 fn committed(wal: &[u8]) -> Option<WalTip> {
     let header = WalHeader::parse(wal).ok()?;
-    let (mut tip, mut last) = (header.tip(), header.tip());
+    let mut tip = header.tip();
+    let mut last = header.tip();
     let size = frame_size(header.page_size) as usize;
     for frame in wal.get(HEADER_SIZE..)?.chunks_exact(size) {
         let (head, page) = frame.split_first_chunk::<FRAME_HEADER_SIZE>()?;

@@ -13,7 +13,8 @@ impl Ranges {
     }
 
     pub fn insert(&mut self, range: Range<u64>) {
-        let (mut start, mut end) = (range.start, range.end);
+        let mut start = range.start;
+        let mut end = range.end;
         if start >= end {
             return;
         }

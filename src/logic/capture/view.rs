@@ -71,7 +71,8 @@ impl<'a> View<'a> {
         let from = at.max(self.offset);
         let to = end.min(self.end());
         if from < to {
-            let (source, target) = ((from - self.offset) as usize, (from - at) as usize);
+            let source = (from - self.offset) as usize;
+            let target = (from - at) as usize;
             let len = (to - from) as usize;
             if let (Some(target), Some(source)) =
                 (buf.get_mut(target..target + len), self.data.get(source..source + len))

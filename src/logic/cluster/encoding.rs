@@ -109,7 +109,8 @@ impl State {
         if !(WITHOUT_REGISTRY..=VERSION).contains(&version) {
             return Err(DecodeError::Version(version));
         }
-        let (expected, found) = (u32::from_be_bytes(*crc), crc_fast::crc32_iscsi(body));
+        let expected = u32::from_be_bytes(*crc);
+        let found = crc_fast::crc32_iscsi(body);
         if found != expected {
             return Err(DecodeError::Checksum { expected, found });
         }
@@ -313,7 +314,8 @@ mod tests {
     #[test]
     fn version_5_is_written_only_while_there_is_a_witness() {
         use crate::cluster::{Change, Registration};
-        let (mut state, entry) = (state(), state().applied());
+        let mut state = state();
+        let entry = state.applied();
         let witness = Registration { id: 7, address: "w:1".into(), token: "t".into() };
         state.change(entry, &Change::Witness(Some(witness))).unwrap();
         let bytes = state.encode();

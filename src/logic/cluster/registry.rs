@@ -264,7 +264,8 @@ impl Registry {
             return Err(Refused::NumberTaken);
         }
         token.state = TokenState::Used { node, key_sha256 };
-        let (name, address) = (name.to_owned(), address.to_owned());
+        let name = name.to_owned();
+        let address = address.to_owned();
         self.nodes.insert(node, Node { name, address, part: token.part });
         Ok(())
     }

@@ -97,7 +97,8 @@ impl Gate {
         let next = if waits { None } else { self.queue.pop_front() };
         match &next {
             Some(next) => {
-                let (index, since) = (next.entry.index, next.since);
+                let index = next.entry.index;
+                let since = next.since;
                 self.applying = Some(Applying::Entry { index, since });
             }
             None => self.locks.unlock_applied(),

@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn the_program_refused_longest_goes_next_and_once() {
-        let (mut fairness, begin) = (Fairness::default(), Duration::ZERO);
+        let mut fairness = Fairness::default();
+        let begin = Duration::ZERO;
         fairness.refuse(A, begin);
         assert!(fairness.may_go(B, begin + 100 * MS), "not for long yet");
         let now = waits(&mut fairness, A, begin);
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn the_lock_is_not_kept_for_a_program_that_gave_up() {
-        let (mut fairness, begin) = (Fairness::default(), Duration::ZERO);
+        let mut fairness = Fairness::default();
+        let begin = Duration::ZERO;
         let now = waits(&mut fairness, A, begin);
         assert!(!fairness.may_go(B, now + GIVEN_UP_AFTER));
         assert!(fairness.may_go(B, now + GIVEN_UP_AFTER + MS));
@@ -148,7 +150,8 @@ mod tests {
     /// It asks each second, and is waited for when it is about to ask, not in between.
     #[test]
     fn the_lock_is_kept_for_a_slow_program_when_it_is_about_to_ask() {
-        let (mut fairness, begin) = (Fairness::default(), Duration::ZERO);
+        let mut fairness = Fairness::default();
+        let begin = Duration::ZERO;
         fairness.refuse(A, begin);
         assert_eq!(fairness.pause(A), None);
         fairness.refuse(A, begin + SLOW_INTERVAL);
@@ -166,7 +169,8 @@ mod tests {
     /// Neither before the pause nor after it does a program that pauses by itself keep its turn.
     #[test]
     fn a_program_that_pauses_by_itself_waits_anew() {
-        let (mut fairness, begin) = (Fairness::default(), Duration::ZERO);
+        let mut fairness = Fairness::default();
+        let begin = Duration::ZERO;
         fairness.refuse(A, begin);
         fairness.refuse(A, begin + SLOW_INTERVAL);
         for times in 0..=4 {
@@ -181,7 +185,8 @@ mod tests {
     /// Many that wait long do not make the lock idle.
     #[test]
     fn the_lock_is_mostly_in_use() {
-        let (mut fairness, begin) = (Fairness::default(), Duration::ZERO);
+        let mut fairness = Fairness::default();
+        let begin = Duration::ZERO;
         let now = waits(&mut fairness, A, begin);
         waits(&mut fairness, B, begin + MS);
         let now = now + 2 * MS;

@@ -246,7 +246,8 @@ impl FileLocks {
     /// the WAL itself takes the same locks; it does not read, as a writer does, from the database file.
     pub(super) fn restarts_beneath_a_checkpoint(&self, request: LockRequest) -> bool {
         let owner = LockOwner::App(request.owner);
-        let (first, last) = (locks::READ0 + 1, locks::READ0 + locks::READERS as u64 - 1);
+        let first = locks::READ0 + 1;
+        let last = locks::READ0 + locks::READERS as u64 - 1;
         request.file == LockFile::Shm
             && request.kind == LockKind::Exclusive
             && (request.range.start, request.range.end) == (first, last)
@@ -303,7 +304,8 @@ impl FileLocks {
     }
 
     pub(super) fn unlock(&mut self, request: LockRequest) {
-        let (owner, range) = (LockOwner::App(request.owner), request.range);
+        let owner = LockOwner::App(request.owner);
+        let range = request.range;
         let is_exclusive = self.is_exclusive_user(request.owner);
         if request.file == LockFile::Shm && is_exclusive {
             // SQLite releases its read lock, or closes the wal-index first, but it goes on using both.
@@ -325,7 +327,9 @@ impl FileLocks {
         if let Some(owner) = self.in_the_way_of_exclusive_use(request) {
             return Err(owner);
         }
-        let (owner, pid, kind) = (LockOwner::App(request.owner), request.pid, LockKind::Exclusive);
+        let owner = LockOwner::App(request.owner);
+        let pid = request.pid;
+        let kind = LockKind::Exclusive;
         let file = self.database.try_lock(owner, pid, WHOLE_DATABASE, kind);
         let index = self.shm.try_lock(owner, pid, INDEX, kind);
         file.and(index).map_err(|conflict| conflict.with.owner)

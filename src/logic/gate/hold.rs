@@ -49,7 +49,8 @@ impl Hold {
 
     /// A hold of the daemon, for a change that no application makes.
     pub(super) fn of_daemon(pid: u32, since: Duration) -> Self {
-        let (handle, file) = (Handle(0), LockFile::Database);
+        let handle = Handle(0);
+        let file = LockFile::Database;
         Self { owner: HEIR, handle, pid, since, file, phase: Phase::Writing }
     }
 

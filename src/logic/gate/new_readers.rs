@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn nobody_is_kept_from_reading_for_long() {
-        let (mut readers, begin) = (NewReaders::default(), Duration::ZERO);
+        let mut readers = NewReaders::default();
+        let begin = Duration::ZERO;
         assert!(readers.may_wait(Owner(1), begin));
         assert!(readers.may_wait(Owner(1), begin + WAIT_MAX / 2));
         assert!(!readers.may_wait(Owner(1), begin + WAIT_MAX));

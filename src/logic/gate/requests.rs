@@ -147,7 +147,8 @@ impl Gate {
 
     /// Grants the lock when this node has the cluster's, and the database is as far as the log was then.
     fn ask_with_cluster(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        let (now, time) = (step.at.now, step.at.lock_wait);
+        let now = step.at.now;
+        let time = step.at.lock_wait;
         self.wanted = Some(now);
         self.turn.ask(now);
         self.pending = Some(Waiting { id, request, deadline: now + time });

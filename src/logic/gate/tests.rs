@@ -66,7 +66,8 @@ fn written(mode: Mode) -> Gate {
 
 fn queued(index: u64) -> Event {
     let payload = Payload::Inline(bytes::Bytes::from_static(b"ltx"));
-    let (entry, new) = (EntryId { term: 1, index }, Position::EMPTY);
+    let entry = EntryId { term: 1, index };
+    let new = Position::EMPTY;
     Event::Queued(Queued {
         entry,
         incarnation: LIFE,
@@ -162,7 +163,8 @@ fn a_recalled_lock_goes_back_after_its_reservation() {
 #[test]
 fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
     let keeps = |asks_us, commits_us| {
-        let (us, length) = (Duration::from_micros, Duration::from_millis(16));
+        let us = Duration::from_micros;
+        let length = Duration::from_millis(16);
         let mut turn = super::turn::Turn::default();
         turn.begin(us(0), length);
         turn.commit(us(1000), length);
@@ -278,7 +280,9 @@ fn ending_the_wal_waits_for_the_daemons_checkpoint() {
     let mut gate = opened(&[locks::DMS]);
     let request = whole(1, LockKind::Exclusive);
     // The checkpoint takes this lock first, and releases it last.
-    let (slot, file, range) = (CHECKPOINT_SLOT, request.file, request.range);
+    let slot = CHECKPOINT_SLOT;
+    let file = request.file;
+    let range = request.range;
     assert!(gate.lock_for_daemon(slot, file, range, LockKind::Shared));
     assert_eq!(answers(&gate.step(&at(Mode::Wal), Event::Lock { id: ID, request })), []);
     let later = Conditions { now: Duration::from_secs(2), ..at(Mode::Wal) };

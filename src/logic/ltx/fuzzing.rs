@@ -11,7 +11,8 @@ type Page = (u32, Vec<u8>);
 fn read(bytes: &[u8]) -> Result<(Header, Vec<Page>, Trailer), LtxError> {
     let mut decoder = Decoder::new(bytes)?;
     let header = *decoder.header();
-    let (mut pages, mut page) = (Vec::new(), Vec::new());
+    let mut pages = Vec::new();
+    let mut page = Vec::new();
     while let Some(number) = decoder.next_page(&mut page)? {
         pages.push((number, page.clone()));
     }

@@ -53,7 +53,8 @@ impl<W: Write> LitestreamEncoder<W> {
     /// The page is out of order or has a wrong length, or writing failed.
     pub fn page(&mut self, pgno: u32, page: &[u8]) -> Result<(), LtxError> {
         if page.len() != self.page_size as usize {
-            let (len, page_size) = (page.len(), self.page_size);
+            let len = page.len();
+            let page_size = self.page_size;
             return Err(LtxError::PageLength { pgno, len, page_size });
         }
         self.order.next(pgno)?;
@@ -159,7 +160,8 @@ impl<R: Read> LitestreamDecoder<R> {
             return Ok(None);
         }
         let [a, b, c, d, flags @ ..] = head;
-        let (pgno, flags) = (u32::from_be_bytes([a, b, c, d]), u16::from_be_bytes(flags));
+        let pgno = u32::from_be_bytes([a, b, c, d]);
+        let flags = u16::from_be_bytes(flags);
         self.order.next(pgno)?;
         if flags != 0 {
             return Err(LtxError::PageFlags { pgno, offset, flags });
@@ -191,9 +193,11 @@ impl<R: Read> LitestreamDecoder<R> {
     /// The file is damaged or cut short, or reading failed.
     pub fn finish(mut self) -> Result<(), LtxError> {
         // The last 8 bytes are the checksum of everything before them.
-        let (mut last, mut chunk) = (Vec::new(), vec![0; 1 << 16]);
+        let mut last = Vec::new();
+        let mut chunk = vec![0; 1 << 16];
         loop {
-            let (what, offset) = ("the trailer", self.offset());
+            let what = "the trailer";
+            let offset = self.offset();
             let read = self.frames.get_mut().read(&mut chunk);
             let read = read.map_err(|source| LtxError::Read { what, offset, source })?;
             last.extend_from_slice(chunk.get(..read).unwrap_or_default());
@@ -202,7 +206,8 @@ impl<R: Read> LitestreamDecoder<R> {
             last.drain(..known);
             if read == 0 {
                 let said = last.first_chunk().ok_or(LtxError::Truncated { what, offset })?;
-                let (said, computed) = (Checksum(u64::from_be_bytes(*said)), self.file.checksum());
+                let said = Checksum(u64::from_be_bytes(*said));
+                let computed = self.file.checksum();
                 return if said == computed || self.is_resumed {
                     Ok(())
                 } else {
@@ -240,7 +245,8 @@ mod tests {
     fn read(bytes: &[u8]) -> Result<Vec<(u32, u8)>, LtxError> {
         let mut decoder = LitestreamDecoder::new(bytes)?;
         assert_eq!(decoder.header().node_id, Checksum::FLAG | 7);
-        let (mut pages, mut page) = (Vec::new(), Vec::new());
+        let mut pages = Vec::new();
+        let mut page = Vec::new();
         while let Some(pgno) = decoder.next_page(&mut page)? {
             pages.push((pgno, page[65_535]));
         }

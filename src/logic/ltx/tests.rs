@@ -17,7 +17,9 @@ struct Content {
 
 fn decode(bytes: &[u8]) -> Result<Content, LtxError> {
     let mut decoder = Decoder::new(bytes)?;
-    let (header, mut pages, mut page) = (*decoder.header(), Vec::new(), Vec::new());
+    let header = *decoder.header();
+    let mut pages = Vec::new();
+    let mut page = Vec::new();
     while let Some(pgno) = decoder.next_page(&mut page)? {
         pages.push((pgno, page.clone()));
     }

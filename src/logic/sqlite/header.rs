@@ -61,7 +61,8 @@ impl DatabaseHeader {
         if !is_page_size(page_size) {
             return Err(HeaderError::PageSize(page_size));
         }
-        let (write, read) = (bytes[18], bytes[19]);
+        let write = bytes[18];
+        let read = bytes[19];
         if !(1..=2).contains(&write) || !(1..=2).contains(&read) {
             return Err(HeaderError::Format { write, read });
         }

@@ -37,7 +37,8 @@ impl JournalHeader {
     /// not play this journal back.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.first_chunk::<HEADER_SIZE>()?;
-        let (sector_size, page_size) = (be32(bytes, 20), be32(bytes, 24));
+        let sector_size = be32(bytes, 20);
+        let page_size = be32(bytes, 24);
         let sector_known = sector_size.is_power_of_two() && (32..=65_536).contains(&sector_size);
         if bytes[..8] != MAGIC || !sector_known || !is_page_size(page_size) {
             return None;

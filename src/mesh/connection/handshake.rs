@@ -291,7 +291,8 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     if verdict.is_ok_and(|from| dialer.is_some_and(|dialer| is_clone(from, dialer))) {
         verdict = Err(Rejection::Clone);
     }
-    let (mut stranger, mut from_itself) = (None, false);
+    let mut stranger = None;
+    let mut from_itself = false;
     if verdict == Err(Rejection::UnknownMember)
         && let Some(Hello { from, to, .. }) = Hello::decode(&hello)
     {

@@ -146,7 +146,8 @@ impl FrameSender {
             .to_be_bytes();
         self.begin()?;
         let limit = limit(self.frame_timeout, len);
-        let (mut before, mut rest) = (Some([&header, head]), body);
+        let mut before = Some([&header, head]);
+        let mut rest = body;
         while before.is_some() || !rest.is_empty() {
             let written = timeout(limit, self.write_piece(before.take(), rest)).await;
             rest = written.map_err(|_| FrameError::Stalled(limit))??;

@@ -38,7 +38,8 @@ struct TcpInfo {
 
 impl TcpInfo {
     fn of(socket: RawFd) -> Self {
-        let (mut info, mut len) = (Self::default(), size_of::<Self>() as libc::socklen_t);
+        let mut info = Self::default();
+        let mut len = size_of::<Self>() as libc::socklen_t;
         let place = (&raw mut info).cast();
         // SAFETY: the kernel writes at most `len` bytes, and any bytes are a valid `TcpInfo`.
         unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, place, &raw mut len) };
@@ -95,7 +96,8 @@ impl SendWindow {
     /// Scales the window by how far the round trip is from its target. It shrinks once in each round trip. It grows only
     /// when a whole window has been acknowledged, because the round trip shows the effect of a step no sooner.
     fn adjust(&mut self, info: &TcpInfo, now: Instant) {
-        let (rtt, pending_bytes) = (info.rtt(), info.pending_bytes());
+        let rtt = info.rtt();
+        let pending_bytes = info.pending_bytes();
         let target = Duration::from_micros(info.min_rtt_us.into()) + QUEUE_DELAY_MAX;
         let (is_due, base_bytes) = if rtt > target {
             (now - self.adjusted >= rtt, self.bytes.min(pending_bytes))
@@ -121,7 +123,9 @@ mod tests {
 
     /// The round trip after 50 of them, on a link whose queue has no limit.
     fn settled_rtt_ms(bytes_per_ms: u64, min_rtt_ms: u64) -> (u64, usize) {
-        let (mut window, mut now, mut rtt_ms) = (SendWindow::new(-1, 32 << 10), Instant::now(), 0);
+        let mut window = SendWindow::new(-1, 32 << 10);
+        let mut now = Instant::now();
+        let mut rtt_ms = 0;
         let mut bytes_acked = 0;
         for _ in 0..50 {
             let bytes = window.bytes as u64;

@@ -142,7 +142,8 @@ impl Ca {
     /// A file is missing or is not PEM, or the two do not belong together.
     pub fn read(folder: &Path) -> Result<Ca, CaError> {
         let place = |what| folder.join(what).display().to_string();
-        let (certificate, key) = (read(folder, CA_CERTIFICATE)?, read(folder, CA_KEY)?);
+        let certificate = read(folder, CA_CERTIFICATE)?;
+        let key = read(folder, CA_KEY)?;
         Self::from_pem(certificate, &key, &place(CA_CERTIFICATE), &place(CA_KEY))
     }
 

@@ -52,7 +52,8 @@ impl JoinToken {
     /// # Errors
     /// The certificate is not PEM, or the system has no random bytes.
     pub fn create(ca_pem: &str) -> Result<Self, TokenError> {
-        let (mut id, mut secret) = ([0; 8], [0; 16]);
+        let mut id = [0; 8];
+        let mut secret = [0; 16];
         for bytes in [&mut id[..], &mut secret[..]] {
             let filled = OsRng.try_fill_bytes(bytes);
             filled.map_err(|error| TokenError::Random(error.to_string()))?;

@@ -96,7 +96,8 @@ async fn calls_beyond_the_memory_limit_are_busy_until_others_end() {
     let big = Bytes::from(vec![0; Purpose::Rpc.max_frame() - 10]);
     let calls: Vec<_> = (0..6)
         .map(|_| {
-            let (mesh, big) = (one.mesh.clone(), big.clone());
+            let mesh = one.mesh.clone();
+            let big = big.clone();
             tokio::spawn(
                 async move { mesh.call(TWO, HOLD, big, 3 * TIMEOUT).await.map(|b| b.len()) },
             )

@@ -65,7 +65,8 @@ async fn a_node_that_knows_the_ca_gets_an_answer() {
 /// authenticated-access: a new node sends its secret only to the cluster of the token.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_secret_is_not_sent_to_another_cluster() {
-    let (ca, other) = (Ca::create("test").expect("a CA"), Ca::create("test").expect("a CA"));
+    let ca = Ca::create("test").expect("a CA");
+    let other = Ca::create("test").expect("a CA");
     let server = join_server(&ca).await;
     let token = JoinToken::create(other.certificate_pem()).expect("a token");
     let address = server.listening.local_addr().to_string();
@@ -77,10 +78,12 @@ async fn the_secret_is_not_sent_to_another_cluster() {
 /// While a CA is rotated, both CAs are trusted. New connections use the new certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn identities_are_changed_while_the_mesh_runs() {
-    let (old, new) = (Ca::create("test").expect("a CA"), Ca::create("test").expect("a CA"));
+    let old = Ca::create("test").expect("a CA");
+    let new = Ca::create("test").expect("a CA");
     let both = format!("{}{}", old.certificate_pem(), new.certificate_pem());
     let nodes = nodes(&old, 2).await;
-    let (one, two) = (&nodes[0], &nodes[1]);
+    let one = &nodes[0];
+    let two = &nodes[1];
     let fresh = |name| new.issue(name).expect("an identity");
     let refused = one.mesh.set_identity(&fresh("node1"), old.certificate_pem());
     assert!(matches!(refused, Err(MeshError::Identity { .. })), "{refused:?}");

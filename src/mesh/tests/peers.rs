@@ -19,8 +19,12 @@ async fn next(events: &mut Receiver<PeerEvent>, node: NodeId) -> PeerEventKind {
 async fn a_death_is_seen_as_broken_then_refused_and_a_return_as_up() {
     let ca = Ca::create("test").expect("a CA");
     let mut nodes = nodes(&ca, 3).await;
-    let (three, two, one) = (nodes.pop(), nodes.pop(), nodes.pop());
-    let (one, two, three) = (one.expect("1"), two.expect("2"), three.expect("3"));
+    let three = nodes.pop();
+    let two = nodes.pop();
+    let one = nodes.pop();
+    let one = one.expect("1");
+    let two = two.expect("2");
+    let three = three.expect("3");
     let id = NodeId(2);
     let all_up = || {
         [NodeId(2), NodeId(3)].iter().all(|n| one.mesh.peer_state(*n) == Some(PeerEventKind::Up))

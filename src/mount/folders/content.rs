@@ -11,7 +11,8 @@ use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
 impl Call<'_> {
     pub async fn on_content(&self, instance: Instance) -> Result<Answer> {
-        let (files, thread) = (self.files, self.request.thread);
+        let files = self.files;
+        let thread = self.request.thread;
         let done = match self.request.operation {
             Operation::SetAttributes(wanted) => return self.set_attributes(instance, wanted).await,
             Operation::Open { flags } => {
@@ -62,7 +63,8 @@ impl Call<'_> {
         if instance.file == ROOT || self.request.node != node_of(instance) {
             return self.attributes(instance).map(Answer::Attributes);
         }
-        let (revision, stat) = (self.files.revision(), self.files.stat(instance)?);
+        let revision = self.files.revision();
+        let stat = self.files.stat(instance)?;
         let times =
             self.files.cache.allow_caching(instance, &stat.entry, revision, Asked::Attributes);
         Ok(Answer::CachedAttributes(of_entry(instance, &stat), times.attributes))
@@ -136,25 +138,24 @@ impl Call<'_> {
     }
 
     async fn allocate(&self, instance: Instance, offset: u64, len: u64, mode: u32) -> Result<()> {
-        let (mode, zeroing) = (
-            FallocateFlags::from_bits_retain(mode),
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE,
-        );
+        let mode = FallocateFlags::from_bits_retain(mode);
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
         if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
             return errno(libc::EOPNOTSUPP);
         }
         if self.request.uid != 0 {
             self.clear_set_id(instance).await?;
         }
-        let (range, grows) =
-            (offset..offset.saturating_add(len), !mode.contains(FallocateFlags::KEEP_SIZE));
+        let range = offset..offset.saturating_add(len);
+        let grows = !mode.contains(FallocateFlags::KEEP_SIZE);
         self.files
             .allocate(instance, range, mode.intersects(zeroing), grows, self.request.thread)
             .await
     }
 
     async fn set_attributes(&self, instance: Instance, wanted: Attributes) -> Result<Answer> {
-        let (files, thread) = (self.files, self.request.thread);
+        let files = self.files;
+        let thread = self.request.thread;
         if wanted.clears_set_id {
             self.clear_set_id(instance).await?;
         }

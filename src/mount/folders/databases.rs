@@ -44,7 +44,8 @@ impl Call<'_> {
 
     /// Decides once which inode the kernel has for a database. There must be only one, since each has its own cache.
     pub async fn bind(&self, name: &DatabaseName, preferred: Option<Instance>) -> Result<()> {
-        let (inodes, known) = (&self.shared.inodes, self.known(name)?);
+        let inodes = &self.shared.inodes;
+        let known = self.known(name)?;
         if known.main.get().is_some() {
             return Ok(());
         }
@@ -72,7 +73,8 @@ impl Call<'_> {
                 take,
             )
         });
-        let (shared, node) = (Arc::clone(&self.folders.shared), instance.transpose()?.map(node_of));
+        let shared = Arc::clone(&self.folders.shared);
+        let node = instance.transpose()?.map(node_of);
         self.files.notifier.pool().run(move || shared.inodes.set_main(&known, node, true)).await
     }
 
@@ -80,7 +82,8 @@ impl Call<'_> {
     /// with ESTALE, so that the request is routed again.
     async fn unbind(&self, known: &KnownDatabase) -> Result<Answer> {
         self.files.turn_into_files(from_ref(&known.name), Except::PlainHandles, &[]).await?;
-        let (_alone, node) = (self.folders.binding.lock().await, self.request.node);
+        let _alone = self.folders.binding.lock().await;
+        let node = self.request.node;
         let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
             return errno(libc::ESTALE);
         };
@@ -332,7 +335,8 @@ impl Call<'_> {
 
     /// Lists the companion files that a copy needs, and the main files.
     pub fn list_databases(&self, names: &[DatabaseName]) -> (Vec<Entry>, Vec<Entry>) {
-        let (mut companions, mut main_files) = (Vec::new(), Vec::new());
+        let mut companions = Vec::new();
+        let mut main_files = Vec::new();
         for (name, files) in names
             .iter()
             .filter_map(|name| Some((name.split().1, self.shared.inodes.databases.get(name)?)))

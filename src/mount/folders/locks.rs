@@ -66,7 +66,8 @@ impl Call<'_> {
     }
 
     pub async fn set_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
-        let ((locker, range, kind), thread) = (parts(file, asked)?, self.request.thread);
+        let (locker, range, kind) = parts(file, asked)?;
+        let thread = self.request.thread;
         if kind == LockKind::Unlock {
             return self
                 .files

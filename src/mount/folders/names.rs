@@ -166,7 +166,8 @@ impl Call<'_> {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
         let new = self.new_entry(folder, name, mode, "".as_ref())?;
-        let (place, user) = ((folder, name.as_bytes()), (self.new_handle().0, self.opener(flags)));
+        let place = (folder, name.as_bytes());
+        let user = (self.new_handle().0, self.opener(flags));
         if flags.writes()
             && let Some(instance) =
                 self.files.create_ahead(place, &new, user, self.request.thread).await?
@@ -211,9 +212,11 @@ impl Call<'_> {
             // rename(2) gives this error for a flag that the file system does not support.
             _ => return errno(libc::EINVAL),
         };
-        let (folder, thread) = (folder_of(to.0)?, self.request.thread);
+        let folder = folder_of(to.0)?;
+        let thread = self.request.thread;
         check_name(from.0, from.1).and(check_name(folder, to.1))?;
-        let (from, to) = ((from.0, from.1.as_bytes()), (folder, to.1.as_bytes()));
+        let from = (from.0, from.1.as_bytes());
+        let to = (folder, to.1.as_bytes());
         self.unless_done_before(
             self.files.rename(from, to, how, (thread, process::of_thread(thread))).await,
         )
@@ -245,7 +248,8 @@ impl Call<'_> {
             room.is_some()
         };
         let part: Vec<_> = listing.iter().skip(offset as usize).take_while(fits).collect();
-        let (revision, mut answer) = (self.files.revision(), FolderListing::new(len));
+        let revision = self.files.revision();
+        let mut answer = FolderListing::new(len);
         let names: Vec<_> = part.iter().map(|entry| entry.name.as_bytes()).collect();
         // The names are listed even if the tree cannot be read now.
         let mut found = self.files.entries_named(folder, &names).unwrap_or_default().into_iter();

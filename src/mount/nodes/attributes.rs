@@ -36,7 +36,8 @@ fn time(ns: i64) -> SystemTime {
 }
 
 pub(crate) fn of_entry(instance: Instance, stat: &Stat) -> FileAttr {
-    let (entry, own) = (&stat.entry, Ownership::of(stat.entry.permissions));
+    let entry = &stat.entry;
+    let own = Ownership::of(stat.entry.permissions);
     FileAttr {
         node: node_of(instance),
         kind: FileType::of(entry.permissions.mode).unwrap_or(FileType::RegularFile),

@@ -254,14 +254,16 @@ impl InodeTable {
 
     fn cache_at(&self, known: &KnownDatabase, inode: INodeNo) -> Option<DatabaseCache> {
         let notifier = Notifier::new(self.connection.get()?);
-        let (name, removals) = (known.name.clone(), self.removals.clone());
+        let name = known.name.clone();
+        let removals = self.removals.clone();
         Some(DatabaseCache { notifier, inode, slot: known.slot, name, removals })
     }
 
     /// The tree's entry beneath a database. While the tree cannot be read, it returns the last known entry.
     pub(crate) fn entry(&self, known: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
         let Some(files) = &self.files else { return Ok(None) };
-        let (now, mut seen) = (files.revision(), known.entry.lock());
+        let now = files.revision();
+        let mut seen = known.entry.lock();
         if seen.as_ref().is_none_or(|(then, _)| *then != now)
             && let Ok(entry) = files.entry_at(known.name.as_str().as_bytes())
         {

@@ -55,7 +55,8 @@ impl Fixture {
         // Other users must be able to reach the mount through this directory.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(folders.path(), open).unwrap();
-        let (path, data) = (folders.path().join("mnt"), folders.path().join("data"));
+        let path = folders.path().join("mnt");
+        let data = folders.path().join("data");
         std::fs::create_dir(&path).unwrap();
         std::fs::create_dir(&data).unwrap();
         let databases = Arc::new(LocalDatabases::new(&data));

@@ -124,7 +124,8 @@ fn a_super_journal_is_refused() {
 #[test]
 fn operations_that_a_flat_mount_lacks_are_refused() {
     let fixture = Fixture::start(true);
-    let (app, new) = (fixture.file("app.db"), fixture.file("new"));
+    let app = fixture.file("app.db");
+    let new = fixture.file("new");
     fs::write(&app, "").unwrap();
     assert_eq!(errno(fs::create_dir(&new)), libc::EPERM);
     assert_eq!(errno(std::os::unix::fs::symlink("/", &new)), libc::EPERM);
@@ -224,7 +225,8 @@ fn a_recreated_database_is_a_different_file() {
 fn a_database_that_is_deleted_during_a_stat_is_gone() {
     let fixture = Fixture::start(true);
     fixture.databases.create(&DatabaseName::new("app.db").unwrap()).unwrap();
-    let (databases, files) = (Arc::clone(&fixture.databases), fixture.databases.database("app.db"));
+    let databases = Arc::clone(&fixture.databases);
+    let files = fixture.databases.database("app.db");
     let looked_up = Arc::clone(&files);
     let delete = move || {
         databases.database("app.db").close_files();

@@ -195,7 +195,8 @@ impl LocalFiles {
                 kept.push(h);
                 continue;
             }
-            let (mut left, mut right) = (h, h);
+            let mut left = h;
+            let mut right = h;
             if h.range.start < asked.range.start {
                 left.range.end = asked.range.start - 1;
                 kept.push(left);

@@ -22,7 +22,8 @@ fn with_lock_helpers(path: &str) -> Python {
 fn getlk_is_exact() {
     let fixture = Fixture::start(true);
     let path = fixture.file("app.db");
-    let (mut one, mut two) = (with_lock_helpers(&path), with_lock_helpers(&path));
+    let mut one = with_lock_helpers(&path);
+    let mut two = with_lock_helpers(&path);
     assert_eq!(one.run("put(fcntl.F_RDLCK, 100, 10)"), "");
     assert_eq!(two.run("get(fcntl.F_WRLCK, 105, 1)"), format!("R 100 10 {}", one.id()));
     assert_eq!(two.run("get(fcntl.F_RDLCK, 105, 1)"), "U 105 1 0");
@@ -39,7 +40,8 @@ fn getlk_is_exact() {
 fn locks_end_with_a_close_by_their_owner_and_with_a_kill() {
     let fixture = Fixture::start(true);
     let path = fixture.file("app.db");
-    let (mut one, mut two) = (with_lock_helpers(&path), with_lock_helpers(&path));
+    let mut one = with_lock_helpers(&path);
+    let mut two = with_lock_helpers(&path);
     let files = fixture.databases.database("app.db");
     one.run("put(fcntl.F_WRLCK, 0, 1)");
     assert_eq!(files.held_locks(), 1);
@@ -88,7 +90,8 @@ fn a_killed_writer_leaves_no_lock_and_no_change() {
 fn flock_stays_with_the_kernel_and_other_files_take_no_locks() {
     let fixture = Fixture::start(true);
     let path = fixture.file("app.db");
-    let (mut one, mut two) = (with_lock_helpers(&path), with_lock_helpers(&path));
+    let mut one = with_lock_helpers(&path);
+    let mut two = with_lock_helpers(&path);
     let whole = "fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)";
     assert_eq!(one.run(whole), "");
     assert!(two.run(whole).contains("BlockingIOError"));

@@ -97,7 +97,8 @@ fn an_external_unmount_is_noticed() {
 fn the_mount_of_a_dead_daemon_is_cleared() {
     require_fuse();
     let folders = tempfile::tempdir().unwrap();
-    let (path, data) = (folders.path().join("mnt"), folders.path().join("data"));
+    let path = folders.path().join("mnt");
+    let data = folders.path().join("data");
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     for _ in 0..2 {
@@ -129,7 +130,8 @@ const FOLDER_TTL: &str = "LITEFS_PY_TEST_FOLDER";
 fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     require_fuse();
     let folders = tempfile::tempdir().unwrap();
-    let (path, data) = (folders.path().join("mnt"), folders.path().join("data"));
+    let path = folders.path().join("mnt");
+    let data = folders.path().join("data");
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     let mut daemon = Command::new(std::env::current_exe().unwrap())
@@ -167,7 +169,8 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
 fn only_our_own_unresponsive_mount_is_aborted() {
     require_fuse();
     let folders = tempfile::tempdir().unwrap();
-    let (path, data) = (folders.path().join("mnt"), folders.path().join("data"));
+    let path = folders.path().join("mnt");
+    let data = folders.path().join("data");
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     let _other = mount_nobody_serves("other", &path);

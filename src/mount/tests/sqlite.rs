@@ -66,7 +66,8 @@ fn a_commit_is_seen_by_open_readers_at_once() {
             .sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n); INSERT INTO t VALUES(0)");
         let connect =
             format!("c = sqlite3.connect('{}', isolation_level=None)", fixture.file("app.db"));
-        let (mut writer, mut reader) = (Python::start(), Python::start());
+        let mut writer = Python::start();
+        let mut reader = Python::start();
         writer.run(&connect);
         reader.run(&connect);
         for n in 1..=50 {
@@ -134,7 +135,8 @@ fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n); INSERT INTO t VALUES(1)");
     let connect =
         format!("c = sqlite3.connect('{}', isolation_level=None)", fixture.file("app.db"));
-    let (mut writer, mut reader) = (Python::start(), Python::start());
+    let mut writer = Python::start();
+    let mut reader = Python::start();
     writer.run(&connect);
     reader.run(&connect);
     reader.run("c.execute('select * from t').fetchall()");
@@ -185,7 +187,8 @@ fn backup_and_vacuum_into_the_mount() {
 #[test]
 fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
     let fixture = Fixture::start(true);
-    let (len, grown) = (1 << 20, (1 << 20) + (16 << 10));
+    let len = 1 << 20;
+    let grown = (1 << 20) + (16 << 10);
     std::fs::write(fixture.file("raw.db"), vec![b'a'; len]).unwrap();
     let files = fixture.databases.database("raw.db");
     let cache = files.cache.get().unwrap();

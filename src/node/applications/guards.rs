@@ -138,7 +138,9 @@ impl Guards {
 
     /// Each sentence begins with the name of its application and a colon.
     pub fn warnings(&self) -> Vec<String> {
-        let (guards, node, mut found) = (self.by_name.lock(), &self.name, Vec::new());
+        let guards = self.by_name.lock();
+        let node = &self.name;
+        let mut found = Vec::new();
         for (name, LocalGuard { heard, last, .. }) in &*guards {
             if heard.elapsed() < WARNING_AGE_MAX {
                 let gap = |why| format!("{name}: it is not protected on {node}: {why}");
@@ -276,7 +278,8 @@ impl Guards {
             return Ok(());
         }
         // This runs on a thread of its own, because a publication must not be cancelled halfway.
-        let (files, directory) = (Arc::clone(&self.files), application.options.directory.clone());
+        let files = Arc::clone(&self.files);
+        let directory = application.options.directory.clone();
         let published = tokio::task::spawn_blocking(move || {
             futures::executor::block_on(files.publish_directory(&directory))
         });
@@ -297,8 +300,10 @@ impl Guards {
         let Some(application) = all.get(name).filter(|it| it.index == index) else {
             return Ok(None);
         };
-        let (directory, turn) = (application.options.directory.clone(), Arc::clone(turn));
-        let (files, databases) = (Arc::clone(&self.files), Arc::clone(&self.databases));
+        let directory = application.options.directory.clone();
+        let turn = Arc::clone(turn);
+        let files = Arc::clone(&self.files);
+        let databases = Arc::clone(&self.databases);
         let fence = move || {
             let _turn = turn;
             files.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
@@ -341,7 +346,8 @@ impl Guards {
         if let Some((_, begun)) = all.get(&report.name).filter(|(of, _)| *of == epoch) {
             return begun.clone();
         }
-        let (files, databases) = (Arc::clone(&self.files), Arc::clone(&self.databases));
+        let files = Arc::clone(&self.files);
+        let databases = Arc::clone(&self.databases);
         let directory = report.options.directory.clone();
         let prepare = async move {
             databases.until_directory_shows(&directory, epoch).await;

@@ -92,7 +92,8 @@ async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<
     let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
     let mut log =
         ApplicationLog { lines: Vec::new(), cursor: request.after.clone(), is_kept: true };
-    let (mut entries, mut bytes) = (BufReader::new(output).lines(), 0);
+    let mut entries = BufReader::new(output).lines();
+    let mut bytes = 0;
     while let Some(entry) = entries.next_line().await? {
         let Ok(entry) = serde_json::from_str::<Entry>(&entry) else { continue };
         let line = entry.line();

@@ -192,7 +192,9 @@ impl Leader {
         decide: impl FnOnce(&mut Scheduler, Duration, &Applications) -> T,
     ) -> Result<(u64, Arc<Applications>, T)> {
         let mut kept = self.scheduler.lock();
-        let (term, now, all) = (self.term()?, self.started.elapsed(), self.applications());
+        let term = self.term()?;
+        let now = self.started.elapsed();
+        let all = self.applications();
         kept.take_if(|(of, _)| *of != term);
         let began = || self.elected_at(term).clamp(now.saturating_sub(HEAD_START_MAX), now);
         let (_, scheduler) = kept.get_or_insert_with(|| (term, Scheduler::new(began())));

@@ -32,7 +32,8 @@ fn busiest(before: &Sample, after: &Sample) -> Option<NodeId> {
 
 /// Runs until the node stops. A node has to be the busiest in two samples in a row.
 pub async fn follow_writes(leader: Arc<Leader>) {
-    let (mut sample, mut last_busiest) = (Sample::new(), None);
+    let mut sample = Sample::new();
+    let mut last_busiest = None;
     loop {
         leader.until(|all| !all.is_empty()).await;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -40,7 +41,8 @@ pub async fn follow_writes(leader: Arc<Leader>) {
             (sample, last_busiest) = (Sample::new(), None);
             continue;
         }
-        let (state, known) = (leader.raft.state(), leader.peers.known());
+        let state = leader.raft.state();
+        let known = leader.peers.known();
         let last = |node: &NodeId| Some((*node, state.last_transaction_of(*node)?));
         let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
         let now = busiest(&before, &sample);

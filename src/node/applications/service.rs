@@ -90,14 +90,16 @@ impl ApplicationService {
     }
 
     pub fn list(&self) -> Vec<ApplicationStatus> {
-        let (all, known) = (self.leader.applications(), self.peers.known());
+        let all = self.leader.applications();
+        let known = self.peers.known();
         all.all()
             .map(|(name, one)| status::describe(&all, (name, one), &known, self.port_of(name)))
             .collect()
     }
 
     pub fn drained(&self) -> Vec<String> {
-        let (all, known) = (self.leader.applications(), self.peers.known());
+        let all = self.leader.applications();
+        let known = self.peers.known();
         all.drained()
             .iter()
             .filter_map(|node| Some(known.members.get(node)?.name.clone()))
@@ -170,7 +172,8 @@ impl ApplicationService {
         is_drained: bool,
         time: Duration,
     ) -> Result<Vec<ApplicationStatus>> {
-        let (node, deadline) = (self.leader.member(member)?, Instant::now() + time);
+        let node = self.leader.member(member)?;
+        let deadline = Instant::now() + time;
         self.carry_out(&Request::Drain { node, is_drained }, deadline).await?;
         if is_drained {
             let is_empty = |all: &Applications| {

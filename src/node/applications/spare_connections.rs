@@ -35,7 +35,8 @@ pub struct SpareConnections {
 
 /// The other nodes that run an application for which this node has a guard.
 fn holders(leader: &Leader) -> BTreeSet<NodeId> {
-    let (all, me) = (leader.applications(), leader.peers.me());
+    let all = leader.applications();
+    let me = leader.peers.me();
     let guarded = all.all().filter(|(_, one)| one.guards.contains_key(&me));
     guarded.filter_map(|(_, one)| one.holder()).filter(|holder| *holder != me).collect()
 }

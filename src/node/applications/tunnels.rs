@@ -96,7 +96,8 @@ pub async fn open(
     request: TunnelRequest,
 ) -> Result<Tunnel> {
     let TunnelRequest { epoch, port, has_chunks } = request;
-    let (holder, place) = (holder(leader, name, epoch)?, take_place()?);
+    let holder = holder(leader, name, epoch)?;
+    let place = take_place()?;
     let attempt = |node: NodeId, turn: u32| {
         async move {
             if turn > 0 {
@@ -147,7 +148,8 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         };
         let (onward, answer) = timeout(OPEN_TIMEOUT, onward).await.ok()?.ok()?;
         connection.sender.send(answer).await.ok()?;
-        let (mut client, mut instance) = (connection.into_stream(), onward.into_stream());
+        let mut client = connection.into_stream();
+        let mut instance = onward.into_stream();
         return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
     let address = guards.address_of(name, epoch, wishes.port)?;

@@ -82,8 +82,8 @@ impl Drills {
         let mut ordered: Option<Instant> = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let (settings, progress) =
-                (self.settings.borrow().clone(), uploader.progress().borrow().clone());
+            let settings = self.settings.borrow().clone();
+            let progress = uploader.progress().borrow().clone();
             if ordered.is_some_and(|at| at.elapsed() < retry_delay(&settings)) {
                 continue;
             }
@@ -152,7 +152,8 @@ impl Drills {
         let me = self.peers.me();
         let mut nodes = self.peers.others();
         nodes.shuffle(&mut rand::rng());
-        let (request, mut failure) = (Request::Drill(order.clone()), None);
+        let request = Request::Drill(order.clone());
+        let mut failure = None;
         for node in nodes.into_iter().chain([me]) {
             failure = loop {
                 let stage = if node == me {
@@ -191,7 +192,8 @@ impl Drills {
         let Some(target) = target else {
             return Stage::Impossible("its backup.targets lack this target".into());
         };
-        let (me, ordered) = (Arc::clone(self), order.clone());
+        let me = Arc::clone(self);
+        let ordered = order.clone();
         let drill = panics::watch(move || {
             let stage = me.run(&target, &ordered).map_or_else(Stage::impossible, Stage::Ended);
             me.last.lock().insert(ordered.url, (ordered.id, stage));

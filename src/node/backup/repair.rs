@@ -13,7 +13,8 @@ pub fn read_from_any(
     for target in targets {
         match Target::open(target).and_then(|opened| read_block(&opened, block)) {
             Ok(content) => {
-                let (url, block) = (&target.url, block.file_name());
+                let url = &target.url;
+                let block = block.file_name();
                 tracing::warn!(
                     url,
                     block,

@@ -95,7 +95,8 @@ impl Backups {
         let mut settings = self.settings.subscribe();
         let mut leadership = self.group.leadership();
         loop {
-            let (targets, now) = (settings.borrow().targets.clone(), *leadership.borrow());
+            let targets = settings.borrow().targets.clone();
+            let now = *leadership.borrow();
             let work = async {
                 if now.ready {
                     self.lead(&targets, now.term).await;
@@ -216,7 +217,8 @@ impl Backups {
             } = uploader.progress().borrow().clone();
             let (drill_node, drill_failure) =
                 drill.map(|drill| (Some(drill.node), drill.failure)).unwrap_or_default();
-            let (url, behind_ms) = (target.url.clone(), elapsed_ms(behind_since));
+            let url = target.url.clone();
+            let behind_ms = elapsed_ms(behind_since);
             (
                 BackupStatus {
                     url,
@@ -283,7 +285,8 @@ impl Backups {
                 uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));
             let asked = Some(Instant::now());
             let hurry = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
-                let (url, mut progress) = (target.url.clone(), uploader.hurry(request.take_over));
+                let url = target.url.clone();
+                let mut progress = uploader.hurry(request.take_over);
                 Box::pin(async move {
                     let is_there = |now: &Progress| now.confirmed >= asked && now.index >= index;
                     let has_failed = |now: &Progress| now.settled >= asked && now.failure.is_some();

@@ -86,8 +86,10 @@ impl Commands {
         });
         other.map_or(Ok(()), Err)?;
         tracing::info!(request = ?begun.request, "a restore was asked for");
-        let (command, last) = (self.restore_command(&begun.request), self.restore.clone());
-        let (mut status, (done, ended)) = (begun.clone(), tokio::sync::oneshot::channel());
+        let command = self.restore_command(&begun.request);
+        let last = self.restore.clone();
+        let mut status = begun.clone();
+        let (done, ended) = tokio::sync::oneshot::channel();
         self.tasks.spawn(async move {
             match run(command).await {
                 Ok(restored) => status.restored = Some(restored),

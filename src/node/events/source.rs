@@ -83,7 +83,8 @@ impl EventSource {
 
     /// The present state as an event.
     pub fn state(&self, filter: &EventFilter, missed: bool) -> EventBatch {
-        let (state, known) = (self.raft.state(), self.peers.known());
+        let state = self.raft.state();
+        let known = self.peers.known();
         let databases = state.databases().filter(|(name, _)| filter.has_database(name));
         let databases = databases.map(|(name, at)| DatabasePosition {
             database: name.clone(),
@@ -97,7 +98,8 @@ impl EventSource {
         });
         let all = state.applications();
         let applications = all.all().map(|(name, _)| self.place_of(Placement::of(name, all)));
-        let (id, term) = (Some(state.applied().index), state.applied().term);
+        let id = Some(state.applied().index);
+        let term = state.applied().term;
         let data = EventData::State(ClusterState {
             missed,
             databases: databases.collect(),
@@ -218,7 +220,8 @@ impl EventSource {
             EventData::Position(position) => std::slice::from_ref(position),
             _ => return,
         };
-        let (databases, index) = (&self.databases, event.id.unwrap_or_default());
+        let databases = &self.databases;
+        let index = event.id.unwrap_or_default();
         // It fails only when the node stops.
         let _ = databases.applied().wait_for(|entry| entry.index >= index).await;
         for database in positions.iter().filter_map(|at| databases.find(&at.database)) {

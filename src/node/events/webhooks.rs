@@ -93,7 +93,8 @@ impl Webhooks {
         let mut leadership = self.group.leadership();
         loop {
             self.progress.lock().clear();
-            let (all, now) = (settings.borrow().clone(), *leadership.borrow());
+            let all = settings.borrow().clone();
+            let now = *leadership.borrow();
             let deliveries = all.iter().map(|(webhook, id)| {
                 self.deliver(&engine, webhook, Cursor { term: now.term, id: *id })
             });

@@ -74,7 +74,8 @@ impl Handover {
     /// The best voter whose disk is known to have no fault.
     fn successor(&self) -> Option<NodeId> {
         let health = &self.health;
-        let (raft, state) = (self.raft.status(), self.raft.state());
+        let raft = self.raft.status();
+        let state = self.raft.state();
         // An election waits for the disks of a quorum, while this leader renews grants without any disk.
         let syncs_promptly = |node: NodeId| {
             self.peers.is_up(node) && health.disk_of(node).is_none_or(|disk| !disk.is_slow())

@@ -54,7 +54,8 @@ async fn ask(mesh: &Mesh, others: Vec<NodeId>) -> Option<bool> {
     let question = Message::default();
     let asked =
         others.into_iter().map(|node| StandingCall::call(mesh, node, &question, ANSWER_TIMEOUT));
-    let (mut answers, mut of_earlier_version) = (asked.collect::<FuturesUnordered<_>>(), None);
+    let mut answers = asked.collect::<FuturesUnordered<_>>();
+    let mut of_earlier_version = None;
     while let Some(answer) = answers.next().await {
         match answer {
             Ok(Message { standing: Some(standing), .. }) => return Some(standing.has_files),

@@ -36,7 +36,8 @@ impl StateReader {
         {
             return Err(unknown(fault));
         }
-        let ((sender, value), thread) = (channel(), Arc::new(()));
+        let (sender, value) = channel();
+        let thread = Arc::new(());
         let waiting = Arc::downgrade(&thread);
         self.runtime.spawn_blocking(move || {
             let _abandoned = sender.send(read());
@@ -67,7 +68,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let reader = StateReader::new(runtime.handle().clone());
         assert_eq!(reader.read(|| None, || std::thread::sleep(POLL_INTERVAL * 2)), Ok(()));
-        let (hangs, (_release, held)) = (|| Some("its disk hangs".to_owned()), channel::<()>());
+        let hangs = || Some("its disk hangs".to_owned());
+        let (_release, held) = channel::<()>();
         let why = reader.read(hangs, move || held.recv()).unwrap_err();
         assert!(why.0.ends_with("because its disk hangs"));
         assert_eq!(reader.read(hangs, || ()), Err(why));

@@ -63,7 +63,8 @@ impl ClusterSettings {
     pub fn change(&self, patch: &Value, me: NodeId) -> Result<(), ChangeError> {
         let _alone = self.changing.lock();
         self.config.change(patch)?;
-        let (mut known, given) = (self.known(), flat(patch));
+        let mut known = self.known();
+        let given = flat(patch);
         for key in LIVE.into_iter().filter(|key| is_shared(key)) {
             // Null for a section resets all its keys.
             let section = key.split_once('.').and_then(|(section, _)| given.get(section));

@@ -146,7 +146,8 @@ impl Elections {
     ) -> Result<View, RaftError> {
         loop {
             let view = View::of(raft).await?;
-            let (lease, silence) = (self.lease(&view), view.silence());
+            let lease = self.lease(&view);
+            let silence = view.silence();
             let since_death = self.since_leader_died(&view);
             let left = if !self.may_campaign(&view) {
                 election_timeout
@@ -178,7 +179,8 @@ impl Elections {
 
     /// Returns when the attempt is decided, or when the voters have had time to answer.
     async fn campaign(&self, raft: &Raft, view: &View) -> Result<(), RaftError> {
-        let (began, concessions) = (Instant::now(), self.concessions.load(Ordering::Relaxed));
+        let began = Instant::now();
+        let concessions = self.concessions.load(Ordering::Relaxed);
         let is_leader_dead = self.since_leader_died(view).is_some();
         let pre_vote = self.pre_vote(view, is_leader_dead).await;
         let now = View::of(raft).await?;
@@ -234,7 +236,8 @@ impl Elections {
         let mut agreed = BTreeSet::from([NodeId(self.id)]);
         let mut answers: FuturesUnordered<_> =
             quorum.voters().difference(&agreed).copied().map(ask).collect();
-        let (mut deadline, mut failure) = (Instant::now() + ANSWER_TIMEOUT, PreVote::NoQuorum);
+        let mut deadline = Instant::now() + ANSWER_TIMEOUT;
+        let mut failure = PreVote::NoQuorum;
         while !quorum.is_met(|node| agreed.contains(&node)) {
             match timeout_at(deadline, answers.next()).await {
                 Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
@@ -272,7 +275,8 @@ impl Elections {
         raft: &Raft,
         request: &WireVoteRequest,
     ) -> Result<WireVoteResponse, RaftError> {
-        let (view, last) = (View::of(raft).await?, self.log.last());
+        let view = View::of(raft).await?;
+        let last = self.log.last();
         let is_leader_dead = request.transfer && request.vote.term > view.vote.term;
         let is_free = is_leader_dead || self.has_no_leader(raft, &view);
         let no_candidacy = self.candidacy.try_read();

@@ -60,7 +60,8 @@ impl ReadIndex {
         let vote = WireVote { term: index.term, node: self.me.0, committed: true };
         let mut server = raft.server_metrics();
         // While this node holds the witness's vote, no other leader can be elected without its own.
-        let (borrowed, view) = (proxy.voter(), View::of(raft).await?);
+        let borrowed = proxy.voter();
+        let view = View::of(raft).await?;
         let quorum = view.quorum(borrowed.filter(|_| view.vote == vote));
         tokio::select! {
             biased;
@@ -88,7 +89,8 @@ impl ReadIndex {
         let probe = Arc::clone(self.probes.lock().entry(voter).or_default());
         let mut probe = probe.lock_owned().await;
         if probe.reads < read {
-            let (links, reads) = (Arc::clone(&self.links), self.reads.load(Ordering::SeqCst));
+            let links = Arc::clone(&self.links);
+            let reads = self.reads.load(Ordering::SeqCst);
             // The task holds the lock until the voter answers, even if the other voters have confirmed the read by then.
             let sent = tokio::spawn(async move {
                 let acknowledged = acknowledges(&*links, voter, vote).await.then_some(vote);

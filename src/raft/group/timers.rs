@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn the_lease_follows_the_gaps_between_heartbeats() {
         let [heartbeat, min, max] = [50, 150, 300].map(Duration::from_millis);
-        let (timers, mut now) = (Timers::new(heartbeat, (min, max)), Instant::now());
+        let timers = Timers::new(heartbeat, (min, max));
+        let mut now = Instant::now();
         let mut lease_ms_after = |term, gaps_ms: &[u64]| {
             for gap_ms in gaps_ms {
                 now += Duration::from_millis(*gap_ms);

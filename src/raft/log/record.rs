@@ -132,7 +132,8 @@ pub const fn record_len(body: usize) -> usize {
 }
 
 fn record_crc(nonce: u64, offset: usize, header: &[u8], body: &[u8]) -> u32 {
-    let (len, rest) = (header.get(..4), header.get(8..RECORD_HEADER));
+    let len = header.get(..4);
+    let rest = header.get(8..RECORD_HEADER);
     crc(&[
         &nonce.to_le_bytes(),
         &(offset as u64).to_le_bytes(),

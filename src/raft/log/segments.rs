@@ -88,7 +88,8 @@ impl JanitorJobs {
         spares.retain(|spare| spare.len == segment_bytes);
         let numbers = spares.iter().filter_map(|s| s.name.strip_prefix("spare-")?.parse().ok());
         let last_spare = Mutex::new(numbers.max().unwrap_or(0));
-        let (spares, retired) = (Mutex::new(spares), Mutex::default());
+        let spares = Mutex::new(spares);
+        let retired = Mutex::default();
         let janitor = Arc::new(Janitor { disk, segment_bytes, spares, last_spare, retired });
         let jobs = if background {
             let (sender, receiver) = channel();

@@ -297,7 +297,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let open = |stays| StagedFolder::open(folder.path()).unwrap().keeping(stays);
         let files: Arc<dyn StagedFiles> = Arc::new(open(Duration::ZERO));
-        let (named, new) = (stage(&files, b"named").unwrap(), stage(&files, b"new").unwrap());
+        let named = stage(&files, b"named").unwrap();
+        let new = stage(&files, b"new").unwrap();
         let log = HashSet::from([named.sha256]);
         open(RETENTION).remove_unreferenced(&log).unwrap();
         assert!(files.has(new.sha256, 3), "asked for lately");

@@ -314,7 +314,8 @@ fn damage_is_distinguished_from_a_torn_tail() {
     let whole = disk.after_crash(Tear::Nothing, disk.folders() - 1);
     let names = whole.list().unwrap();
     assert!(names.len() > 2, "{names:?}");
-    let (mut damaged, mut harmless) = (0, 0);
+    let mut damaged = 0;
+    let mut harmless = 0;
     for (name, len) in names.into_iter().filter(|(name, _)| parse_name(name).is_some()) {
         for offset in 0..usize::try_from(len).unwrap() {
             let disk = whole.after_crash(Tear::Nothing, 0);

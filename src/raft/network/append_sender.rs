@@ -130,7 +130,8 @@ async fn try_shortcut(
     let Some(oldest) = first.entries.first().filter(|_| first.entries.len() > 1) else {
         return Ok(());
     };
-    let (vote, mut candidates) = (WireVote::of(&first.vote), shortcut.candidates.clone());
+    let vote = WireVote::of(&first.vote);
+    let mut candidates = shortcut.candidates.clone();
     candidates.retain(|candidate| candidate.index >= oldest.log_id.index);
     for previous in candidates.iter().copied().map(Some) {
         let request =

@@ -76,7 +76,8 @@ impl Pace {
         }
         let leader_commit = request.leader_commit.replace(told);
         if leader_commit != Some(told) {
-            let (vote, entries) = (request.vote, Vec::new());
+            let vote = request.vote;
+            let entries = Vec::new();
             self.held = Some(Request { vote, prev_log_id: last, entries, leader_commit });
         }
         Some(request)
@@ -84,7 +85,8 @@ impl Pace {
 
     /// When the note that is held back must be sent.
     pub fn note_due(&self, now: Instant) -> Option<Instant> {
-        let (note, (_, told_at)) = (self.held.as_ref()?, self.told?);
+        let note = self.held.as_ref()?;
+        let (_, told_at) = self.told?;
         Some(if self.holds_back(note, now) { told_at + BATCH_INTERVAL } else { now })
     }
 

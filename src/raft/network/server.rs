@@ -179,7 +179,8 @@ impl Services {
                         "a call cannot have entries; they come over a stream",
                     ));
                 }
-                let (vote, arrived) = (append.vote, tokio::time::Instant::now());
+                let vote = append.vote;
+                let arrived = tokio::time::Instant::now();
                 let request = append.request().map_err(HandlerError::failed)?;
                 let result = raft.append_entries(request).await.map_err(HandlerError::failed)?;
                 let answer = WireAppended::of(&result);

@@ -68,7 +68,8 @@ mod tests {
     fn probe(indexes: std::ops::RangeInclusive<u64>) -> AppendEntriesRequest<Types> {
         let id = |index| log_id(EntryId { term: 1, index });
         let entries = indexes.map(|index| Entry { log_id: id(index), payload: Payload::Blank });
-        let (vote, entries) = (Vote::new(2, 1), entries.collect());
+        let vote = Vote::new(2, 1);
+        let entries = entries.collect();
         AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None }
     }
 
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_probe_continues_after_the_acknowledged_entry() {
-        let (mut shortcut, mut request) = (Shortcut::default(), probe(50..=98));
+        let mut shortcut = Shortcut::default();
+        let mut request = probe(50..=98);
         let now = Instant::now();
         shortcut.note_acknowledged(EntryId { term: 1, index: 96 }, now);
         assert_eq!(shortcut.answer(&mut request, now), None);

@@ -70,7 +70,8 @@ pub fn go_on_alone(
     let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, me)]))
         .map_err(|error| RaftError::Membership(error.to_string()))?;
     let gone = survivor.members.iter().filter(|(other, _)| **other != id).map(|(other, member)| {
-        let (name, address) = (member.name.clone(), member.address.clone());
+        let name = member.name.clone();
+        let address = member.address.clone();
         let record = Node { name, address, part: Part::Removed };
         Payload::Normal(Proposal::Change(Change::Register { node: *other, record }))
     });
@@ -136,7 +137,8 @@ fn open(folder: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), 
             }
         }
     }
-    let (members, witness) = (nodes_of(&membership), state.witness().cloned());
+    let members = nodes_of(&membership);
+    let witness = state.witness().cloned();
     let databases = state.databases().map(|(name, database)| (name.clone(), *database)).collect();
     let last = last.max(now.applied.as_ref().map(entry_id));
     let survivor = Survivor { last, committed: log.committed(), members, witness, databases };

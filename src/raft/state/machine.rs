@@ -122,7 +122,9 @@ impl Machine {
             self.0.log.wait_flushed(id.index).await?;
         }
         let mut response = ProposalResponse::default();
-        let (mut membership, mut applications, mut learners) = (None, None, None);
+        let mut membership = None;
+        let mut applications = None;
+        let mut learners = None;
         let (command, effect) = {
             let mut now = self.0.now.lock();
             let mut digests = self.0.digests.lock();

@@ -25,7 +25,9 @@ const LEADER: NodeId = NodeId(1);
 
 impl Survivors {
     async fn new() -> Self {
-        let (net, folder, mut nodes) = (Net::new(0), tempfile::tempdir().unwrap(), Vec::new());
+        let net = Net::new(0);
+        let folder = tempfile::tempdir().unwrap();
+        let mut nodes = Vec::new();
         for id in [2, 3, LEADER.0] {
             let members = (1..=3).map(|id| (NodeId(id), member(id))).collect();
             let config = RaftConfig {
@@ -83,7 +85,8 @@ async fn a_voter_need_not_have_learned_of_the_death_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidate_grants_no_pre_vote_while_it_waits_for_votes() {
     let survivors = Survivors::new().await;
-    let (candidate, rival) = (&survivors.nodes[1].inner, &survivors.nodes[0].inner);
+    let candidate = &survivors.nodes[1].inner;
+    let rival = &survivors.nodes[0].inner;
     let vote = WireVote { term: survivors.term + 1, node: rival.id.0, committed: false };
     let request = WireVoteRequest { vote, last: rival.log.last(), transfer: false };
     survivors.nodes[1].peer_died(LEADER);
@@ -107,7 +110,8 @@ async fn a_candidate_of_an_older_version_with_a_shorter_log_holds_nobody_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_does_not_report_its_dead_leader() {
     let survivors = Survivors::new().await;
-    let (alone, other) = (&survivors.nodes[0], &survivors.nodes[1]);
+    let alone = &survivors.nodes[0];
+    let other = &survivors.nodes[1];
     survivors.net.leave(other.inner.id.0);
     other.stop().await;
     alone.peer_died(LEADER);

@@ -38,7 +38,8 @@ async fn propose(
     command: Command,
 ) -> Result<EntryId, ProposeError> {
     let leadership = *node.leadership().borrow();
-    let (id, mut applied) = (command.id(), node.applied());
+    let id = command.id();
+    let mut applied = node.applied();
     node.submit(leadership.leader.unwrap_or_default(), leadership.term, command).await?;
     loop {
         let entry = recorder.entries.lock().unwrap().get(&id).copied();

@@ -175,7 +175,8 @@ impl Links for NetLinks {
                 return Err(gone());
             }
             let services = self.net.node(to).ok_or_else(gone)?;
-            let (there, here) = (pipe(&self.net, self.id, to), pipe(&self.net, to, self.id));
+            let there = pipe(&self.net, self.id, to);
+            let here = pipe(&self.net, to, self.id);
             let other = Stream { sender: here.0, receiver: there.1 };
             let from = self.id;
             tokio::spawn(async move {

@@ -44,7 +44,8 @@ async fn a_leader_whose_successor_dies_in_a_switchover_is_elected_again() {
     let (mut cluster, leader, successor) = Cluster::new().await;
     cluster.stop(successor).await;
     // The successor has all entries, so the first poll begins the transfer. Then the caller gives up.
-    let (raft, term) = (cluster.raft(leader).clone(), cluster.raft(leader).status().term);
+    let raft = cluster.raft(leader).clone();
+    let term = cluster.raft(leader).status().term;
     assert!(poll!(raft.transfer_leadership(NodeId(successor))).is_pending());
     cluster.allow_loan(leader);
     until("a newer term", || raft.status().term > term).await;
@@ -57,7 +58,8 @@ async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
     let disk = Arc::new(Folder::new(folder.path()).unwrap());
     let config = LogConfig { segment: 4096, ..LogConfig::default() };
     let log = Log::open(disk, config, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap();
-    let (proxy, id) = (Proxy::new(log.clone()), log_id(EntryId { term: 1, index: 0 }));
+    let proxy = Proxy::new(log.clone());
+    let id = log_id(EntryId { term: 1, index: 0 });
     proxy.start(NodeId(9));
     let entries = vec![Entry::new_blank(id)];
     let request = AppendEntriesRequest {
@@ -143,7 +145,8 @@ async fn rule_93_a_wiped_holder_is_not_refilled_by_the_stale_leader() {
     cluster.start(holder).await;
     let questions =
         || cluster.net.calls.lock().unwrap().get(&(holder, StandingCall::NUMBER)).copied();
-    let (before, log) = (questions().unwrap_or(0), &cluster.raft(holder).inner.log);
+    let before = questions().unwrap_or(0);
+    let log = &cluster.raft(holder).inner.log;
     until("its questions", || questions() > Some(before + 20) || log.last().is_some()).await;
     assert_eq!(log.last(), None);
 }
@@ -231,7 +234,8 @@ async fn rule_101_a_node_whose_disk_hangs_does_not_borrow() {
         pages: 1,
         payload: Payload::Staged { sha256: [0; 32], len: 1 },
     };
-    let (raft, term) = (cluster.raft(sick), cluster.raft(sick).status().term);
+    let raft = cluster.raft(sick);
+    let term = cluster.raft(sick).status().term;
     let last = raft.inner.log.last();
     raft.submit(NodeId(sick), term, Command::Commit(commit)).await.unwrap();
     until("the entry", || raft.inner.log.last() > last).await;

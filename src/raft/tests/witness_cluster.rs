@@ -104,7 +104,8 @@ impl Witness for FakeClient {
     fn ask(&self, question: Question) -> BoxedFuture<'_, Result<Answer, WitnessError>> {
         Box::pin(async move {
             sleep(Duration::from_millis(1)).await;
-            let (node, witness) = (self.node, &mut *self.witness.lock());
+            let node = self.node;
+            let witness = &mut *self.witness.lock();
             *witness.requests.entry(node).or_default() += 1;
             let lost = Err(WitnessError::Unreachable { address: "w".into(), why: "lost".into() });
             match &question.swap {
@@ -226,13 +227,16 @@ impl Cluster {
             }),
             ..RaftConfig::new(NodeId(id), self.folders[&id].path())
         };
-        let (recorder, disk) = (recorder(), Arc::<HangingDisk>::default());
+        let recorder = recorder();
+        let disk = Arc::<HangingDisk>::default();
         let links = Arc::new(NetLinks { net: Arc::clone(&self.net), id });
         let raft = RaftNode::start_with(config, links, recorder.clone(), disk.clone());
         let raft = raft.await.unwrap();
         self.net.join(id, &raft.inner.services);
         self.witness.lock().proxies.insert(id, Arc::clone(&raft.inner.services.proxy));
-        let (node, can_share, shares) = (raft.clone(), self.can_share.clone(), self.shares.clone());
+        let node = raft.clone();
+        let can_share = self.can_share.clone();
+        let shares = self.shares.clone();
         let share = move || {
             shares.fetch_add(1, SeqCst);
             std::future::ready(can_share.load(SeqCst))
@@ -301,7 +305,8 @@ impl Cluster {
 
     pub async fn commit(&mut self) -> EntryId {
         for _ in 0..60 {
-            let (command, leader) = (Command::Abandon { id: self.next_id() }, self.leader().await);
+            let command = Command::Abandon { id: self.next_id() };
+            let leader = self.leader().await;
             let recorder = &self.nodes[&leader.status().id.0].recorder;
             let proposed = timeout(Duration::from_secs(1), propose(&leader, recorder, command));
             if let Ok(Ok(entry)) = proposed.await {

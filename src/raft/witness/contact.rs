@@ -78,7 +78,9 @@ impl Meter {
 
 /// Publishes the contact until Raft stops.
 pub async fn measure(node: &Inner, partner: NodeId, contact: &watch::Sender<Contact>) {
-    let (link, mut meter, mut last_heard) = (&node.services.witness, Meter::default(), None);
+    let link = &node.services.witness;
+    let mut meter = Meter::default();
+    let mut last_heard = None;
     let tick = (link.patience / TICKS).max(Duration::from_millis(1));
     link.take_death();
     while let Ok(view) = View::of(&node.raft).await {

@@ -65,7 +65,8 @@ impl RaftNode {
     }
 
     async fn run_loans(&self, share: &Share<'_>) {
-        let (node, mut membership) = (&*self.inner, self.membership());
+        let node = &*self.inner;
+        let mut membership = self.membership();
         let loans = async {
             loop {
                 let trio = Trio::of(&membership.borrow_and_update(), node.id);
@@ -245,7 +246,8 @@ impl Loan<'_> {
     }
 
     async fn has_partner_reached(&self, entry: Option<EntryId>) -> bool {
-        let (raft, partner) = (&self.node.raft, self.trio.partner);
+        let raft = &self.node.raft;
+        let partner = self.trio.partner;
         let Ok(view) = View::of(raft).await else { return false };
         let metrics = raft.metrics();
         let matched =

@@ -55,7 +55,8 @@ impl RaftNode {
     }
 
     pub fn witness(&self) -> Option<WitnessReport> {
-        let (me, services) = (self.inner.id, &self.inner.services);
+        let me = self.inner.id;
+        let services = &self.inner.services;
         let registration = services.witness.registration().ok()?;
         let membership = self.membership().borrow().clone();
         let voter = membership.witness.filter(|_| !membership.pair.is_empty());

@@ -37,7 +37,8 @@ impl RaftNode {
     }
 
     async fn take_witness_step(&self, cluster: &str) -> Result<bool, RaftError> {
-        let (membership, state) = (self.membership().borrow().clone(), self.state());
+        let membership = self.membership().borrow().clone();
+        let state = self.state();
         match (membership.witness, state.witness()) {
             _ if membership.joint => Ok(false),
             (None, None) => Ok(false),

@@ -38,7 +38,8 @@ impl<'a> Comparison<'a> {
 
     /// The paths that have to be written. A later call reads only the files that have changed meanwhile.
     pub fn changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
-        let (contents, mut changed) = (self.contents, BTreeSet::new());
+        let contents = self.contents;
+        let mut changed = BTreeSet::new();
         for (path, item) in contents.items.iter().filter(|(path, _)| !mount.is_left(contents, path))
         {
             let present = mount.databases.get(path);
@@ -113,7 +114,8 @@ impl<'a> Comparison<'a> {
         let Ok(file) = File::open(place) else { return Ok(false) };
         // Best effort: the kernel may still have pages of a block that the nodes have lost.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
-        let (mut end, mut recent) = (0, None::<Content>);
+        let mut end = 0;
+        let mut recent = None::<Content>;
         for extent in tree.extents(entry)? {
             let Ok(bytes) = extent.read_from(&file) else { return Ok(false) };
             let is_equal = match (extent.proves(&bytes), extent.block) {

@@ -45,7 +45,8 @@ impl<'a> InPlace<'a> {
     /// [`RestoreError::Incomplete`] leaves the mount as it was (Rule 77).
     pub fn run(mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
         let changed = self.fetch_changed(mount)?;
-        let (contents, observer) = (self.contents, self.source.observer);
+        let contents = self.contents;
+        let observer = self.source.observer;
         let work = self.work(mount, &changed)?;
         let mut staging = Staging::new(mount, &contents.root, contents.is_folder())?;
         check_room(&mount.path, work.file_bytes + work.database_bytes)?;
@@ -143,10 +144,11 @@ impl<'a> InPlace<'a> {
 
     /// Gives the cluster all new files under temporary names. Returns them in the order of their paths.
     fn stage(&self, work: &Work<'a>, staging: &mut Staging) -> Result<Vec<StagedFile<'a>>> {
-        let (progress, mut files) =
-            (self.source.progress("writing files", work.file_bytes), Vec::new());
+        let progress = self.source.progress("writing files", work.file_bytes);
+        let mut files = Vec::new();
         for (entry, names) in &work.files {
-            let (path, first) = (names[0], staging.new_name()?);
+            let path = names[0];
+            let first = staging.new_name()?;
             self.downloads.write(path, entry, &first, &progress)?;
             set_xattrs(self.contents.tree_copy()?, entry, &first).map_err(cannot("write", path))?;
             set_attributes(entry, &first).map_err(cannot("write", path))?;

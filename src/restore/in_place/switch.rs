@@ -271,7 +271,8 @@ impl Switch<'_> {
             fs::read_dir(self.mount.place(folder)).map_err(failed)?.collect();
         let mut count = 0;
         for found in listed.map_err(failed)? {
-            let (path, kind) = (folder.join(found.file_name()), found.file_type().map_err(failed)?);
+            let path = folder.join(found.file_name());
+            let kind = found.file_type().map_err(failed)?;
             if self.skipped.contains_key(&path)
                 || self.is_companion(&path)
                 || OWN_NAMES.iter().any(|name| path == Path::new(name))

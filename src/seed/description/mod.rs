@@ -207,7 +207,9 @@ impl Reader {
         given: Spanned<BackupTarget>,
         config: &mut Config,
     ) -> BTreeMap<String, Content> {
-        let (at, mut target, mut secrets) = (place_of(&given), given.value, BTreeMap::new());
+        let at = place_of(&given);
+        let mut target = given.value;
+        let mut secrets = BTreeMap::new();
         for path in [&mut target.credentials, &mut target.key_file].into_iter().flatten() {
             *path = locate(&self.base, path);
             self.excluded.extend(path.canonicalize());

@@ -75,7 +75,8 @@ pub fn mac_address(text: &str) -> Result<String, String> {
 pub fn ssh_key(text: &str) -> Result<String, &'static str> {
     let is_key = |kind: &str, encoded: &str| {
         let bytes = STANDARD.decode(encoded).ok()?;
-        let (mut rest, mut fields) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut fields = Vec::new();
         while !rest.is_empty() {
             let (length, after) = rest.split_first_chunk()?;
             let (field, after) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
@@ -103,7 +104,8 @@ pub fn ssh_key(text: &str) -> Result<String, &'static str> {
 
 /// Leaves the other profiles out of a file like `~/.aws/credentials`.
 pub fn default_profile(file: &[u8]) -> Vec<u8> {
-    let (text, mut is_default) = (text::decode(file).unwrap_or_default(), true);
+    let text = text::decode(file).unwrap_or_default();
+    let mut is_default = true;
     let kept = text.split_inclusive(['\r', '\n']).filter(|line| {
         if let Some(name) = line.trim().strip_prefix('[') {
             is_default = name.trim_end_matches(']').trim() == "default";

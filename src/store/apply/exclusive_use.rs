@@ -34,7 +34,8 @@ impl Database {
         let mut start = [0; HEADER_SIZE];
         wal.read_exact_at(&mut start, 0).map_err(failed)?;
         let mut tip = WalHeader::parse(&start).map_err(|e| self.invalid(e.to_string()))?.tip();
-        let (mut head, mut page) = ([0; FRAME_HEADER_SIZE], vec![0; last.page_size as usize]);
+        let mut head = [0; FRAME_HEADER_SIZE];
+        let mut page = vec![0; last.page_size as usize];
         for frame in 1..=last.frame {
             let at = frame_offset(last.page_size, frame);
             wal.read_exact_at(&mut head, at).map_err(failed)?;

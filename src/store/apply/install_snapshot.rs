@@ -116,7 +116,8 @@ impl Database {
             return Err(self.diverged("the position after a snapshot", expected, preview.position));
         }
         // Rule 7: once the record names the snapshot, nothing may fail.
-        let (have, end) = (self.len()?, u64::from(header.commit) * u64::from(header.page_size));
+        let have = self.len()?;
+        let end = u64::from(header.commit) * u64::from(header.page_size);
         reserve_space(&self.files()?.main, have, end.saturating_sub(have))
             .map_err(|e| self.io("reserving space", "database", e))?;
         self.sync_mark()?;

@@ -159,7 +159,8 @@ fn run(name: &str, mode: CheckpointMode, target: &Target) -> Result<Checkpointed
         CheckpointMode::Restart => ffi::SQLITE_CHECKPOINT_RESTART,
         CheckpointMode::Truncate => ffi::SQLITE_CHECKPOINT_TRUNCATE,
     };
-    let (mut frames, mut backfilled) = (-1, -1);
+    let mut frames = -1;
+    let mut backfilled = -1;
     // SAFETY: the handle is open, and used by this thread alone; the numbers outlive the call.
     let rc = unsafe {
         let db = connection.handle();

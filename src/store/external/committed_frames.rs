@@ -42,7 +42,8 @@ impl CommittedFrames {
         let end = until.map_or(u64::MAX, |until| until.offset.saturating_add(until.size));
         let mut tip = header.tip();
         let mut committed = None;
-        let (mut latest, mut uncommitted) = (HashMap::new(), Vec::new());
+        let mut latest = HashMap::new();
+        let mut uncommitted = Vec::new();
         let mut frame = [0; FRAME_HEADER_SIZE];
         let mut page = vec![0; header.page_size as usize];
         loop {

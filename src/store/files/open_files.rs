@@ -67,7 +67,8 @@ impl OpenFiles {
 
     /// Opens the files that the previous daemon left. Applications still have them open.
     pub(crate) fn reopen(folder: &Path, generation: u64) -> Result<Self, StoreError> {
-        let (main, wal) = (open(&folder.join("database"))?, open(&folder.join("wal"))?);
+        let main = open(&folder.join("database"))?;
+        let wal = open(&folder.join("wal"))?;
         let path = folder.join(format!("shm-{generation}"));
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
         let path = restart_file_path(folder, generation);

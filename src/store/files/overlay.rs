@@ -44,7 +44,8 @@ enum Storage {
 impl Overlay {
     /// Creates an empty overlay for a file of `base` bytes.
     pub fn new(base: u64) -> Self {
-        let (blocks, storage) = (BTreeMap::new(), Storage::Memory(Vec::new()));
+        let blocks = BTreeMap::new();
+        let storage = Storage::Memory(Vec::new());
         Self { size: base, base, original: base, blocks, next: 0, storage }
     }
 
@@ -64,7 +65,8 @@ impl Overlay {
         let end = offset
             .checked_add(data.len() as u64)
             .ok_or_else(|| io::Error::from(io::ErrorKind::FileTooLarge))?;
-        let (mut at, mut rest) = (offset, data);
+        let mut at = offset;
+        let mut rest = data;
         while !rest.is_empty() {
             let within = (at % BLOCK as u64) as usize;
             let (now, later) = rest.split_at(rest.len().min(BLOCK - within));
@@ -298,7 +300,8 @@ mod tests {
                         model.set_len(len).unwrap();
                     }
                     Step::Read(offset, len) => {
-                        let (mut ours, mut theirs) = (vec![0; len], vec![0; len]);
+                        let mut ours = vec![0; len];
+                        let mut theirs = vec![0; len];
                         let n = overlay.read(&below, offset, &mut ours).unwrap();
                         let mut m = 0;
                         while m < len {
@@ -320,7 +323,8 @@ mod tests {
 
     #[test]
     fn a_rewritten_file_is_never_empty() {
-        let (dir, below) = (tempfile::tempdir().unwrap(), file_of(&[1; 3 * BLOCK]));
+        let dir = tempfile::tempdir().unwrap();
+        let below = file_of(&[1; 3 * BLOCK]);
         let mut overlay = Overlay::new(3 * BLOCK as u64);
         overlay.truncate(&below, dir.path(), 0).unwrap();
         overlay.write(&below, dir.path(), 0, &[2; 2 * BLOCK]).unwrap();

@@ -132,7 +132,8 @@ impl RestartFile {
                 let (region, at) = value.word(place, at);
                 view.load(region, at)
             };
-            let (number, len) = (load(0), load(1) as usize);
+            let number = load(0);
+            let len = load(1) as usize;
             let (last, _) = value.word(place, HEAD + len.div_ceil(4));
             if number == 0 || last >= view.regions() {
                 return None;

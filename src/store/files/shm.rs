@@ -191,7 +191,8 @@ impl Mapped {
         if have >= there {
             return Ok(());
         }
-        let (offset, len) = ((have * REGION_SIZE) as u64, (there - have) * REGION_SIZE);
+        let offset = (have * REGION_SIZE) as u64;
+        let len = (there - have) * REGION_SIZE;
         // Read it into the page cache first. If the file is opened through the mount, a page fault
         // waits for one of the daemon's own threads, and must not happen while this thread holds
         // what that one needs.

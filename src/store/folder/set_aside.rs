@@ -57,7 +57,8 @@ impl Store {
         incarnation: Incarnation,
     ) -> Result<Option<Arc<Database>>, StoreError> {
         let mut slots = self.slots.lock();
-        let (mut last, mut found) = (0, None);
+        let mut last = 0;
+        let mut found = None;
         for aside in self.asides()? {
             let Some(record) = aside.record else { continue };
             let is_it = record.name == *name && record.incarnation == Some(incarnation);

@@ -55,7 +55,8 @@ impl Store {
             let written = file.metadata().and_then(|meta| meta.modified());
             let written = written.map_err(io_at("reading the time of", &path))?;
             if last.as_ref().is_none_or(|(before, _)| *before <= written) {
-                let (page_size, pages) = (record.page_size, record.pages);
+                let page_size = record.page_size;
+                let pages = record.pages;
                 last = Some((written, PagesAside { file, page_size, pages }));
             }
         }

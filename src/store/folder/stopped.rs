@@ -61,7 +61,8 @@ impl StoppedDatabase {
         }
         let none = self.folder.join("none");
         let file = SqliteFile::open_parts(&self.path(), &none, &none)?;
-        let (expected, found) = (self.record.position.checksum, file.checksum()?);
+        let expected = self.record.position.checksum;
+        let found = file.checksum()?;
         if file.pages() != self.record.pages || found != expected {
             return Err(damaged(format!(
                 "its checksum is {:016x}, but by its record it should be {:016x}: start the node, and stop it \

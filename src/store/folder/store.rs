@@ -103,7 +103,8 @@ impl Store {
         now: SystemTime,
         start: Start,
     ) -> Result<(Store, Recovered), StoreError> {
-        let (dbs, aside) = (dir.join("dbs"), dir.join("aside"));
+        let dbs = dir.join("dbs");
+        let aside = dir.join("aside");
         for folder in [&dbs, &aside] {
             fs::create_dir_all(folder).map_err(io_at("creating the directory", folder))?;
         }

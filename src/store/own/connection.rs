@@ -101,7 +101,8 @@ impl OwnConnection {
     /// because the log would refuse the transaction.
     pub fn take_transaction(&mut self) -> Option<OwnTransaction> {
         let mut view = self.view.lock();
-        let (mut written, pages) = (view.take_written(), view.pages);
+        let mut written = view.take_written();
+        let pages = view.pages;
         self.cached = None;
         let (incarnation, base, base_pages) =
             view.base.as_ref().map_or((None, Position::EMPTY, 0), |(_, point)| {

@@ -91,7 +91,8 @@ unsafe fn view_of<'a>(file: *mut sqlite3_file) -> MutexGuard<'a, View> {
 
 /// The page that has this offset, and the offset within it.
 fn locate(offset: i64) -> (u32, usize) {
-    let (offset, size) = (offset.cast_unsigned(), u64::from(PAGE_SIZE));
+    let offset = offset.cast_unsigned();
+    let size = u64::from(PAGE_SIZE);
     ((offset / size + 1) as u32, (offset % size) as usize)
 }
 
@@ -126,7 +127,8 @@ unsafe extern "C" fn read(
     len: c_int,
     offset: i64,
 ) -> c_int {
-    let ((pgno, start), len) = (locate(offset), len.cast_unsigned() as usize);
+    let (pgno, start) = locate(offset);
+    let len = len.cast_unsigned() as usize;
     // SAFETY: SQLite hands in an open file, and room for `len` bytes.
     unsafe {
         let mut view = view_of(file);

@@ -182,7 +182,8 @@ impl Database {
         // This lock ensures that no local COMMIT is half written.
         let _overlay = self.overlay.lock();
         let mut state = self.state();
-        let (head, page_size) = (state.head, state.table.page_size());
+        let head = state.head;
+        let page_size = state.table.page_size();
         let old = Arc::new(OldPages::new(page_size, head.pages));
         state.watches.add_reader(&old);
         let point = ReadPoint {

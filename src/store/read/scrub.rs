@@ -39,7 +39,8 @@ impl Database {
     /// After `Busy` or `Unpublished`, try again in a moment. All others are I/O errors.
     pub fn scrub(self: &Arc<Self>, pause: &dyn Fn()) -> Result<Scrubbed, StoreError> {
         let mut snapshot = self.snapshot(0, 0)?;
-        let (position, pages) = (snapshot.position, snapshot.pages);
+        let position = snapshot.position;
+        let pages = snapshot.pages;
         let mut suspects = Vec::new();
         let each_mib = (1 << 20) / snapshot.page_size().max(512);
         for pgno in 1..=pages {
@@ -122,7 +123,8 @@ impl Database {
     }
 
     fn keep_checkpoints_out(&self) -> Result<HeldLock, StoreError> {
-        let (locks, owner) = (self.locks(), new_lock_owner());
+        let locks = self.locks();
+        let owner = new_lock_owner();
         let range = ByteRange { start: CKPT, end: CKPT };
         if !locks.lock(owner, LockFile::Shm, range, LockKind::Exclusive) {
             return Err(self.busy("a checkpoint is running"));

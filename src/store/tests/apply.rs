@@ -40,7 +40,9 @@ print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
                 .unwrap()
         })
         .collect();
-    let (mut highest, mut restarts, mut before) = (0, 0, 0);
+    let mut highest = 0;
+    let mut restarts = 0;
+    let mut before = 0;
     for id in 1..=COUNT {
         let transaction = origin.run(&format!(
             "BEGIN; INSERT INTO t VALUES({id}, {id} * 7); INSERT INTO copy VALUES({id}, {id} * 7);

@@ -20,7 +20,8 @@ pub struct KernelLocks {
 
 impl KernelLocks {
     pub fn new(database: &Path, shm: &Path) -> Self {
-        let (database, shm) = (database.to_owned(), shm.to_owned());
+        let database = database.to_owned();
+        let shm = shm.to_owned();
         Self { database, shm, open: Mutex::default() }
     }
 

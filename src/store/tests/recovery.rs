@@ -145,7 +145,8 @@ proptest! {
         for transaction in log.iter().skip(1) {
             if wal { node.append(transaction) } else { node.in_place(transaction) }.unwrap();
         }
-        let (durable, died) = (durable.index(log.len()), died.index(log.len()));
+        let durable = durable.index(log.len());
+        let died = died.index(log.len());
         let copied = copy(&node);
         let (store, mut recovered) = open(copied.path());
         let database = recovered.databases.pop().unwrap();
@@ -188,7 +189,8 @@ fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
     application.run("BEGIN");
     application.run("SELECT * FROM t");
     node.append(&origin.run("INSERT INTO t VALUES(randomblob(2000000))")).unwrap();
-    let (database, last) = (Arc::clone(&node.database), node.database.applied());
+    let database = Arc::clone(&node.database);
+    let last = node.database.applied();
     // The pinned file is written into a pipe, which holds only its first pages.
     let path = database.folder().join(format!("pinned-{}.ltx.new", last.index));
     rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
@@ -346,7 +348,8 @@ fn a_database_that_gave_way_is_taken_back() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.make_durable(entry(1), 0).unwrap();
-    let (position, life) = (node.database.position(), node.database.incarnation().unwrap());
+    let position = node.database.position();
+    let life = node.database.incarnation().unwrap();
     let at = SystemTime::UNIX_EPOCH;
     node.store.give_way(&node.database, at, "").unwrap();
     let dir = node.dir;

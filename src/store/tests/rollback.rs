@@ -72,7 +72,8 @@ fn the_mark_is_durable_before_pages_change_in_place() {
 fn a_refused_transaction_leaves_the_file_unchanged() {
     let mut origin = Origin::new(4096, false);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    let (before, at) = (origin.image.clone(), origin.position);
+    let before = origin.image.clone();
+    let at = origin.position;
     let next = origin.run("INSERT INTO t VALUES(1)");
     let pages = (origin.image.len() / 4096) as u32;
     origin.position = at;

@@ -32,7 +32,8 @@ fn a_snapshot_is_of_one_position() {
         if !checkpoint_first {
             node.append(&origin.run("UPDATE t SET v = randomblob(100) WHERE rowid % 2")).unwrap();
         }
-        let (expected, at) = (origin.image.clone(), origin.position);
+        let expected = origin.image.clone();
+        let at = origin.position;
         let mut snapshot = node.database.snapshot(1, 0).unwrap();
         assert_eq!((snapshot.position, snapshot.entry), (at, node.database.applied()));
         let mut stream = vec![0; 5000];
@@ -135,7 +136,8 @@ fn a_file_of_pages_is_installed_beneath_readers() {
         let came = node.dir.path().join("came");
         let file = || {
             std::fs::write(&came, &*theirs.image).unwrap();
-            let (path, pages) = (came.clone(), (theirs.image.len() / 4096) as u32);
+            let path = came.clone();
+            let pages = (theirs.image.len() / 4096) as u32;
             PageFile { path, page_size: 4096, pages, position: theirs.position }
         };
         // Pages that do not match the position are refused, and change nothing.
@@ -176,10 +178,12 @@ fn a_file_of_pages_becomes_a_database() {
     theirs.run("CREATE TABLE t(v)");
     theirs.run("INSERT INTO t VALUES(randomblob(20000))");
     let node = Node::new();
-    let (came, name) = (node.dir.path().join("came"), DatabaseName::new("b.db").unwrap());
+    let came = node.dir.path().join("came");
+    let name = DatabaseName::new("b.db").unwrap();
     let file = || {
         std::fs::write(&came, &*theirs.image).unwrap();
-        let (path, pages) = (came.clone(), (theirs.image.len() / 4096) as u32);
+        let path = came.clone();
+        let pages = (theirs.image.len() / 4096) as u32;
         PageFile { path, page_size: 4096, pages, position: theirs.position }
     };
     let mut rotten = file();
@@ -213,10 +217,12 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         let mut ours = Origin::new(4096, wal);
         let node = Node::from(&ours.run("CREATE TABLE t(v)"));
         node.database.make_durable(entry(1), 0).unwrap();
-        let (path, pages) = (node.dir.path().join("came"), (theirs.image.len() / 4096) as u32);
+        let path = node.dir.path().join("came");
+        let pages = (theirs.image.len() / 4096) as u32;
         std::fs::write(&path, &*theirs.image).unwrap();
         let file = PageFile { path, page_size: 4096, pages, position: theirs.position };
-        let (at, life) = (entry(50), Incarnation(1));
+        let at = entry(50);
+        let life = Incarnation(1);
         if wal {
             node.lock_write();
             if as_pages {

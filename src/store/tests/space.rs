@@ -11,7 +11,8 @@ struct Btrfs(tempfile::TempDir);
 impl Btrfs {
     fn new() -> std::io::Result<Self> {
         let dir = tempfile::tempdir().unwrap();
-        let (image, mounted) = (dir.path().join("image"), dir.path().join("mounted"));
+        let image = dir.path().join("image");
+        let mounted = dir.path().join("mounted");
         fs::File::create(&image).unwrap().set_len(200 << 20).unwrap();
         fs::create_dir(&mounted).unwrap();
         run(Command::new("mkfs.btrfs").arg("-q").arg(&image))?;

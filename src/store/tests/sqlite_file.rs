@@ -120,7 +120,8 @@ fn a_database_is_encoded_as_a_first_transaction() {
         let outside = SqliteFile::open(&path).unwrap();
         let (ltx, encoded) = outside.encode(Vec::new(), 1, 0, as_wal).unwrap();
         let mut decoder = litefs_py_logic::ltx::Decoder::new(&ltx[..]).unwrap();
-        let (mut page, mut first) = (Vec::new(), Vec::new());
+        let mut page = Vec::new();
+        let mut first = Vec::new();
         while let Some(pgno) = decoder.next_page(&mut page).unwrap() {
             if pgno == 1 {
                 first.clone_from(&page);

@@ -65,7 +65,8 @@ mod tests {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let mutex = Arc::new(DiskMutex::new(()));
         let held = mutex.lock();
-        let ((ran, has_run), waiter) = (mpsc::channel(), Arc::clone(&mutex));
+        let (ran, has_run) = mpsc::channel();
+        let waiter = Arc::clone(&mutex);
         runtime.spawn(async move {
             tokio::spawn(async move { ran.send(()) });
             drop(waiter.lock());

@@ -37,7 +37,8 @@ impl SyncTimer {
 
     /// How long a sync takes at present. One slow sync counts only while it runs, so a stall is forgotten when it is over.
     pub fn latency(&self) -> Duration {
-        let (Times { running_since, ended, last }, now) = (*self.0.lock(), Instant::now());
+        let Times { running_since, ended, last } = *self.0.lock();
+        let now = Instant::now();
         let recent = ended.filter(|at| now - *at < AGE_MAX).map(|_| last[0].min(last[1]));
         recent.max(running_since.map(|since| now - since)).unwrap_or_default()
     }

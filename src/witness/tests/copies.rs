@@ -89,7 +89,8 @@ fn the_log_of_another_vote_does_not_raise_the_floor() {
 
 #[test]
 fn the_floor_reaches_the_disk_in_time_however_often_it_rises() {
-    let (mut witness, mut node) = (Bench::running(), process(A, 0));
+    let mut witness = Bench::running();
+    let mut node = process(A, 0);
     let polls_per_write = WRITE_INTERVAL.as_secs() / POLL.as_secs();
     for index in 0..10 * polls_per_write {
         (node.last, node.committed) = (entry(1, index), entry(1, index));
@@ -102,7 +103,9 @@ fn the_floor_reaches_the_disk_in_time_however_often_it_rises() {
 
 #[test]
 fn rule_108_a_clone_does_not_borrow_beside_its_original() {
-    let (mut witness, original, clone) = (Bench::running(), process(A, 5), process(A, 5));
+    let mut witness = Bench::running();
+    let original = process(A, 5);
+    let clone = process(A, 5);
     witness.poll(&original);
     for told in [Recognition::Contested, Recognition::Contested, Recognition::Clone] {
         assert!(!witness.borrow(&clone));
@@ -123,7 +126,9 @@ fn rule_108_a_clone_does_not_borrow_beside_its_original() {
 
 #[test]
 fn a_clone_does_not_raise_the_floor_or_profit_from_a_crash() {
-    let (mut witness, original, clone) = (Bench::running(), process(A, 5), process(A, 9));
+    let mut witness = Bench::running();
+    let original = process(A, 5);
+    let clone = process(A, 9);
     witness.poll(&original);
     witness.poll(&clone);
     witness.poll(&original);
@@ -134,7 +139,8 @@ fn a_clone_does_not_raise_the_floor_or_profit_from_a_crash() {
 
 #[test]
 fn the_process_that_works_with_the_partner_comes_first() {
-    let (mut witness, clone) = (Bench::running(), process(A, 5));
+    let mut witness = Bench::running();
+    let clone = process(A, 5);
     witness.poll(&clone);
     assert!(witness.borrow(&Caller { credit: Credit::Paired, ..process(A, 5) }));
     assert!(!witness.borrow(&clone));
@@ -150,7 +156,9 @@ fn an_old_copy_that_starts_first_does_not_keep_the_real_node_out() {
 
 #[test]
 fn after_a_power_cut_the_next_process_waits_for_the_silence_and_is_no_clone() {
-    let (mut witness, before, after) = (Bench::running(), process(A, 5), process(A, 5));
+    let mut witness = Bench::running();
+    let before = process(A, 5);
+    let after = process(A, 5);
     witness.poll(&before);
     assert!(!witness.borrow(&after));
     // This request was on its way when the power went.
@@ -167,7 +175,8 @@ fn after_a_power_cut_the_next_process_waits_for_the_silence_and_is_no_clone() {
 async fn after_a_crash_the_next_process_does_not_wait() {
     let directory = tempfile::tempdir().unwrap();
     let witness = Running::start(directory.path()).await;
-    let (before, after) = (witness.client(), witness.client());
+    let before = witness.client();
+    let after = witness.client();
     before.ask(swap(first_record())).await.unwrap();
     let polls = [(); 2].map(|()| Question {
         caller: Some(Caller { silence_max_ms: u64::MAX, ..process(A, 5) }),
@@ -197,7 +206,8 @@ fn rule_109_a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
 #[test]
 fn rule_109_a_node_that_was_restored_with_the_witness_does_not_overtake_its_partner() {
     let mut witness = Bench::started(first_record());
-    let (intact, restored) = (process(A, 50), process(B, 5));
+    let intact = process(A, 50);
+    let restored = process(B, 5);
     witness.uptime += POLL;
     assert_eq!(witness.poll(&intact), Recognition::Starting);
     witness.uptime = SILENCE_MAX;

@@ -37,8 +37,8 @@ impl Running {
     async fn start(directory: &Path) -> Self {
         let store = Store::open(directory).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, token) =
-            (listener.local_addr().unwrap().to_string(), store.token().to_string());
+        let address = listener.local_addr().unwrap().to_string();
+        let token = store.token().to_string();
         Self { address, token, task: tokio::spawn(serve(listener, store)) }
     }
 

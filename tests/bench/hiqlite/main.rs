@@ -42,7 +42,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 async fn write(client: &Client, time: Duration) -> Result<f64, hiqlite::Error> {
     client.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, x TEXT)", Vec::new()).await?;
-    let (began, mut count) = (Instant::now(), 0_u32);
+    let began = Instant::now();
+    let mut count = 0_u32;
     while began.elapsed() < time {
         client.execute("INSERT INTO t(x) VALUES ($1)", vec!["x".repeat(100).into()]).await?;
         count += 1;

@@ -94,7 +94,8 @@ impl World {
         if self.is(Break::LeaderAsksNobody) && self.nodes[node].reign.is_some() {
             let state = &mut self.nodes[node];
             let ticket = Ticket { boot: Boot(state.boot), number: 0 };
-            let (term, index) = (state.raft.term, state.database.gate.visible);
+            let term = state.raft.term;
+            let index = state.database.gate.visible;
             let reserved_until = RESERVATION;
             let held = Held { ticket, term, index, reserved_until, recalled: false };
             state.database.gate.cluster = ClusterLock::Held(held);
@@ -244,7 +245,8 @@ impl World {
         let was_writing = phase(self) == Some(Phase::Writing);
         let payload = Payload::Inline(bytes::Bytes::new());
         let entry = EntryId { term: 0, index };
-        let (new, since) = (commit.new, Duration::ZERO);
+        let new = commit.new;
+        let since = Duration::ZERO;
         self.nodes[node].database.bases.insert(index, commit.base);
         self.step_gate(
             node,
@@ -286,7 +288,8 @@ impl World {
             database.gate.begin_to_apply(mode, PAGE_SIZE)
         };
         let Some(queued) = queued else { return };
-        let (head, base) = (database.head, database.bases.remove(&queued.entry.index));
+        let head = database.head;
+        let base = database.bases.remove(&queued.entry.index);
         database.head = queued.new;
         database.shown = queued.new;
         if beneath {
@@ -295,7 +298,8 @@ impl World {
         if Some(head) != base {
             self.did_wrong(Wrong::AppliedOnAnotherBase);
         }
-        let (incarnation, index) = (queued.incarnation, queued.entry.index);
+        let incarnation = queued.incarnation;
+        let index = queued.entry.index;
         self.step_gate(node, Event::Applied { incarnation, index });
     }
 

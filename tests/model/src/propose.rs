@@ -54,7 +54,8 @@ impl World {
     /// One iteration of `Proposer::drive`, which sends the proposal to the current leader.
     pub fn drive(&mut self, node: usize, id: TransactionId) {
         let state = &mut self.nodes[node];
-        let (term, leader) = (state.raft.term, state.raft.leader);
+        let term = state.raft.term;
+        let leader = state.raft.leader;
         let Some(waiting) = state.waiting.get_mut(&id) else { return };
         let Some(to) = leader else { return };
         let first = waiting.sent == 0;

@@ -49,7 +49,8 @@ impl World {
 
     /// Whether [`Self::append_entries`] would change anything that somebody looks at.
     pub fn has_entries_for(&self, leader: usize, follower: usize, writers: usize) -> bool {
-        let (from, to) = (&self.nodes[leader].raft, &self.nodes[follower].raft);
+        let from = &self.nodes[leader].raft;
+        let to = &self.nodes[follower].raft;
         let news = to.leader != Some(leader) || to.log != from.log;
         to.term <= from.term && (news || (to.committed < from.committed && follower < writers))
     }

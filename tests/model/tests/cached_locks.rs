@@ -86,8 +86,10 @@ impl Model for Protocol {
     }
 
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
-        let (mut next, word) = (*world, AtomicU32::new(world.word));
-        let (lock, tries) = (CachedLock(&word), action == Action::ReaderSteps);
+        let mut next = *world;
+        let word = AtomicU32::new(world.word);
+        let lock = CachedLock(&word);
+        let tries = action == Action::ReaderSteps;
         match action {
             Action::ReaderSteps | Action::ReaderAsks => {
                 next.reader = match world.reader {

@@ -21,7 +21,8 @@ fn by_pages(
     let end = offset + len;
     (offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).map(move |number| {
         let page = number * PAGE_BYTES;
-        let (from, to) = (offset.max(page), end.min(page + PAGE_BYTES));
+        let from = offset.max(page);
+        let to = end.min(page + PAGE_BYTES);
         (number, from - page..to - page, from - offset..to - offset)
     })
 }

@@ -24,7 +24,8 @@ fn sync(disk: &mut Disk, node: Node) {
 }
 
 fn rename(disk: &mut Disk, from: (Node, &str), to: (Node, &str)) {
-    let (name, to_name) = (from.1.into(), to.1.into());
+    let name = from.1.into();
+    let to_name = to.1.into();
     disk.apply(&Op::Rename { folder: from.0, name, to_folder: to.0, to_name }).unwrap();
 }
 
@@ -51,7 +52,9 @@ fn an_unsynced_write_is_torn_by_sectors() {
     let file = make(&mut disk, ROOT, "a", false);
     sync(&mut disk, ROOT);
     put(&mut disk, file, 100, &[7; 4 * SECTOR]);
-    let (mut whole, mut none, mut torn) = (0, 0, 0);
+    let mut whole = 0;
+    let mut none = 0;
+    let mut torn = 0;
     for seed in 0..200 {
         let left = disk.after_power_loss(Tear::Some(seed));
         let bytes = left.bytes(left.find("a").unwrap());
@@ -72,7 +75,8 @@ fn an_unsynced_write_is_torn_by_sectors() {
 #[test]
 fn a_rename_is_in_both_folders_or_in_neither() {
     let mut disk = Disk::default();
-    let (from, to) = (make(&mut disk, ROOT, "from", true), make(&mut disk, ROOT, "to", true));
+    let from = make(&mut disk, ROOT, "from", true);
+    let to = make(&mut disk, ROOT, "to", true);
     make(&mut disk, from, "a", false);
     for folder in [ROOT, from, to] {
         sync(&mut disk, folder);
@@ -146,7 +150,8 @@ proptest! {
     fn sparse_bytes_behave_like_a_vector(
         changes in prop::collection::vec((any::<bool>(), 0..20_000usize, 1..9_000usize), 1..12),
     ) {
-        let (mut sparse, mut plain) = (SparseBytes::default(), Vec::new());
+        let mut sparse = SparseBytes::default();
+        let mut plain = Vec::new();
         for (byte, (is_write, offset, len)) in (1u8..).zip(changes) {
             let before = (sparse.clone(), plain.clone());
             if is_write {
@@ -202,7 +207,8 @@ proptest! {
         for tear in Tear::several(seed, 2) {
             let left = disk.after_power_loss(tear);
             for name in ["a", "b", "c"] {
-                let (now, then) = (disk.find(name).unwrap(), left.find(name).unwrap());
+                let now = disk.find(name).unwrap();
+                let then = left.find(name).unwrap();
                 prop_assert_eq!(disk.bytes(now), left.bytes(then));
             }
         }

@@ -78,7 +78,8 @@ impl World {
                         (asked, &answer)
                         && grants::is_granted(answer)
                     {
-                        let (name, ticket) = (database.as_str(), grants::number(ticket));
+                        let name = database.as_str();
+                        let ticket = grants::number(ticket);
                         sim.ledger.lock().unwrap().granted(term, name, from.node, ticket);
                     }
                     let answer = answer.map_err(|error| LinkError::new(error.to_string()));

@@ -128,7 +128,9 @@ impl World {
                     _ if others.contains(name) => comings::read_all,
                     _ => app::read_all,
                 };
-                let (up, name, results) = (up.clone(), name.clone(), Arc::clone(&results));
+                let up = up.clone();
+                let name = name.clone();
+                let results = Arc::clone(&results);
                 let reads = move || {
                     let read = read_all(&up, &name);
                     results.lock().unwrap().insert((name, up.life.node), read);

@@ -43,7 +43,8 @@ impl World {
     /// Asks a node for a read index, which must cover everything that any node has applied by now.
     pub(super) fn read(&self, node: usize) {
         let Some(up) = self.up(node) else { return };
-        let (sim, raft) = (Arc::clone(&self.sim), Arc::clone(&up.raft));
+        let sim = Arc::clone(&self.sim);
+        let raft = Arc::clone(&up.raft);
         let applied = sim.ledger.lock().unwrap().last_applied();
         up.runtime.spawn(async move {
             if let Ok(read) = raft.read_index(Duration::from_secs(1)).await {

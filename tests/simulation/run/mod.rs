@@ -357,7 +357,8 @@ impl World {
                 let reaches = self.reaches(a, b);
                 self.sim.net.inner().connections[a][b] |= reaches;
                 if let Some(up) = self.up(a).filter(|_| a != b && reaches) {
-                    let (raft, arbiter) = (Arc::clone(&up.raft), Arc::clone(&up.arbiter));
+                    let raft = Arc::clone(&up.raft);
+                    let arbiter = Arc::clone(&up.arbiter);
                     up.runtime.spawn(async move {
                         arbiter.node_returned(NodeId(b as u64));
                         raft.peer_came_back(NodeId(b as u64));
@@ -370,7 +371,8 @@ impl World {
                     && !self.sim.net.is_cut(b, a)
                 {
                     self.sim.net.inner().connections[a][b] = false;
-                    let (raft, arbiter) = (Arc::clone(&up.raft), Arc::clone(&up.arbiter));
+                    let raft = Arc::clone(&up.raft);
+                    let arbiter = Arc::clone(&up.arbiter);
                     up.runtime.spawn(async move {
                         arbiter.node_left(NodeId(b as u64));
                         raft.peer_died(NodeId(b as u64));
@@ -479,13 +481,15 @@ impl World {
                 if up.raft.may_vote() {
                     self.joining.remove(&a);
                 }
-                let (sim, databases) = (Arc::clone(&self.sim), Arc::clone(&up.databases));
+                let sim = Arc::clone(&self.sim);
+                let databases = Arc::clone(&up.databases);
                 up.runtime.spawn(async move {
                     for database in databases.all() {
                         let position = database.store().position();
                         if let Some(life) = database.incarnation() {
                             let name = database.name.to_string();
-                            let (txid, checksum) = (position.txid.0, position.checksum.0);
+                            let txid = position.txid.0;
+                            let checksum = position.checksum.0;
                             sim.ledger.lock().unwrap().stands(a, &name, life.0, txid, checksum);
                         }
                     }

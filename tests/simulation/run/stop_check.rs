@@ -54,7 +54,8 @@ impl World {
             add(&COUNTS.stops);
             return self.begin_outage(3 - survivor, true);
         }
-        let (raft, life) = (Arc::clone(&up.raft), up.life.life);
+        let raft = Arc::clone(&up.raft);
+        let life = up.life.life;
         up.runtime.spawn(async move {
             raft.refresh_witness().await;
             REFRESHED.store(life, Ordering::Relaxed);

@@ -85,7 +85,8 @@ impl World {
 
     /// Returns the pause before the next fault, in which a loan can sometimes end.
     pub(super) fn witness_fault(&mut self) -> u64 {
-        let (net, chance) = (self.sim.net.clone(), &mut machine().chances.faults);
+        let net = self.sim.net.clone();
+        let chance = &mut machine().chances.faults;
         let node = 1 + chance.below(2) as usize;
         match chance.below(12) {
             0 => net.cut(node, ADDRESS, true),

@@ -185,7 +185,8 @@ async fn leading() -> Leading {
     let group = Arc::new(Alone::new(watch::Sender::new(leading)));
     let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SetClock::default());
-    let (in_group, its_clock) = (Arc::clone(&group) as _, Arc::clone(&clock) as _);
+    let in_group = Arc::clone(&group) as _;
+    let its_clock = Arc::clone(&clock) as _;
     let weak = Arc::downgrade(&holder);
     let arbiter = Arbiter::new(in_group, Handle::current(), its_clock, Arc::new(|_| 9), weak);
     let running = tokio::spawn(Arc::clone(&arbiter).run());
@@ -237,8 +238,8 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
 #[tokio::test]
 async fn a_recall_is_repeated_until_the_lock_is_released() {
     let Leading { group, arbiter, running, .. } = &leading().await;
-    let (name, ticket) =
-        (DatabaseName::new("app.db").unwrap(), Ticket { boot: Boot(1), number: 1 });
+    let name = DatabaseName::new("app.db").unwrap();
+    let ticket = Ticket { boot: Boot(1), number: 1 };
     assert_eq!(arbiter.request(7, name.clone(), OTHER, ticket).await, Answer::Granted { index: 9 });
     let mut waiter = Box::pin(arbiter.request(7, name.clone(), ME, ticket));
     assert!(futures::poll!(waiter.as_mut()).is_pending());

@@ -151,7 +151,8 @@ fn is_spilled_commit(frame: u32, file: &[u8]) -> bool {
 
 /// The first commit after `base` that the checksum chain reaches.
 fn scan(file: &[u8], base: WalTip) -> Option<(WalTip, Vec<(u32, u32)>)> {
-    let (mut tip, mut pages) = (base, Vec::new());
+    let mut tip = base;
+    let mut pages = Vec::new();
     loop {
         let at = frame_offset(PAGE as u32, tip.frame + 1) as usize;
         let frame = file.get(at..at + FRAME)?;

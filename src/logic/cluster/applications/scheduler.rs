@@ -160,7 +160,8 @@ impl Scheduler {
         all: &Applications,
         report: &Report,
     ) -> Result<Decision, Conflict> {
-        let (name, options) = (&report.name, &report.options);
+        let name = &report.name;
+        let options = &report.options;
         let Some(application) = all.get(name) else {
             if report.is_leaving {
                 return Ok(Decision::Wait);
@@ -236,7 +237,8 @@ impl Scheduler {
         application: &Application,
         report: &Report,
     ) -> Decision {
-        let (name, node) = (&report.name, report.node);
+        let name = &report.name;
+        let node = report.node;
         let take = |step| Decision::Change(change(name, application, step));
         // Rule 56: a machine that may still have processes of the application gets no grant.
         let is_idle = matches!(report.instance, InstanceReport::Idle { .. });

@@ -348,7 +348,8 @@ impl Applications {
         }
         for (other, application) in self.all().filter(|(other, _)| *other != name) {
             let directory = &application.options.directory;
-            let (ours, theirs) = (options.directory.as_bytes(), directory.as_bytes());
+            let ours = options.directory.as_bytes();
+            let theirs = directory.as_bytes();
             if is_within(ours, theirs) || is_within(theirs, ours) {
                 return Err(Conflict::Directory {
                     other: other.clone(),

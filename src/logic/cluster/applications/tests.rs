@@ -238,7 +238,8 @@ fn a_report_from_before_a_grant_does_not_release_it() {
 fn a_decision_on_an_outdated_state_is_refused() {
     let mut leader = Leader::new();
     leader.hear(idle(1)).unwrap();
-    let (base, step) = (leader.web().index - 1, Step::Grant(id(2, 1)));
+    let base = leader.web().index - 1;
+    let step = Step::Grant(id(2, 1));
     let outdated = ApplicationChange::Step { name: "web".into(), base, step };
     assert_eq!(leader.commit(outdated), Err(Refused::ApplicationChanged));
     assert_eq!(leader.web().holder(), Some(NodeId(1)));

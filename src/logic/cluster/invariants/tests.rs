@@ -41,7 +41,9 @@ fn step<'a>(
 #[test]
 fn one_history_sees_another_order_and_a_gap() {
     let state = State::default();
-    let (first, second, third) = (commit(1, None, 0), commit(2, Some(1), 1), commit(3, Some(1), 2));
+    let first = commit(1, None, 0);
+    let second = commit(2, Some(1), 1);
+    let third = commit(3, Some(1), 2);
     let mut check = OneHistory::default();
     check.observe(&step(1, 1, &first, accepted(1), &state)).unwrap();
     check.observe(&step(2, 1, &first, accepted(1), &state)).unwrap();

@@ -112,7 +112,8 @@ proptest! {
                 prop_assert_eq!(&lease, &before);
                 continue;
             }
-            let (was, is) = (before.holder(), lease.holder());
+            let was = before.holder();
+            let is = lease.holder();
             if was == is {
                 continue;
             }

@@ -138,7 +138,8 @@ fn a_transaction_made_on_anything_else_is_refused() {
 fn a_page_size_changes_before_its_transaction() {
     let mut state = with_a_database();
     let resize = |base| {
-        let (database, incarnation) = (name(0), Incarnation(5));
+        let database = name(0);
+        let incarnation = Incarnation(5);
         Change::Resize(Resize { database, incarnation, base, page_size: 512 })
     };
     assert_eq!(state.change(entry(6), &resize(position(0, 7))), Err(Refused::DatabaseChanged));
@@ -279,7 +280,8 @@ proptest! {
     /// Two replicas apply the same log. One of them is encoded and decoded at every entry.
     #[test]
     fn replicas_agree_and_the_invariants_hold(drafts in prop::collection::vec(draft(), 1..150)) {
-        let (mut one, mut other) = (State::default(), State::default());
+        let mut one = State::default();
+        let mut other = State::default();
         let mut history = OneHistory::default();
         let mut txids = TxidMonotonic::default();
         let mut verdicts = VerdictStable::default();

@@ -80,7 +80,8 @@ enum Move {
 }
 
 fn a_move() -> impl Strategy<Value = Move> {
-    let (node, database) = (0..NODES, 0..DATABASES);
+    let node = 0..NODES;
+    let database = 0..DATABASES;
     prop_oneof![
         6 => (node.clone(), database.clone()).prop_map(|(n, d)| Move::Ask(n, d)),
         9 => (any::<prop::sample::Index>(), prop::bool::weighted(0.2))
@@ -354,7 +355,8 @@ impl World {
         for database in 0..DATABASES {
             let order: Vec<NodeId> =
                 before[database].waiting.iter().copied().chain(requester).collect();
-            let (old, new) = (&before[database], &after[database]);
+            let old = &before[database];
+            let new = &after[database];
             // A claim bypasses the queue, but a grant does not.
             let claimed = new.holder.is_some_and(|node| {
                 !actions.iter().any(|action| is_grant(action, &name(database), node))

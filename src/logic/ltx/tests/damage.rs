@@ -36,7 +36,8 @@ fn in_block(bytes: &[u8], at: usize) -> bool {
 fn every_change_of_one_byte_is_refused_or_says_the_same() {
     for sample in samples() {
         let content = decode(&sample).unwrap();
-        let (mut refused, mut same) = (0, 0);
+        let mut refused = 0;
+        let mut same = 0;
         for at in 0..sample.len() {
             for change in 1..=255 {
                 let mut bytes = sample.clone();
@@ -251,7 +252,8 @@ proptest! {
             let at = at.index(mangled.len());
             mangled[at] = byte;
         }
-        let (from, to) = (part.0.index(mangled.len()), part.1.index(mangled.len()));
+        let from = part.0.index(mangled.len());
+        let to = part.1.index(mangled.len());
         let taken: Vec<u8> = mangled.drain(from.min(to)..to).collect();
         let place = part.2.index(mangled.len() + 1);
         mangled.splice(place..place, taken);

@@ -114,7 +114,8 @@ fn offsets_do_not_overflow() {
 /// The chain of a WAL's bytes up to its last commit, as recovery follows it.
 fn recover(wal: &[u8]) -> (WalTip, Vec<u32>) {
     let mut tip = WalHeader::parse(wal).unwrap().tip();
-    let (mut committed, mut pages) = (tip, Vec::new());
+    let mut committed = tip;
+    let mut pages = Vec::new();
     while let Some(frame) = wal
         .get(frame_offset(tip.page_size, tip.frame + 1) as usize..)
         .filter(|f| f.len() as u64 >= frame_size(tip.page_size))

@@ -139,13 +139,15 @@ fn new_entries_survive_the_cleanup_after_an_interrupted_removal() {
 /// Rule 3: a writer dies between the two copies of the header.
 #[test]
 fn a_header_cut_in_two_is_repaired() {
-    let (old, new) = (header(5, 1), header(9, 2));
+    let old = header(5, 1);
+    let new = header(9, 2);
     let words = |header: &IndexHeader| {
         let mem = VecMemory::new(1);
         write_header(&mem, header).unwrap();
         (0..24).map(|word| mem.load(0, word)).collect::<Vec<_>>()
     };
-    let (old_words, new_words) = (words(&old), words(&new));
+    let old_words = words(&old);
+    let new_words = words(&new);
     // The writer stores words 12 to 23 and then 0 to 11; it dies after `done` of them.
     for done in 0..=24 {
         let mem = VecMemory::new(1);

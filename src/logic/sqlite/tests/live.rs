@@ -178,7 +178,8 @@ fn readers_see_whole_transactions() {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
-            let (mut last, mut seen) = (0, 0);
+            let mut last = 0;
+            let mut seen = 0;
             while !done.load(Ordering::Acquire) || seen == 0 {
                 let (low, high): (i64, i64) = db
                     .query_row("SELECT min(x), max(x) FROM t", [], |r| Ok((r.get(0)?, r.get(1)?)))

@@ -51,7 +51,8 @@ pub async fn watch_lag(engine: Arc<dyn Engine>, raft: Arc<RaftNode>, data_dir: P
         match watch.update(&status, Instant::now()) {
             Some(Change::FellBehind) => {
                 let why = cause(&raft, data_dir.clone()).await;
-                let (leader, lag_ms) = (status.leader, status.lag_ms);
+                let leader = status.leader;
+                let lag_ms = status.lag_ms;
                 tracing::error!(
                     ?leader,
                     ?lag_ms,

@@ -40,15 +40,16 @@ pub fn mount_config(
     is_resuming: bool,
 ) -> Result<MountConfig, NodeError> {
     let settings = &config.mount;
-    let (owner, group) =
-        (accounts::user(&settings.owner)?, accounts::group(Some(&settings.group))?.unwrap_or(0));
+    let owner = accounts::user(&settings.owner)?;
+    let group = accounts::group(Some(&settings.group))?.unwrap_or(0);
     let defaults = Permissions {
         mode: libc::S_IFREG | u32::from(settings.mode.0 & 0o666),
         uid: owner,
         gid: group,
     };
     let files = config.has_files().then(|| {
-        let (databases, blocks) = (Arc::clone(databases), Arc::clone(blocks));
+        let databases = Arc::clone(databases);
+        let blocks = Arc::clone(blocks);
         Files::load(databases, blocks, folder.part("files"), defaults, timing(), is_resuming)
     });
     Ok(MountConfig {
@@ -113,7 +114,8 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         ErrorKind::AlreadyExists | ErrorKind::NotConnected => Ok(()),
         _ => Err(NodeError::Io { what: "make the mount point", source: error }),
     })?;
-    let (databases, blocks) = (&parts.databases, &parts.blocks);
+    let databases = &parts.databases;
+    let blocks = &parts.blocks;
     let mount_config = mount_config(config, &parts.folder, databases, blocks, false)?;
     let started = Instant::now();
     loop {

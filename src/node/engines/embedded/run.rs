@@ -85,7 +85,8 @@ pub async fn run(
     let raft = Arc::clone(&parts.raft);
     parts.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
-    let (mut mount_ended, mount_watch) = (mount.ended(), MountWatch::of(&mount));
+    let mut mount_ended = mount.ended();
+    let mount_watch = MountWatch::of(&mount);
     parts.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
     let mount_is_gone = async {
         tokio::select! {
@@ -166,7 +167,8 @@ async fn start_services(
     let socket_group = accounts::group(config.api.socket_group.as_deref())?;
     let mut options = api::Options::new(&config.api, socket_group);
     let expose_metrics = Arc::clone(&options.expose_metrics);
-    let (raft, writes) = (Arc::clone(&parts.raft), engine.databases.shared().settings.clone());
+    let raft = Arc::clone(&parts.raft);
+    let writes = engine.databases.shared().settings.clone();
     let Services { backups, health, webhooks, applications, .. } = services.clone();
     options.applications = engine.files.is_some().then_some(applications as _);
     parts.tasks.spawn(Arc::clone(&backups).run());

@@ -15,7 +15,8 @@ use litefs_py_files::Files;
 
 impl Transfers for EmbeddedEngine {
     fn begin_upload(&self, upload: Upload) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
-        let (uploads, files) = (Arc::clone(&self.uploads), self.files.clone());
+        let uploads = Arc::clone(&self.uploads);
+        let files = self.files.clone();
         Box::pin(blocking(move || {
             check_place(files.as_deref(), &upload.database).and_then(|()| uploads.begin(&upload))
         }))
@@ -42,7 +43,8 @@ impl Transfers for EmbeddedEngine {
                 self.files.clone().zip(imported.as_ref().map(|done| done.database.clone()))
             {
                 // If this fails, the leader makes the directories within seconds.
-                let (maker, made) = (Arc::clone(&files), name.clone());
+                let maker = Arc::clone(&files);
+                let made = name.clone();
                 let _ = tokio::task::spawn_blocking(move || maker.make_folder_of(&made)).await;
                 files.cache.until_name_is_seen(name.as_str().as_bytes()).await;
             }
@@ -60,7 +62,8 @@ impl Transfers for EmbeddedEngine {
         database: DatabaseName,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
-        let (databases, uploads) = (Arc::clone(&self.databases), Arc::clone(&self.uploads));
+        let databases = Arc::clone(&self.databases);
+        let uploads = Arc::clone(&self.uploads);
         Box::pin(blocking(move || databases.export(&database, uploads.folder(), timeout)))
     }
 

@@ -120,7 +120,8 @@ impl LitefsEngine {
 impl Engine for LitefsEngine {
     fn status(&self) -> Status {
         let mut status = self.common.own_status();
-        let (seen, lease) = (self.litefs.seen(), self.litefs.lease());
+        let seen = self.litefs.seen();
+        let lease = self.litefs.lease();
         let holder = lease.holder().map(|holder| holder.node);
         // What LiteFS reported is some moments old; the lease is up to date.
         let primary = seen.primary && holder == Some(status.id);

@@ -48,7 +48,8 @@ pub fn build(
     if config.engine != EngineKind::Litefs {
         return None;
     }
-    let (data, protects) = (folder.path().to_owned(), config.mount.immutable == Immutable::Auto);
+    let data = folder.path().to_owned();
+    let protects = config.mount.immutable == Immutable::Auto;
     Some(Litefs::new(LitefsParts {
         me: NodeId(config.node.id),
         mesh: mesh.clone(),

@@ -26,7 +26,8 @@ impl Inbox {
         replica: Arc<dyn Replica>,
         transfers: Arc<DatabaseTransfers>,
     ) -> Self {
-        let (turns, next_spool) = (Turns::default(), AtomicU64::new(0));
+        let turns = Turns::default();
+        let next_spool = AtomicU64::new(0);
         Self { folder: folder.to_owned(), replica, transfers, turns, next_spool }
     }
 

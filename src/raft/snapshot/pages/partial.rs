@@ -56,7 +56,8 @@ impl Partial {
         let path = partial_path(folder, incarnation);
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
-        let (sums, wanted) = (Vec::new(), Vec::new());
+        let sums = Vec::new();
+        let wanted = Vec::new();
         Ok(Self { path, file, page_size: 0, sums, wanted, unsynced: 0, progress, _turn: turn })
     }
 

@@ -42,7 +42,8 @@ pub async fn receive_pages(
             send_missing(sender, &PageSet::empty(offer.pages)).await?;
             receive_empty_round(receiver).await?;
             sender.send(encode(&Reply::RoundReceived)).await?;
-            let (folder, incarnation) = (inbox.folder.clone(), first.incarnation);
+            let folder = inbox.folder.clone();
+            let incarnation = first.incarnation;
             // The file is gone when it is closed, too: that takes a while if it is large.
             blocking(move || {
                 drop(partial);
@@ -53,8 +54,10 @@ pub async fn receive_pages(
             .map_err(failed)?;
             return Ok((offer, None));
         }
-        let (replica, offered) = (Arc::clone(&inbox.replica), offer.clone());
-        let (folder, turn) = (inbox.folder.clone(), Arc::clone(turn));
+        let replica = Arc::clone(&inbox.replica);
+        let offered = offer.clone();
+        let folder = inbox.folder.clone();
+        let turn = Arc::clone(turn);
         let counted = Arc::clone(&progress);
         let compare = blocking(move || {
             let mut partial = match partial {

@@ -38,7 +38,8 @@ pub async fn send_pages(
     progress: &Arc<Transferring>,
 ) -> Result<bool, LinkError> {
     for round in 1.. {
-        let (replica, header) = (Arc::clone(replica), wanted.clone());
+        let replica = Arc::clone(replica);
+        let header = wanted.clone();
         let offered =
             blocking(move || replica.offer(&header.name, header.incarnation, header.index)).await;
         let offered = match offered {
@@ -132,8 +133,10 @@ fn read_missing(
 ) -> io::Result<()> {
     let size = offer.page_size as usize;
     let lock = lock_page(offer.page_size);
-    let (mut numbers, mut bytes) = (Vec::new(), Vec::with_capacity(FRAME_BYTES));
-    let (mut page, mut read) = (Vec::new(), 0_u64);
+    let mut numbers = Vec::new();
+    let mut bytes = Vec::with_capacity(FRAME_BYTES);
+    let mut page = Vec::new();
+    let mut read = 0_u64;
     if !last {
         offered.pages.hold()?;
     }

@@ -173,7 +173,8 @@ impl Receiver for End {
 }
 
 fn streams(frames: usize) -> (Stream, Stream) {
-    let (there, back) = (mpsc::channel(1), mpsc::channel(1));
+    let there = mpsc::channel(1);
+    let back = mpsc::channel(1);
     let pipe = |to| Pipe { to, left: Arc::new(AtomicUsize::new(frames)) };
     let ours = Stream { sender: Box::new(pipe(there.0)), receiver: Box::new(End(back.1)) };
     let theirs = Stream {
@@ -354,7 +355,8 @@ fn a_page_set_has_one_bit_for_each_page() {
 #[tokio::test]
 async fn a_later_snapshot_aborts_an_earlier_one() {
     let turns = Arc::new(Turns::default());
-    let (earlier, began) = (Arc::clone(&turns), Arc::new(tokio::sync::Notify::new()));
+    let earlier = Arc::clone(&turns);
+    let began = Arc::new(tokio::sync::Notify::new());
     let begun = Arc::clone(&began);
     let first = tokio::spawn(async move {
         let work = |turn| async move {

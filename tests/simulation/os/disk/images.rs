@@ -7,7 +7,8 @@ use super::Disk;
 impl Disk {
     /// Copies a node's disk at one moment, as a hypervisor does. The image has all writes, synced or not.
     pub fn take_image(&mut self, node: usize) -> PathBuf {
-        let (folder, image) = (self.folder_of(node), self.grave());
+        let folder = self.folder_of(node);
+        let image = self.grave();
         self.quietly(|| copy(&folder, &image));
         image
     }
@@ -28,7 +29,8 @@ impl Disk {
     fn take_out(&mut self, node: usize) -> PathBuf {
         self.files.retain(|_, file| file.node != node);
         self.names.retain(|name| name.node != node);
-        let (folder, grave) = (self.folder_of(node), self.grave());
+        let folder = self.folder_of(node);
+        let grave = self.grave();
         if folder.exists() {
             self.quietly(|| std::fs::rename(&folder, grave).unwrap());
         }

@@ -191,7 +191,8 @@ impl Disk {
 
     fn keep(&mut self, path: &Path) -> PathBuf {
         let grave = self.grave();
-        let (from, to) = (c(path), c(&grave));
+        let from = c(path);
+        let to = c(&grave);
         // SAFETY: two paths of our own.
         unsafe {
             raw(libc::SYS_link, [from.as_ptr() as usize, to.as_ptr() as usize, 0, 0, 0, 0]);
@@ -342,7 +343,8 @@ pub fn sync(file: c_int) -> Option<i32> {
     }
     let tracked = disk.files.get(&stat.number)?;
     // Changes that come during this sync need the next one.
-    let (node, last) = (tracked.node, tracked.last());
+    let node = tracked.node;
+    let last = tracked.last();
     wait_for_disk(node);
     let disk = &mut machine().disk;
     if let Some(errno) = disk.fails(node) {
