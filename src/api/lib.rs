@@ -25,6 +25,7 @@ mod metrics;
 mod openapi;
 mod process;
 mod request;
+mod routes;
 mod server;
 mod socket;
 mod status;

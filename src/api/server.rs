@@ -12,7 +12,6 @@ use axum::extract::{Extension, Request};
 use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
-use axum::routing::{MethodRouter, delete, get, patch, post};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, UnixListener};
@@ -20,14 +19,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Access, Guard, ListenerKind, guard};
+use super::access::{Guard, ListenerKind, guard};
 use super::applications::{Applications, ByteStream};
 use super::events::{STREAMS_MAX, Streams};
 use super::socket::bind_socket;
-use super::{
-    admin, answer, applications, config, console, events, health, logins, members, metrics,
-    openapi, status, transfer, ui,
-};
+use super::{answer, openapi, transfer};
 use litefs_py_base::config::ApiSettings;
 use litefs_py_base::console::Console;
 use litefs_py_base::engine::Engine;
@@ -178,73 +174,15 @@ fn router(
     guards: &Guard,
     stop: &CancellationToken,
 ) -> Router {
-    let group = |access, routes: Router<Arc<dyn Engine>>| {
-        routes.route_layer(from_fn_with_state((guards.clone(), access), guard))
-    };
-    let root = Router::new()
-        .route("/", probe(get(health::primary).options(health::primary)))
-        .route_layer(from_fn(ui::redirect_browsers));
-    let health = root
-        .route("/ui", get(ui::page))
-        .route("/primary", probe(get(health::primary).options(health::primary)))
-        .route("/master", probe(get(health::primary).options(health::primary)))
-        .route("/leader", probe(get(health::primary).options(health::primary)))
-        .route("/read-write", probe(get(health::primary).options(health::primary)))
-        .route("/replica", probe(get(health::replica).options(health::replica)))
-        .route("/read-only", probe(get(health::read_only).options(health::read_only)))
-        .route("/health", probe(get(health::health).options(health::health)))
-        .route("/liveness", probe(get(health::liveness).options(health::liveness)))
-        .route("/readiness", probe(get(health::readiness).options(health::readiness)));
-    let metrics = Router::new().route("/metrics", get(metrics::metrics));
-    let read = Router::new()
-        .route("/cluster", get(status::cluster))
-        .route("/databases", get(status::databases))
-        .route("/members", get(members::list))
-        .route("/history", get(status::history))
-        .route("/config", get(config::config))
-        .route("/openapi.json", get(openapi::serve))
-        .route("/diverged", get(transfer::diverged))
-        .route("/events", get(events::events))
-        .route("/members/{name}/can-stop", get(console::can_stop))
-        .route("/nodes", get(console::nodes))
-        .route("/doctor", get(console::doctor))
-        .route("/restore", get(console::last_restore))
-        .route("/applications", get(applications::list))
-        .route("/applications/{name}", get(applications::watch))
-        .route("/barrier", post(admin::barrier));
-    let change = Router::new()
-        .route("/config", patch(config::change))
-        .route("/switchover", post(admin::switchover))
-        .route("/backup", post(admin::backup))
-        .route("/logins", post(logins::create))
-        .route("/backup/contents", get(console::backup_contents))
-        .route("/restore", post(console::restore))
-        .route("/check", post(admin::check))
-        .route("/members", post(members::add))
-        .route("/members/{name}", delete(members::remove))
-        .route("/members/{name}/promote", post(members::promote))
-        .route("/members/{name}/demote", post(members::demote))
-        .route("/members/{name}/address", post(members::set_address))
-        .route("/members/{name}/drain", post(applications::drain).delete(applications::undrain))
-        .route("/applications/{name}", delete(applications::forget))
-        .route("/applications/{name}/move", post(applications::move_to))
-        .route("/applications/{name}/stop", post(applications::stop))
-        .route("/applications/{name}/start", post(applications::start))
-        .route("/applications/{name}/log", get(applications::log))
-        .route("/approvals", get(applications::approvals))
-        .route("/applications/{name}/reports", post(applications::report))
-        .route("/applications/{name}/connections", post(applications::connect))
-        .route("/witness", post(members::add_witness).delete(members::remove_witness))
-        .route("/tokens", get(members::tokens).post(members::create_token))
-        .route("/tokens/{id}", delete(members::revoke_token))
-        .route("/ca", get(members::ca))
-        .route("/ca/rotate", post(members::rotate_ca))
-        .route("/files/upgrade", post(members::upgrade_files));
-    group(Access::Health, health)
-        .merge(group(Access::Metrics, metrics))
-        .merge(group(Access::Read, read))
-        .merge(group(Access::Change, change))
-        .merge(group(Access::Change, transfer::routes()))
+    let mut router = Router::new();
+    // The route for `GET` answers `HEAD` too, without the body.
+    for route in
+        openapi::routes_with_document().into_iter().filter(|route| route.method != Method::HEAD)
+    {
+        let access = from_fn_with_state((guards.clone(), route.access), guard);
+        router = router.route(route.path, route.handler.route_layer(access));
+    }
+    router
         .fallback(answer::not_found)
         .method_not_allowed_fallback(answer::wrong_method)
         .layer(from_fn(limit_time))
@@ -252,18 +190,6 @@ fn router(
         .layer(Extension(Arc::clone(&guards.logins)))
         .layer(Extension(Streams::new(stop.clone())))
         .with_state(engine.clone())
-}
-
-/// `OPTIONS` answers as `GET` does, without the body.
-fn probe(route: MethodRouter<Arc<dyn Engine>>) -> MethodRouter<Arc<dyn Engine>> {
-    route.layer(from_fn(async |request: Request, next: Next| {
-        let bare = request.method() == Method::OPTIONS;
-        let mut response = next.run(request).await;
-        if bare {
-            *response.body_mut() = axum::body::Body::empty();
-        }
-        response
-    }))
 }
 
 /// Answers an error when a request takes too long (bounded-answer).

@@ -18,12 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -51,15 +49,6 @@ type Part = io::Result<Bytes>;
 const PART_BYTES: usize = 256 << 10;
 const PARTS_AHEAD: usize = 4;
 
-pub(super) fn routes() -> Router<Arc<dyn Engine>> {
-    Router::new()
-        .route("/databases/{name}/import", post(begin))
-        .route("/databases/{name}/import/{upload}", post(finish).put(piece).delete(forget))
-        .route("/databases/{name}/export", get(export))
-        .route("/diverged/{id}", axum::routing::delete(drop_diverged))
-        .route("/diverged/{id}/export", get(export_diverged))
-}
-
 /// Whether a GET may take longer than others.
 pub(super) fn is_long(path: &str) -> bool {
     path.ends_with("/export")
@@ -72,7 +61,7 @@ pub(super) struct BeginBody {
     sha256: String,
 }
 
-async fn begin(
+pub(super) async fn begin(
     State(engine): State<Arc<dyn Engine>>,
     PathParams(name): PathParams<String>,
     body: Body,
@@ -90,12 +79,12 @@ async fn begin(
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PieceQuery {
+pub(super) struct PieceQuery {
     /// The offset of the piece in the file.
     offset: u64,
 }
 
-async fn piece(
+pub(super) async fn piece(
     State(engine): State<Arc<dyn Engine>>,
     PathParams((_, upload)): PathParams<(String, UploadId)>,
     QueryParams(query): QueryParams<PieceQuery>,
@@ -117,7 +106,7 @@ pub(super) struct AtWork {
     state: &'static str,
 }
 
-async fn finish(
+pub(super) async fn finish(
     State(engine): State<Arc<dyn Engine>>,
     PathParams((_, upload)): PathParams<(String, UploadId)>,
     QueryParams(query): QueryParams<TimeoutQuery>,
@@ -133,14 +122,14 @@ async fn finish(
     }
 }
 
-async fn forget(
+pub(super) async fn forget(
     State(engine): State<Arc<dyn Engine>>,
     PathParams((_, upload)): PathParams<(String, UploadId)>,
 ) -> Response {
     answer(engine.drop_upload(upload).await)
 }
 
-async fn export(
+pub(super) async fn export(
     State(engine): State<Arc<dyn Engine>>,
     PathParams(name): PathParams<String>,
     QueryParams(query): QueryParams<TimeoutQuery>,
@@ -161,12 +150,12 @@ pub(super) async fn diverged(State(engine): State<Arc<dyn Engine>>) -> Response 
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct DivergedQuery {
+pub(super) struct DivergedQuery {
     /// The database to export, if there are several under this id.
     database: Option<DatabaseName>,
 }
 
-async fn export_diverged(
+pub(super) async fn export_diverged(
     State(engine): State<Arc<dyn Engine>>,
     PathParams(id): PathParams<String>,
     QueryParams(query): QueryParams<DivergedQuery>,
@@ -177,7 +166,7 @@ async fn export_diverged(
     }
 }
 
-async fn drop_diverged(
+pub(super) async fn drop_diverged(
     State(engine): State<Arc<dyn Engine>>,
     PathParams(id): PathParams<String>,
 ) -> Response {

@@ -1,0 +1,215 @@
+//! The API described as `OpenAPI` 3.1: `GET /openapi.json`, and docs/reference/openapi.json.
+//!
+//! The operations come from the declarations of the routes, and the schemas from the types of their bodies. A test of a
+//! real node compares its answers with the schemas.
+
+use axum::Json;
+use schemars::SchemaGenerator;
+use schemars::generate::SchemaSettings;
+use serde_json::{Map, Value, json};
+
+use super::access::Access;
+use super::routes::{self, Content, INFORMATION, Route};
+use litefs_py_base::console::Event;
+
+/// All routes, with the one that serves their description.
+pub(super) fn routes_with_document() -> Vec<Route> {
+    let schema = Content::Json(|_| json!({"type": "object", "description": "This document."}));
+    let own = Route::get("/openapi.json", async || Json(document()))
+        .named("openapi", "This API")
+        .access(Access::Read)
+        .answer_with(200, INFORMATION, schema);
+    routes::all().into_iter().chain([own]).collect()
+}
+
+#[must_use]
+pub fn document() -> Value {
+    let mut settings = SchemaSettings::draft2020_12().for_serialize();
+    settings.definitions_path = "/components/schemas".into();
+    settings.meta_schema = None;
+    let mut schemas = settings.into_generator();
+    let mut paths = Map::new();
+    for route in routes_with_document() {
+        let methods = paths.entry(route.path).or_insert_with(|| json!({}));
+        methods[route.method.as_str().to_lowercase()] = operation(&route, &mut schemas);
+    }
+    // OpenAPI 3.1 cannot give the items of a stream a schema. This puts it among the components.
+    schemas.subschema_for::<Event>();
+    let mut schemas = Value::Object(schemas.take_definitions(true));
+    plain_choices(&mut schemas);
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "litefs-py",
+            "version": env!("CARGO_PKG_VERSION"),
+            "summary": "Health checks, metrics and administration of a node",
+            "description": ABOUT,
+            "license": {"name": "MIT", "identifier": "MIT"},
+        },
+        "servers": [{"url": "http://127.0.0.1:8008", "description": "api.listen of the configuration"}],
+        "tags": [
+            {"name": "health", "description": "Health checks for load balancers. They need no token and reveal no data."},
+            {"name": "look", "description": "Operations that change nothing."},
+            {"name": "change", "description": "Operations that change something or return stored data."},
+        ],
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {
+                "token": {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "description": "The token in api.token_file, or one from litefs-py login.",
+                },
+            },
+        },
+    })
+}
+
+fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
+    let (tag, security) = match route.access {
+        Access::Health => ("health", json!([])),
+        Access::Metrics | Access::Read => ("look", json!([{}, {"token": []}])),
+        Access::Change => ("change", json!([{"token": []}])),
+    };
+    let mut operation = json!({
+        "operationId": route.id, "summary": route.summary, "tags": [tag], "security": security,
+    });
+    let mut parameters = path_parameters(route.path);
+    parameters.extend(route.parameters.iter().map(|parameter| parameter.describe(schemas)));
+    if !parameters.is_empty() {
+        operation["parameters"] = Value::Array(parameters);
+    }
+    if let Some(content) = media_types(route.body, schemas) {
+        operation["requestBody"] = json!({"content": content});
+    }
+    // A route's own meaning of a status code replaces the common one.
+    let common = common_errors(route).into_iter().map(|(code, why)| (code, why, Content::error()));
+    for (code, meaning, content) in common.chain(route.answers.iter().copied()) {
+        let response = &mut operation["responses"][code.to_string()];
+        *response = json!({"description": meaning});
+        if let Some(content) = media_types(content, schemas) {
+            response["content"] = content;
+        }
+    }
+    operation
+}
+
+/// The errors that come from the checks around a handler.
+fn common_errors(route: &Route) -> Vec<(u16, &'static str)> {
+    let has_body = !matches!(route.body, Content::Empty);
+    let mut errors = Vec::new();
+    if route.access != Access::Health {
+        errors.extend([
+            (401, "The token is missing or wrong."),
+            (403, "This needs a token, but the node has no token file. Use its Unix socket."),
+            (500, "The request failed. The node's log says why."),
+            (503, "The request timed out."),
+        ]);
+    }
+    if has_body {
+        errors.push((408, "The body did not arrive in time."));
+        errors.push((413, "The body is longer than 64 KiB."));
+    }
+    if has_body || route.path.contains('{') || !route.parameters.is_empty() {
+        errors.push((400, "A parameter or the body is invalid."));
+    }
+    errors
+}
+
+fn media_types(content: Content, schemas: &mut SchemaGenerator) -> Option<Value> {
+    match content {
+        Content::Empty => None,
+        Content::Json(schema) => Some(json!({"application/json": {"schema": schema(schemas)}})),
+        Content::Other(media_type) => Some(json!({media_type: {"schema": {"type": "string"}}})),
+    }
+}
+
+/// The parameters in a path such as `/members/{name}`.
+fn path_parameters(path: &str) -> Vec<Value> {
+    path.split(['{', '}'])
+        .skip(1)
+        .step_by(2)
+        .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}))
+        .collect()
+}
+
+/// Turns a choice of documented words into a plain list of words: generators of clients do not understand the
+/// first form.
+fn plain_choices(schema: &mut Value) {
+    match schema {
+        Value::Array(list) => list.iter_mut().for_each(plain_choices),
+        Value::Object(keys) => {
+            keys.values_mut().for_each(plain_choices);
+            let Some(choices) = keys.get("oneOf").and_then(Value::as_array) else { return };
+            let mut words = Vec::new();
+            let mut meanings = Vec::new();
+            for choice in choices {
+                let word = choice.get("const").cloned();
+                let several = choice.get("enum").and_then(Value::as_array).cloned();
+                let these = several.unwrap_or_else(|| word.into_iter().collect());
+                // This is not a choice of words.
+                if these.is_empty() {
+                    return;
+                }
+                if let (Some(meaning), [word]) = (choice.get("description"), &these[..]) {
+                    let meaning = meaning.as_str().unwrap_or_default();
+                    meanings.push(format!("`{}`: {meaning}", word.as_str().unwrap_or_default()));
+                }
+                words.extend(these);
+            }
+            let about = keys.get("description").and_then(Value::as_str).unwrap_or_default();
+            let about = format!("{about}\n\n{}", meanings.join("\n\n"));
+            keys.remove("oneOf");
+            keys.insert("type".to_owned(), json!("string"));
+            keys.insert("enum".to_owned(), Value::Array(words));
+            keys.insert("description".to_owned(), json!(about.trim()));
+        }
+        _ => {}
+    }
+}
+
+const ABOUT: &str = "The node serves the same API on its Unix socket (api.socket), which only root and the \
+    service's group can open, and which needs no token. On a loopback address, requests that change nothing \
+    need no token. On any other address, everything but the health checks needs one. The setting \
+    api.expose_metrics also exempts /metrics.\n\n\
+    Durations are written as 50ms, 5s, 1m. Errors are {\"error\": \"…\"}, with one line that says what failed and what to do.";
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn each_route_has_a_name_of_its_own_and_an_answer() {
+        let mut ids = BTreeSet::new();
+        for route in routes_with_document() {
+            let what = format!("{} {}", route.method, route.path);
+            assert!(!route.summary.is_empty() && !route.answers.is_empty(), "{what}");
+            assert!(ids.insert(route.id), "{what}");
+        }
+    }
+
+    /// docs/reference/openapi.json is made by `litefs-py openapi`.
+    #[test]
+    fn the_file_is_up_to_date() {
+        let kept: Value =
+            serde_json::from_str(include_str!("../../docs/reference/openapi.json")).unwrap();
+        assert_eq!(kept, document(), "litefs-py openapi > docs/reference/openapi.json");
+    }
+
+    #[test]
+    fn every_schema_that_is_named_is_there() {
+        let document = document();
+        let text = document.to_string();
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        for named in text.split("\"#/components/schemas/").skip(1) {
+            let name = named.split('"').next().unwrap();
+            assert!(schemas.contains_key(name), "{name}");
+        }
+        let ids: Vec<_> = text.match_indices("\"operationId\"").collect();
+        // Health; looking; barrier; changing; members; transfers; console; applications.
+        assert_eq!(ids.len(), 10 * 3 + 6 + 1 + 4 + 14 + 8 + 9 + 12);
+    }
+}

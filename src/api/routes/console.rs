@@ -1,0 +1,87 @@
+//! The web page, the routes that it uses, and the stream of events.
+
+use serde_json::json;
+
+use super::parameter::Parameter;
+use super::route::{Content, INFORMATION, Route};
+use crate::access::Access;
+use crate::{console, events, logins, ui};
+use litefs_py_base::console::{
+    BackupContents, Check, EventType, Login, ReportedNode, RestoreRequest, RestoreStatus,
+};
+use litefs_py_base::engine::StopCheck;
+
+pub fn routes() -> Vec<Route> {
+    let wipe = "The machine will lose its data, or will not come back.";
+    let path = "A database, a file or a directory. The default is the whole mount.";
+    let at = "A time such as 2026-11-29T12:00:00Z or 10m. The default is the newest state.";
+    vec![
+        Route::get("/ui", ui::page)
+            .named("ui", "The cluster's web page, which contains no data")
+            .access(Access::Health)
+            .answer_with(200, INFORMATION, Content::Other("text/html")),
+        Route::get("/nodes", console::nodes)
+            .named("nodes", "The report of each member about itself")
+            .shows::<Vec<ReportedNode>>(),
+        Route::get("/doctor", console::doctor)
+            .named("doctor", "What litefs-py doctor finds on this machine")
+            .shows::<Vec<Check>>(),
+        Route::get("/members/{name}/can-stop", console::can_stop)
+            .named("can_stop", "Whether the cluster can do without a member now")
+            .access(Access::Read)
+            .parameter(Parameter::flag("wipe", wipe))
+            .answer::<StopCheck>(200, "The answer, which may be no.")
+            .error(404, "There is no such member."),
+        Route::get("/restore", console::last_restore)
+            .named("last_restore", "The last restore that this node began")
+            .shows::<Option<RestoreStatus>>(),
+        Route::post("/restore", console::restore)
+            .named(
+                "restore",
+                "Restore a database, a file or a directory from the backup into the cluster",
+            )
+            .parameter(Parameter::timeout())
+            .body::<RestoreRequest>()
+            .answer::<RestoreStatus>(200, "The restore is complete.")
+            .answer::<RestoreStatus>(
+                202,
+                "The restore is still running. GET /restore reports its outcome.",
+            )
+            .error(409, "This node runs another restore.")
+            .error(412, "The restore has failed."),
+        Route::get("/backup/contents", console::backup_contents)
+            .named("backup_contents", "List what a path held at some time")
+            .parameter(Parameter::text("path", path))
+            .parameter(Parameter::text("at", at))
+            .answer::<BackupContents>(200, "The contents of the path.")
+            .error(412, "The backup has nothing there, or cannot be read."),
+        Route::post("/logins", logins::create)
+            .named("create_login", "Create a temporary token for this node")
+            .answer::<Login>(200, "The new token."),
+        event_stream(),
+    ]
+}
+
+fn event_stream() -> Route {
+    let databases = "Send only the events of these databases. * matches any characters.";
+    let types = "Send only events of these types. A state event is always sent.";
+    let after = "The id of the last event that the client has. If exactly one database is selected, it may also be a position.";
+    let meaning = "Server-sent events. The data of each is an Event.";
+    Route::get("/events", events::events)
+        .named(
+            "events",
+            "Follow transactions, leaders, members, applications and this node's health",
+        )
+        .access(Access::Read)
+        .parameter(Parameter::new(
+            "database",
+            databases,
+            |_| json!({"type": "array", "items": {"type": "string"}}),
+        ))
+        .parameter(Parameter::new("type", types, |schemas| {
+            schemas.subschema_for::<Vec<EventType>>().to_value()
+        }))
+        .parameter(Parameter::text("after", after))
+        .parameter(Parameter::text("Last-Event-ID", "Overrides the parameter after.").in_header())
+        .answer_with(200, meaning, Content::Other("text/event-stream"))
+}
