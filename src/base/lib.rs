@@ -24,6 +24,7 @@ mod position;
 pub mod procfs;
 mod quorum;
 pub mod report;
+mod sha256;
 pub mod text;
 pub mod upgrade;
 
@@ -35,3 +36,4 @@ pub use journal_mode::JournalMode;
 pub use position::{Checksum, Position, Txid};
 pub use quorum::QuorumSet;
 pub use report::{applications, history, members, transfer};
+pub use sha256::sha256_of;

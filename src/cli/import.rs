@@ -9,16 +9,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use sha2::{Digest, Sha256};
 
 use super::client::{CHANGE_TIMEOUT, Client};
 use super::output::{json, print, size, tell};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
-use litefs_py_base::DatabaseName;
 use litefs_py_base::text;
 use litefs_py_base::transfer::{Imported, Uploaded};
+use litefs_py_base::{DatabaseName, sha256_of};
 use litefs_py_litefs::LitefsDatabase;
 use litefs_py_mesh::http::percent_encode;
 use litefs_py_store::{SqliteFile, SqliteFileError};
@@ -126,10 +125,7 @@ async fn send(
         Failure::new(Exit::Io, format!("cannot read {}: {error}", path.display()))
     };
     let progress = Progress::start(format!("reading {name}"));
-    let mut hash = Sha256::new();
-    std::io::copy(&mut std::io::BufReader::with_capacity(PIECE_BYTES, outside.reader()), &mut hash)
-        .map_err(unread)?;
-    let sha256 = format!("{:x}", hash.finalize());
+    let sha256 = sha256_of(outside.reader()).map_err(unread)?;
     let begin = format!("/databases/{}/import", percent_encode(name.as_str()));
     let body = serde_json::json!({ "bytes": outside.bytes(), "sha256": sha256 });
     let Uploaded { upload, mut received } = client.post(&begin, Some(&body)).await?;

@@ -9,8 +9,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use rustix::fs::{Access, access, statvfs};
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +51,7 @@ impl State {
     fn create() -> io::Result<Self> {
         let Identity { chain_pem, key_pem } = self_signed()?;
         let mut secret = [0; 16];
-        OsRng.try_fill_bytes(&mut secret).map_err(io::Error::other)?;
+        SysRng.try_fill_bytes(&mut secret).map_err(io::Error::other)?;
         let record = Record::default();
         Ok(Self { version: VERSION, certificate_pem: chain_pem, key_pem, secret, record })
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use litefs_py_base::config::Passthrough;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};
 
 use crate::cluster::{Cluster, SOON, program, until};

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -27,7 +26,7 @@ use crate::databases::AllDatabases;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::JournalMode;
 use litefs_py_base::transfer::{Imported, TransferError, Upload, UploadId};
-use litefs_py_base::{DatabaseName, Incarnation, Position};
+use litefs_py_base::{DatabaseName, Incarnation, Position, sha256_of};
 use litefs_py_logic::cluster::{Command, Commit, Payload, Refusal, Verdict};
 use litefs_py_store::{self as store, Encoded, SqliteFile, SqliteFileError, quick_check};
 
@@ -52,7 +51,8 @@ pub(crate) struct Prepared {
 /// # Errors
 /// One of the checks fails, or the file cannot be read.
 pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, TransferError> {
-    let sha256 = sha256_of(data).map_err(|error| disk(&upload.database, &error))?;
+    let sha256 =
+        File::open(data).and_then(sha256_of).map_err(|error| disk(&upload.database, &error))?;
     if sha256 != upload.sha256 {
         return Err(TransferError::Unfit(format!(
             "{}: the upload does not have the announced SHA-256 hash: the file was changed meanwhile, or damaged \
@@ -284,10 +284,4 @@ fn unfit(name: &DatabaseName, error: SqliteFileError) -> TransferError {
         error => error.to_string(),
     };
     TransferError::Unfit(format!("{name} was not imported: {why}"))
-}
-
-fn sha256_of(path: &Path) -> io::Result<String> {
-    let mut hash = Sha256::new();
-    io::copy(&mut io::BufReader::with_capacity(1 << 20, File::open(path)?), &mut hash)?;
-    Ok(format!("{:x}", hash.finalize()))
 }

@@ -23,8 +23,8 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
 use super::errors::disk;
-use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::{Imported, PIECE_MAX, TransferError, Upload, UploadId, Uploaded};
+use litefs_py_base::{DatabaseName, hex};
 
 /// How long an upload is kept without a new piece.
 const UPLOAD_TTL: Duration = Duration::from_hours(24);
@@ -301,9 +301,7 @@ fn free_bytes(folder: &Path) -> io::Result<u64> {
 
 /// The same bytes under the same name get the same id.
 fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
-    let mut hash = Sha256::new();
     let Upload { database, bytes, sha256 } = upload;
-    hash.update(format!("{database}\0{bytes}\0{sha256}"));
-    let digits = format!("{:x}", hash.finalize()).chars().take(32).collect::<String>();
+    let digits = hex(&Sha256::digest(format!("{database}\0{bytes}\0{sha256}"))[..16]);
     UploadId::try_from(digits).map_err(|error| TransferError::Unfit(error.to_string()))
 }

@@ -7,8 +7,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest, Sha256};
@@ -55,7 +55,7 @@ impl JoinToken {
         let mut id = [0; 8];
         let mut secret = [0; 16];
         for bytes in [&mut id[..], &mut secret[..]] {
-            let filled = OsRng.try_fill_bytes(bytes);
+            let filled = SysRng.try_fill_bytes(bytes);
             filled.map_err(|error| TokenError::Random(error.to_string()))?;
         }
         Ok(Self { ca_sha256: ca_sha256(ca_pem)?, id: hex(&id), secret })

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use openraft::entry::RaftEntry;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::disk::{Disk as _, Folder};
 use super::memory::Found;
