@@ -46,10 +46,14 @@ def printed_skips(text: str) -> list[tuple[str, str]]:
     return re.findall(r"^SKIPPED (.+?): (.+)$", text, re.MULTILINE)
 
 
+def printed_failures(text: str) -> list[tuple[str, str]]:
+    return re.findall(r"^FAILED (.+?): (.+)$", text, re.MULTILINE)
+
+
 def count_cargo(log: Path) -> Counts:
     """For `cargo test`, which ends each test program with a line `test result:`."""
     text = log.read_text(errors="replace")
-    counts = Counts(skips=printed_skips(text))
+    counts = Counts(skips=printed_skips(text), failures=printed_failures(text))
     results = r"^test result: \S+ (\d+) passed; (\d+) failed;"
     for passed, failed in re.findall(results, text, re.MULTILINE):
         counts.passed += int(passed)
@@ -101,6 +105,7 @@ def count_closing_line(log: Path) -> Counts:
     closing = re.findall(r"^(\d+) passed, (\d+) failed, (\d+) skipped$", text, re.MULTILINE)
     counts = Counts(*map(int, closing[-1])) if closing else Counts()
     counts.skips = printed_skips(text)
+    counts.failures = printed_failures(text)
     return counts
 
 

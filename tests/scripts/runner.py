@@ -111,6 +111,8 @@ def run_step(step: Step, logs: Path = LOGS) -> Result:
         counts.failed, counts.failures = 1, [(step.name, last_lines(log, 2))]
     elif counts == Counts() and step.count is not count_nothing:
         counts.failed, counts.failures = 1, [(step.name, "it ran no test")]
+    elif counts.failed and not counts.failures:
+        counts.failures = [(step.name, last_lines(log, 5))]
     fail_unlisted_skips(step.name, counts, AllowedSkips.parse((ROOT / SKIPS_FILE).read_text()))
     seconds = time.monotonic() - began
     temporary = temporary_of(step.name)

@@ -39,6 +39,14 @@ def test_a_skip_fails_unless_the_list_has_its_test_and_its_reason(tmp_path, skip
     assert totals(tmp_path, step) == ([counts], code)
 
 
+@pytest.mark.parametrize(
+    ("printed", "named"), [("FAILED proxy: no answer", "proxy: no answer"), ("broken", "script: broken")]
+)
+def test_the_report_names_each_failure(tmp_path, capsys, printed, named):
+    totals(tmp_path, printing(f"{printed}\n2 passed, 1 failed, 0 skipped"))
+    assert f"\nfailed   {named}" in capsys.readouterr().out
+
+
 def test_a_step_that_runs_no_test_fails(tmp_path):
     assert totals(tmp_path, printing("nothing")) == ([(0, 1, 0)], 1)
 

@@ -232,7 +232,7 @@ fn many(asked: &Asked) {
         failed.push(format!("{done} of {all} seeds were run; the next run goes on with the rest"));
     }
     for failed in &failed {
-        crate::say(&format!("failed: {failed}"));
+        crate::say(&format!("FAILED simulation: {failed}"));
     }
     crate::say(&total(&held).to_string());
     if known > 0 {

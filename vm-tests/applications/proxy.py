@@ -186,7 +186,9 @@ with subtest("an update that fails is taken back, with the data"):
     put(n1, "/usr/local/share/migrate.py", "import os\nos.remove('/data/counts.db')\nexit(1)")
     make_wiki(n1, 3, program="/usr/local/share/migrate.py")
     told = n1.fail("litefs-py app update wiki --start-timeout 5s --yes 2>&1")
-    t.assertRegex(told, "(?s)wiki runs again as it did before.*wiki was not updated: .*wiki is ")
+    # At the timeout, Docker is either waiting to restart the container, or has just done so.
+    crashed = "wiki (is restarting|has crashed)"
+    t.assertRegex(told, f"(?s)wiki runs again as it did before.*wiki was not updated: .*{crashed}")
     t.assertEqual(asked("wiki"), (together().name, "2"))
 
 with subtest("they lose their machine"):

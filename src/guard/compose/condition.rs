@@ -78,12 +78,17 @@ async fn of_observed(
         }
         None => Condition::Up,
     };
-    if !matches!(by_ports, Condition::Up) {
+    let crashed = || format!("{service} has crashed, and Docker has restarted it");
+    let is_crashing_at_start = inquiry.stage == Stage::Starting && container.restart_count > 0;
+    if is_crashing_at_start && matches!(by_ports, Condition::Down(_)) {
+        // Its ports are missing because of the crash, which the user should look for.
+        Condition::Down(crashed())
+    } else if !matches!(by_ports, Condition::Up) {
         by_ports
     } else if is_checked && container.is_unhealthy() {
         Condition::Degraded(format!("the health check of {service} fails"))
     } else if has_just_restarted(container) && inquiry.stage != Stage::Starting {
-        Condition::Degraded(format!("{service} has crashed, and Docker has restarted it"))
+        Condition::Degraded(crashed())
     } else if is_checked && inquiry.stage == Stage::Proving && awaits_verdict(container) {
         Condition::Unknown(format!("the health check of {service} has no verdict yet"))
     } else {
