@@ -6,9 +6,9 @@ let
 
   # The file of each scenario by its name: those that Debian runs too, and what is about NixOS alone.
   filesOf =
-    folder:
-    lib.mapAttrs' (file: _: lib.nameValuePair (lib.removeSuffix ".py" file) (folder + "/${file}")) (
-      lib.filterAttrs (file: _: lib.hasSuffix ".py" file) (builtins.readDir folder)
+    directory:
+    lib.mapAttrs' (file: _: lib.nameValuePair (lib.removeSuffix ".py" file) (directory + "/${file}")) (
+      lib.filterAttrs (file: _: lib.hasSuffix ".py" file) (builtins.readDir directory)
     );
   scenarios = filesOf ../vm-tests/scenarios // filesOf ../vm-tests/nixos;
 

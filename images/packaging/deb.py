@@ -79,9 +79,9 @@ def write_files(root: Path, files: dict[str, tuple[bytes, int]]) -> None:
 
 
 def write_manual(command, root):
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([*command, "man", folder], check=True, stdout=subprocess.DEVNULL)
-        for page in sorted(Path(folder).iterdir()):
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run([*command, "man", directory], check=True, stdout=subprocess.DEVNULL)
+        for page in sorted(Path(directory).iterdir()):
             compressed(page.read_bytes(), root, f"usr/share/man/man1/{page.name}.gz")
 
 
@@ -94,11 +94,11 @@ def write_completions(command, root):
 
 
 def write_documents(root, full_version):
-    folder = "usr/share/doc/litefs-py"
-    compressed((ROOT / "CHANGELOG.md").read_bytes(), root, f"{folder}/changelog.gz")
-    install(ROOT / "README.md", root, f"{folder}/README.md")
+    directory = "usr/share/doc/litefs-py"
+    compressed((ROOT / "CHANGELOG.md").read_bytes(), root, f"{directory}/changelog.gz")
+    install(ROOT / "README.md", root, f"{directory}/README.md")
     for page in sorted((ROOT / "docs").rglob("*.md")):
-        install(page, root, f"{folder}/{page.relative_to(ROOT)}")
+        install(page, root, f"{directory}/{page.relative_to(ROOT)}")
 
 
 def write_control(root, full_version):
@@ -151,8 +151,8 @@ def make(upstream, revision):
     full_version = f"{upstream}-{revision}"
     seconds = time_of_the_source()
     package = BUILT / f"litefs-py_{full_version}_{architecture()}.deb"
-    with tempfile.TemporaryDirectory() as folder, made_whole(package) as part:
-        root = Path(folder)
+    with tempfile.TemporaryDirectory() as directory, made_whole(package) as part:
+        root = Path(directory)
         fill(root, full_version)
         settle(root, seconds)
         subprocess.run(

@@ -3,7 +3,7 @@
 
 An OCI image layout in a tar (github.com/opencontainers/image-spec, image-layout.md), for `podman load` and
 `skopeo copy oci-archive:…`; with the manifest.json beside it that `docker load` reads, as `docker save` writes both.
-One layer, with the program, the folders that it uses, and the CA certificates for HTTPS: Mozilla's, or the PEM file that
+One layer, with the program, the directories that it uses, and the CA certificates for HTTPS: Mozilla's, or the PEM file that
 LITEFS_PY_CA_BUNDLE names. With Go, it also has LiteFS and a fusermount3 for it. LITEFS_PY_ARCH names another architecture.
 No container daemon and no Nix; standard library only.
 """
@@ -69,8 +69,8 @@ def certificates():
 
 def fusermount(machine: str) -> bytes:
     """Builds the program through which LiteFS mounts."""
-    with tempfile.TemporaryDirectory() as folder:
-        program = Path(folder) / "fusermount3"
+    with tempfile.TemporaryDirectory() as directory:
+        program = Path(directory) / "fusermount3"
         build_litefs.go_build(machine, Path(__file__).with_name("fusermount"), ".", program)
         return program.read_bytes()
 
@@ -143,8 +143,8 @@ class Layout:
             **{f"blobs/sha256/{digest}": data for digest, data in sorted(self.blobs.items())},
         }
         with tarfile.open(path, "w", format=tarfile.USTAR_FORMAT) as tar:
-            for folder in ("blobs", "blobs/sha256"):
-                tar.addfile(entry(folder, tarfile.DIRTYPE, 0o755, seconds))
+            for directory in ("blobs", "blobs/sha256"):
+                tar.addfile(entry(directory, tarfile.DIRTYPE, 0o755, seconds))
             for name, data in files.items():
                 info = entry(name, tarfile.REGTYPE, 0o644, seconds, len(data))
                 tar.addfile(info, io.BytesIO(data))

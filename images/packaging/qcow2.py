@@ -5,7 +5,7 @@
     images/packaging/qcow2.py --debian 12          for the tests: target/qcow2/debian12.qcow2, with Linux 6.1
 
 Debian by mmdebstrap, with the package and what is in images/debian and images/machine; GRUB for BIOS and for
-UEFI. No loop device and no mount: the file system is made of a folder. Wants root (for the files' owners),
+UEFI. No loop device and no mount: the file system is made of a directory. Wants root (for the files' owners),
 mmdebstrap, e2fsprogs, fdisk, mtools, dosfstools, GRUB's images (grub-pc-bin, grub-efi-amd64-bin, grub-common),
 qemu-utils; x86-64.
 Standard library only.
@@ -118,18 +118,18 @@ def debian(release):
     suite, packages = SUITES[release], PACKAGES[release]
     sources = [line.format(suite=suite) for line in SOURCES]
     kind = hashlib.sha256(f"{sources} {packages}".encode()).hexdigest()[:12]
-    folder = KEPT / f"{suite}-{kind}"
-    if not folder.exists():
+    directory = KEPT / f"{suite}-{kind}"
+    if not directory.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
-        print(f"making a Debian in {named(folder)}, once; some minutes", flush=True)
-        new = folder.with_suffix(".new")
+        print(f"making a Debian in {named(directory)}, once; some minutes", flush=True)
+        new = directory.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         quiet(
             "mmdebstrap", "--variant=minbase", f"--include={','.join(packages)}",
             "--aptopt=APT::Install-Recommends false", suite, new, *sources,
         )  # fmt: skip
-        new.rename(folder)
-    return folder
+        new.rename(directory)
+    return directory
 
 
 def fill(tree, package, release):
@@ -166,9 +166,9 @@ def fill(tree, package, release):
     (tree / "etc/machine-id").write_text("")
 
 
-def grub(platform, name, folder, *modules):
+def grub(platform, name, directory, *modules):
     """GRUB itself, which finds its configuration by the file system's label."""
-    early, made = folder / "early.cfg", folder / name
+    early, made = directory / "early.cfg", directory / name
     early.write_text(f"search --label --set=root {LABEL}\nconfigfile /boot/grub/grub.cfg\n")
     quiet(
         "grub-mkimage", "--format", platform, "--prefix", "/boot/grub", "--config", early,
@@ -177,26 +177,26 @@ def grub(platform, name, folder, *modules):
     return made
 
 
-def bios(folder):
+def bios(directory):
     """What grub-bios-setup would write: the boot record's code, and the image for GRUB's partition."""
     first = BIOS // SECTOR
     record = bytearray(Path("/usr/lib/grub/i386-pc/boot.img").read_bytes()[:440])
     struct.pack_into("<Q", record, KERNEL_SECTOR, first)
     record[DRIVE_CHECK : DRIVE_CHECK + 2] = b"\x90\x90"
-    core = bytearray(grub("i386-pc", "core.img", folder, "biosdisk").read_bytes())
+    core = bytearray(grub("i386-pc", "core.img", directory, "biosdisk").read_bytes())
     struct.pack_into("<Q", core, REST, first + 1)
     if len(core) > ESP - BIOS:
         raise SystemExit(f"GRUB is too large for its partition: {len(core)} bytes")
     return bytes(record), bytes(core)
 
 
-def esp(folder):
+def esp(directory):
     """The partition that UEFI reads."""
-    image = folder / "esp"
+    image = directory / "esp"
     image.touch()
     os.truncate(image, FILE_SYSTEM - ESP)
     quiet("mkfs.vfat", "-n", "ESP", image)
-    loader = grub("x86_64-efi", "BOOTX64.EFI", folder, "fat", "efi_gop")
+    loader = grub("x86_64-efi", "BOOTX64.EFI", directory, "fat", "efi_gop")
     quiet("mmd", "-i", image, "::EFI", "::EFI/BOOT")
     quiet("mcopy", "-i", image, loader, "::EFI/BOOT/BOOTX64.EFI")
     return image
@@ -219,8 +219,8 @@ def put(source, disk, at):
     quiet("dd", f"if={source}", f"of={disk}", "bs=1M", f"seek={at // MIB}", "conv=notrunc,sparse")
 
 
-def make_disk(tree, folder, seconds):
-    disk = folder / "disk"
+def make_disk(tree, directory, seconds):
+    disk = directory / "disk"
     disk.touch()
     os.truncate(disk, SIZE)
     # What GRUB 2.06 cannot read is left out.
@@ -230,8 +230,8 @@ def make_disk(tree, folder, seconds):
         env={**os.environ, "SOURCE_DATE_EPOCH": str(seconds)},
     )  # fmt: skip
     partitions(disk)
-    put(esp(folder), disk, ESP)
-    record, core = bios(folder)
+    put(esp(directory), disk, ESP)
+    record, core = bios(directory)
     with open(disk, "r+b") as file:
         file.write(record)
         file.seek(BIOS)
@@ -248,11 +248,11 @@ def make(package, release=SHIPPED):
     image = shipped if release == SHIPPED else image_for_tests(release)
     KEPT.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=KEPT) as name, made_whole(image) as part:
-        folder = Path(name)
-        tree = folder / "tree"
+        directory = Path(name)
+        tree = directory / "tree"
         tree.mkdir()
         fill(tree, package, release)
-        disk = make_disk(tree, folder, time_of_the_source())
+        disk = make_disk(tree, directory, time_of_the_source())
         # QEMU has only one level of compression.
         compress = ["-c"] if LEVEL > 1 else []
         quiet("qemu-img", "convert", *compress, "-O", "qcow2", disk, part)
@@ -276,8 +276,10 @@ def missing():
     ]
     path = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
     lacking = [program for program in programs if not shutil.which(program, path=path)]
-    folders = [f"/usr/lib/grub/{kind}" for kind in ("i386-pc", "x86_64-efi")]
-    return ", ".join(lacking + [folder for folder in folders if not Path(folder).exists()])
+    directories = [f"/usr/lib/grub/{kind}" for kind in ("i386-pc", "x86_64-efi")]
+    return ", ".join(
+        lacking + [directory for directory in directories if not Path(directory).exists()]
+    )
 
 
 def main():

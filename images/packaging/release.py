@@ -38,7 +38,7 @@ from common import (
 wheels = script("python/tools/wheels.py")
 
 HERE = Path(__file__).resolve().parent
-FOLDER = ROOT / "target" / "download"
+DIRECTORY = ROOT / "target" / "download"
 SUMS = "SHA256SUMS"
 # The licences of the crates are collected once, for all downloads.
 LICENSES = ROOT / "target" / crate_licenses.NAME
@@ -108,7 +108,7 @@ def write_archive(program: Path, litefs: build_litefs.Litefs, archive: Path, sec
 
 
 def pack(
-    machine: str, program: Path, litefs: build_litefs.Litefs, folder: Path, seconds: int
+    machine: str, program: Path, litefs: build_litefs.Litefs, directory: Path, seconds: int
 ) -> None:
     """Makes the files for one architecture. The host's turn also makes those that fit every architecture."""
     check_static(program, machine)
@@ -120,39 +120,39 @@ def pack(
         "LITEFS_PY_LITEFS": str(litefs.program),
         "LITEFS_PY_LITEFS_LICENSES": str(litefs.licenses),
         "LITEFS_PY_LICENSES": str(LICENSES),
-        "LITEFS_PY_PACKAGES": str(folder),
+        "LITEFS_PY_PACKAGES": str(directory),
         "SOURCE_DATE_EPOCH": str(seconds),
     }
-    write_archive(program, litefs, folder / names["archive"], seconds)
+    write_archive(program, litefs, directory / names["archive"], seconds)
     commands = [
         [sys.executable, HERE / "deb.py"],
         [sys.executable, HERE / "oci.py"],
-        [PYTHON, wheels.__file__, "--arch", machine, "--program", program, "--into", folder],
+        [PYTHON, wheels.__file__, "--arch", machine, "--program", program, "--into", directory],
     ]
     if machine == HOST:
-        commands.append([sys.executable, HERE / "qcow2.py", "--package", folder / names["deb"]])
+        commands.append([sys.executable, HERE / "qcow2.py", "--package", directory / names["deb"]])
     for command in commands:
         subprocess.run(command, check=True, env=environment)
 
 
-def write_sums(folder: Path) -> None:
+def write_sums(directory: Path) -> None:
     """Lists the files as sha256sum(1) does, if they are exactly those of a release."""
-    found = {path.name for path in folder.iterdir()}
+    found = {path.name for path in directory.iterdir()}
     if found != expected():
         missing, extra = sorted(expected() - found), sorted(found - expected())
         raise SystemExit(f"no release was made: missing files {missing}, unexpected files {extra}")
     lines = []
     for name in sorted(found):
-        with (folder / name).open("rb") as file:
+        with (directory / name).open("rb") as file:
             lines.append(f"{hashlib.file_digest(file, 'sha256').hexdigest()}  {name}\n")
-    (folder / SUMS).write_text("".join(lines))
+    (directory / SUMS).write_text("".join(lines))
 
 
 def make(programs: dict[str, Path]) -> None:
     if missing := lacking([machine for machine in ARCHITECTURES if machine not in programs]):
         raise SystemExit("\n- ".join(["for a release, this machine lacks:", *missing]))
-    part = FOLDER.with_suffix(".part")
-    for stale in (FOLDER, part):
+    part = DIRECTORY.with_suffix(".part")
+    for stale in (DIRECTORY, part):
         if stale.exists():
             shutil.rmtree(stale)
     # Go comes first, because it takes less time to fail than Cargo. Unlike a single package, a release needs LiteFS.
@@ -167,7 +167,7 @@ def make(programs: dict[str, Path]) -> None:
             program = programs.get(machine) or wheels.build(machine, "dist", "")
             pack(machine, program.absolute(), litefs, part, seconds)
         write_sums(part)
-        part.rename(FOLDER)
+        part.rename(DIRECTORY)
     finally:
         shutil.rmtree(part, ignore_errors=True)
 
@@ -197,8 +197,8 @@ def main() -> None:
     except subprocess.CalledProcessError as error:
         command = " ".join(map(str, error.cmd))
         raise SystemExit(f"no release was made: `{command}` has failed") from None
-    print(f"\n{named(FOLDER)} is complete:")
-    for path in sorted(FOLDER.iterdir()):
+    print(f"\n{named(DIRECTORY)} is complete:")
+    for path in sorted(DIRECTORY.iterdir()):
         print(f"{path.stat().st_size / 1e6:8.1f} MB  {path.name}")
 
 

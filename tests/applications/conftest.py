@@ -1,4 +1,4 @@
-"""Real applications with their whole folder on the mount. `tests/scripts/setup.sh applications` installs them, and
+"""Real applications with their whole directory on the mount. `tests/scripts/setup.sh applications` installs them, and
 `make torture` runs them. Their network has only the loopback interface (harness/plugin.py)."""
 
 import pytest

@@ -41,26 +41,26 @@ ENABLED = false
 def program(name):
     """Finds what tests/scripts/setup.sh has installed, or else a program on PATH."""
     tools = ROOT / "target" / "tools"
-    folders = [tools / "gitea" / "bin", tools / "chromadb" / "bin", tools / "bin"]
-    found = shutil.which(name, path=os.pathsep.join([*map(str, folders), os.environ["PATH"]]))
+    directories = [tools / "gitea" / "bin", tools / "chromadb" / "bin", tools / "bin"]
+    found = shutil.which(name, path=os.pathsep.join([*map(str, directories), os.environ["PATH"]]))
     assert found, f"there is no {name}: tests/scripts/setup.sh applications"
     return found
 
 
 class Site:
-    """`folder` is the application's folder on the mount. It has the same path on every node, as it has on real
-    machines. `local` is a folder outside the mount that all users can reach."""
+    """`directory` is the application's directory on the mount. It has the same path on every node, as it has on real
+    machines. `local` is a directory outside the mount that all users can reach."""
 
     def __init__(self, cluster, log):
         self.cluster, self.log, self.process = cluster, log, None
         self.port = free_port()
         self.local = Path(tempfile.mkdtemp())
         self.local.chmod(0o755)
-        self.folder = self.local / "app"
-        self.folder.mkdir()
+        self.directory = self.local / "app"
+        self.directory.mkdir()
         self.node = cluster.leader()
         run("mkdir", self.node.mount / "app")
-        run("mount", "--bind", self.node.mount / "app", self.folder)
+        run("mount", "--bind", self.node.mount / "app", self.directory)
 
     def start(self, *command, ready, **options):
         """Returns when the application answers at the path `ready`."""
@@ -89,7 +89,7 @@ class Site:
                 os.killpg(self.process.pid, signal.SIGKILL)
 
     def lose_machine(self):
-        """Lets the promised time pass, and kills the daemon and the application. Then `folder` is that of another
+        """Lets the promised time pass, and kills the daemon and the application. Then `directory` is that of another
         node, on which the application's lock files are free."""
         time.sleep(WRITTEN_BACK * TIMEOUT_FACTOR)
         # The daemon goes first. Otherwise the end of the application would close its files, and so publish them.
@@ -98,19 +98,19 @@ class Site:
         isolation.end_mount(self.node.mount)
         end_process(self.process)
         self.process = None
-        run("umount", "--lazy", self.folder)
+        run("umount", "--lazy", self.directory)
 
         self.node = self.cluster.followers()[0]
         self.node.barrier()
-        run("mount", "--bind", self.node.mount / "app", self.folder)
+        run("mount", "--bind", self.node.mount / "app", self.directory)
         # An application ends at its start if the lost machine's lease still holds its lock.
-        for path in run("find", self.folder, "-iname", "lock").stdout.splitlines():
+        for path in run("find", self.directory, "-iname", "lock").stdout.splitlines():
             run("flock", path, "true", deadline=START)
 
     def close(self):
         self.kill()
         if self.process:
             end_process(self.process)
-        run("umount", "--lazy", self.folder, check=False)
-        self.folder.rmdir()
+        run("umount", "--lazy", self.directory, check=False)
+        self.directory.rmdir()
         shutil.rmtree(self.local)

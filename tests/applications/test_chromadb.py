@@ -14,7 +14,7 @@ BATCHES, BATCH, DIMENSIONS = 25, 100, 16
 def start(site):
     environment = {"HOME": str(site.local), "PATH": os.environ["PATH"]}
     environment["ANONYMIZED_TELEMETRY"] = "False"
-    options = ["--path", site.folder, "--host", "127.0.0.1", "--port", site.port]
+    options = ["--path", site.directory, "--host", "127.0.0.1", "--port", site.port]
     site.start(program("chroma"), "run", *options, ready="/api/v2/heartbeat", env=environment)
 
 

@@ -25,12 +25,12 @@ class Gitea:
         self.url = f"http://{USER}:{PASSWORD}@127.0.0.1:{site.port}/{USER}/notes.git"
         # The copy is where the account can reach it.
         self.program = shutil.copy(program("gitea"), site.local)
-        environment = {"PATH": os.defpath, "HOME": str(site.folder), "USER": ACCOUNT.pw_name}
-        environment["GITEA_WORK_DIR"] = str(site.folder)
-        environment["GITEA_CUSTOM"] = str(site.folder / "custom")
+        environment = {"PATH": os.defpath, "HOME": str(site.directory), "USER": ACCOUNT.pw_name}
+        environment["GITEA_WORK_DIR"] = str(site.directory)
+        environment["GITEA_CUSTOM"] = str(site.directory / "custom")
         self.options = {"user": ACCOUNT.pw_uid, "group": ACCOUNT.pw_gid, "extra_groups": []}
         self.options |= {"env": environment, "cwd": site.local}
-        self.config = site.folder / "app.ini"
+        self.config = site.directory / "app.ini"
 
     def install(self):
         draft = self.site.local / "app.ini"
@@ -39,7 +39,7 @@ class Gitea:
             GITEA_CONFIG.format(account=ACCOUNT.pw_name, port=port, address=f"127.0.0.1:{port}")
         )
         run("cp", draft, self.config)
-        run("chown", "-R", f"{ACCOUNT.pw_uid}:{ACCOUNT.pw_gid}", self.site.folder)
+        run("chown", "-R", f"{ACCOUNT.pw_uid}:{ACCOUNT.pw_gid}", self.site.directory)
         user = ["--username", USER, "--password", PASSWORD, "--email", "ada@example.org"]
         for words in (["migrate"], ["admin", "user", "create", "--admin", *user]):
             run(self.program, "--config", self.config, *words, deadline=START, **self.options)

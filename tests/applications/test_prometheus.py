@@ -15,7 +15,7 @@ def start(site):
     job = {"job_name": "self", "static_configs": [{"targets": [address]}]}
     config.write_text(json.dumps({"global": {"scrape_interval": "250ms"}, "scrape_configs": [job]}))
     options = [f"--config.file={config}", f"--web.listen-address={address}"]
-    options += [f"--storage.tsdb.path={site.folder}", "--web.enable-admin-api"]
+    options += [f"--storage.tsdb.path={site.directory}", "--web.enable-admin-api"]
     site.start(program("prometheus"), *options, ready="/-/ready")
 
 
@@ -42,4 +42,4 @@ def test_prometheus_fails_over_to_another_node(site):
     assert before < take_samples(site)
     # A snapshot links the files of the blocks that exist, after it has written one of the newest samples.
     name = site.ask("/api/v1/admin/tsdb/snapshot", {})["data"]["name"]
-    assert run("find", site.folder / "snapshots" / name, "-name", "index", "-size", "+0").stdout
+    assert run("find", site.directory / "snapshots" / name, "-name", "index", "-size", "+0").stdout

@@ -20,7 +20,7 @@ DOWNTIME_SECONDS_MAX = 10
 def adding(bench: Bench) -> None:
     environment = os.environ | {
         "LITEFS_PY_DYNAMIC": str(bench.options.program),
-        "LITEFS_PY_PACKAGES": str(bench.folder / "packages"),
+        "LITEFS_PY_PACKAGES": str(bench.directory / "packages"),
         "LITEFS_PY_PACKED": "1",
     }
 

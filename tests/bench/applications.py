@@ -62,7 +62,7 @@ def run_isolated(bench: Bench, what: str) -> Figures:
     if why := isolation.why_not(bench.options.program):
         raise Skipped(why)
     bench.remove_cluster()
-    arguments = [what, bench.options.program, bench.folder, min(bench.options.rounds, 10)]
+    arguments = [what, bench.options.program, bench.directory, min(bench.options.rounds, 10)]
     return json.loads(run(sys.executable, __file__, *arguments, deadline=1800).stdout)
 
 
@@ -142,7 +142,7 @@ def keepalived(site: Site, rounds: int) -> Figures:
         for name, fault in FAULTS.items():
             started = []
             for machine in site.nodes:
-                directory = Path(tempfile.mkdtemp(dir=machine.folder))
+                directory = Path(tempfile.mkdtemp(dir=machine.directory))
                 (directory / "conf").write_text(KEEPALIVED.format(address=ADDRESS))
                 files = [
                     f"--use-file={directory}/conf",
@@ -173,7 +173,12 @@ def start_alone(machine: SiteMachine, directory: Path, port: int, *options: str)
     names = {"DATA": str(directory), "NODE": machine.name, "EPOCH": "0"}
     environment = os.environ | {f"LITEFS_PY_APP_{name}": value for name, value in names.items()}
     return spawn(
-        *machine.inside, *COUNTER, port, *options, log=machine.folder / "alone.log", env=environment
+        *machine.inside,
+        *COUNTER,
+        port,
+        *options,
+        log=machine.directory / "alone.log",
+        env=environment,
     )
 
 
@@ -277,7 +282,7 @@ def soak(site: Site, minutes: int) -> dict[str, int]:
     start_guards(site)
     before, end = wait_for_state(site.leader(), NAME, "running"), time.monotonic() + minutes * 60
     for _ in range(os.cpu_count() or 1):
-        spawn("sh", "-c", "while :; do :; done", log=site.folder / "busy.log")
+        spawn("sh", "-c", "while :; do :; done", log=site.directory / "busy.log")
     processes, failed, requests = set(), 0, 0
     while time.monotonic() < end:
         answer = site.get("/count", timeout=LONG)
@@ -297,8 +302,8 @@ def main() -> None:
     what, program, parent, count = sys.argv[1:]
     isolation.enter()
     random.seed(1)
-    with tempfile.TemporaryDirectory(dir=parent) as folder:
-        site = Site(Path(folder).resolve(), Path(program).resolve(), witness=what == "witness")
+    with tempfile.TemporaryDirectory(dir=parent) as directory:
+        site = Site(Path(directory).resolve(), Path(program).resolve(), witness=what == "witness")
         action = {"measure": measure, "soak": soak, "witness": failovers_with_witness}[what]
         try:
             print(json.dumps(action(site.start(), int(count))))

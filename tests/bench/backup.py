@@ -24,14 +24,14 @@ def backup(bench: Bench) -> None:
     programs = find_minio()
     if programs is None:
         raise Skipped("restores: there is no MinIO; tests/scripts/setup.sh s3 installs it")
-    (bench.folder / "s3").mkdir()
-    s3 = Minio(programs, bench.folder / "s3")
+    (bench.directory / "s3").mkdir()
+    s3 = Minio(programs, bench.directory / "s3")
     try:
         requests(bench, s3.create())
         restores(bench, s3, size)
     finally:
         s3.kill()
-        shutil.rmtree(s3.folder)
+        shutil.rmtree(s3.directory)
         bench.remove_cluster()
 
 
@@ -40,7 +40,7 @@ def back_up(bench: Bench, node: Node) -> None:
 
 
 def cost_to_writers(bench: Bench) -> None:
-    cluster, target = bench.cluster, Target.in_folder(bench.folder / "small")
+    cluster, target = bench.cluster, Target.in_directory(bench.directory / "small")
     writes = ("writes", cluster.leader().db(DB), bench.options.seconds, "FULL")
     without, with_backup = [], []
     for _ in range(2 * bench.options.runs):
@@ -48,7 +48,7 @@ def cost_to_writers(bench: Bench) -> None:
         with backing_up(cluster.nodes, target):
             back_up(bench, cluster.leader())
             with_backup.append(work(*writes))
-    what = "small transactions with a backup to a folder"
+    what = "small transactions with a backup to a directory"
     bench.note(what, "/s", with_backup, without, Reach(ratio=0.95), "without")
 
 
@@ -71,17 +71,17 @@ def restores(bench: Bench, s3: Minio, size: float) -> None:
     """Beside a plain copy of the same file from the same target; both end with a sync."""
     node = bench.fresh_cluster(nodes=1).nodes[0]
     work("fill", node.db(DB), size, 100e6, deadline=LONG)
-    folder, bucket = Target.in_folder(bench.folder / "large"), s3.target("backups/large")
-    with backing_up([node], folder, bucket):
+    directory, bucket = Target.in_directory(bench.directory / "large"), s3.target("backups/large")
+    with backing_up([node], directory, bucket):
         back_up(bench, node)
     bench.remove_cluster()
-    (whole,) = folder.folder.glob(f"{DB}/*/ltx/9/*")
+    (whole,) = directory.directory.glob(f"{DB}/*/ltx/9/*")
     listed = [bench.options.program, "backup", "list", "--from", bucket.url, *bucket.secrets]
     line = run(*listed).stdout.partition(f"/{DB}/")[2].partition("?")[0]
     url = f"http://127.0.0.1:{s3.port}/backups/large/{DB}/{line}/0009/{whole.name}"
-    file = bench.folder / "restored.db"
+    file = bench.directory / "restored.db"
     for name, target, copy in (
-        ("a folder", folder, ["cp", "--reflink=never", whole, file]),
+        ("a directory", directory, ["cp", "--reflink=never", whole, file]),
         ("S3", bucket, ["curl", "--fail", "--silent", "--noproxy", "*", "--output", file, url]),
     ):
         restore = [
@@ -97,7 +97,7 @@ def restores(bench: Bench, s3: Minio, size: float) -> None:
         ours, plain = map(list, zip(*runs, strict=True))
         what = f"{size / 1e9:g} GB restored from {name}"
         bench.note(what, "MB/s", ours, plain, Reach(ratio=0.7), copy[0])
-    shutil.rmtree(folder.folder)
+    shutil.rmtree(directory.directory)
 
 
 def speed(command: list[str | Path], file: Path) -> float:

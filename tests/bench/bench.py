@@ -26,10 +26,10 @@ from applications import applications
 from backup import backup
 from common import Bench, Skipped
 from counts import counts
+from directories import files, growth
 from distance import distance
 from elections import elections
 from five import five
-from folders import files, growth
 from guarded import guarded, pgbench, scattered
 from half_faults import half_faults
 from large import joining, large, twenty
@@ -70,7 +70,7 @@ def read_options():
     parser.add_argument(
         "--program", type=Path, default=SHIPPED, help="default: that of `make static`"
     )
-    parser.add_argument("--folder", type=Path, help="on the disk to measure; default: target")
+    parser.add_argument("--directory", type=Path, help="on the disk to measure; default: target")
     options = parser.parse_args()
     for part in options.parts:
         if part not in PARTS:
@@ -81,7 +81,7 @@ def read_options():
     if not options.program.exists():
         parser.error(f"there is no {options.program}; build it with `make static`")
     # Not in /tmp, which may be memory: the same disk for both, and a real one.
-    options.folder = options.folder or ROOT / "target"
+    options.directory = options.directory or ROOT / "target"
     return options
 
 
@@ -128,8 +128,8 @@ def main():
     options = read_options()
     parts = [name for name in PARTS if name in (options.parts or PARTS)]
     started = datetime.now()
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=options.folder) as folder:
-        bench = Bench(folder, options)
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory) as directory:
+        bench = Bench(directory, options)
         try:
             left_out, has_failed = measure(bench, parts)
         finally:

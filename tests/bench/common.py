@@ -20,10 +20,10 @@ class Skipped(Exception):
 
 
 class Bench:
-    """One run. Whatever it makes lies in `folder`."""
+    """One run. Whatever it makes lies in `directory`."""
 
-    def __init__(self, folder, options):
-        self.folder, self.options = Path(folder), options
+    def __init__(self, directory, options):
+        self.directory, self.options = Path(directory), options
         self.rows, self.made, self.filled = [], 0, False
         self._cluster = None
         self.plain = self.plain_of("plain")
@@ -37,10 +37,12 @@ class Bench:
 
     @property
     def library(self) -> str:
-        return run(self.options.program, "native", "--to", self.folder / "native.so").stdout.strip()
+        return run(
+            self.options.program, "native", "--to", self.directory / "native.so"
+        ).stdout.strip()
 
     def plain_of(self, name):
-        return self.folder / f"{name}.db"
+        return self.directory / f"{name}.db"
 
     @property
     def cluster(self):
@@ -55,12 +57,12 @@ class Bench:
             self.filled = True
         return self._cluster
 
-    def fresh_cluster(self, nodes=3, folder=None, flat=False):
+    def fresh_cluster(self, nodes=3, directory=None, flat=False):
         """One that nobody has used, in place of the one that there was."""
         self.remove_cluster()
         self.made += 1
-        folder = folder or self.folder / f"dev{self.made}"
-        self._cluster = DevCluster(folder, nodes=nodes, program=self.options.program, flat=flat)
+        directory = directory or self.directory / f"dev{self.made}"
+        self._cluster = DevCluster(directory, nodes=nodes, program=self.options.program, flat=flat)
         return self._cluster.start()
 
     def remove_cluster(self):
@@ -71,7 +73,7 @@ class Bench:
             self._cluster.stop()
         finally:
             self._cluster.clear()
-            shutil.rmtree(self._cluster.folder, ignore_errors=True)
+            shutil.rmtree(self._cluster.directory, ignore_errors=True)
             self._cluster, self.filled = None, False
 
     def heal(self):
@@ -94,7 +96,7 @@ class Bench:
 
     def needs(self, size):
         """So much of the disk for a while, and some for the logs."""
-        size, free = size + 2e9, shutil.disk_usage(self.folder).free
+        size, free = size + 2e9, shutil.disk_usage(self.directory).free
         if free < size:
             raise Skipped(f"it takes {size / 1e9:.0f} GB for a while; {free / 1e9:.0f} GB are free")
 

@@ -67,8 +67,8 @@ def counted(bench, kind, node):
     """The client's requests to the mount, and what each node did; for each thing that was done."""
     database, seconds = node.db("bench.db"), 3 if bench.options.quick else 10
     nodes = bench.cluster.nodes
-    files = {one: bench.folder / f"counts-{one}" for one in nodes}
-    of_client = bench.folder / "counts-client"
+    files = {one: bench.directory / f"counts-{one}" for one in nodes}
+    of_client = bench.directory / "counts-client"
     with ExitStack() as stack:
         for one in nodes:
             stack.enter_context(

@@ -23,8 +23,8 @@ class Disk:
 
 
 @contextmanager
-def own_disk(folder, size):
-    image, path = folder / "disk.image", folder / "disk"
+def own_disk(directory, size):
+    image, path = directory / "disk.image", directory / "disk"
     path.mkdir()
     with open(image, "wb") as file:
         os.truncate(file.fileno(), int(size))

@@ -84,13 +84,13 @@ def in_background(function: Callable[..., None], *arguments: object) -> None:
 
 def distance(bench: Bench) -> None:
     bench.remove_cluster()
-    cluster = DevCluster(bench.folder / "distance", program=bench.options.program)
+    cluster = DevCluster(bench.directory / "distance", program=bench.options.program)
     with contextlib.ExitStack() as stack:
         relays = stack.enter_context(contextlib.closing(Relays()))
         stack.callback(cluster.clear)
         stack.callback(cluster.stop)
         cluster.set_up()
-        config = (cluster.folder / "n1" / "config.yml").read_text()
+        config = (cluster.directory / "n1" / "config.yml").read_text()
         members = re.findall(r"(address: \"?127\.0\.0\.1:)(\d+)", config)
         cluster.configure({key + port: f"{key}{relays.add(int(port))}" for key, port in members})
         cluster.start()

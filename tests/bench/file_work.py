@@ -1,9 +1,9 @@
 """What the benchmark does with ordinary files, in a process of its own. It prints rates a second, as JSON.
 
-file_work.py steps FOLDER ARCHIVE MB    the steps that are compared with other file systems
-file_work.py small FOLDER ARCHIVE       only those with the small files of the archive
+file_work.py steps DIRECTORY ARCHIVE MB    the steps that are compared with other file systems
+file_work.py small DIRECTORY ARCHIVE       only those with the small files of the archive
 file_work.py large FILE MB              writes and syncs a file
-file_work.py many FOLDER COUNT          makes small files, a thousand to a folder
+file_work.py many DIRECTORY COUNT          makes small files, a thousand to a directory
 """
 
 import json
@@ -64,17 +64,17 @@ def unpack_and_remove(archive: str) -> dict[str, float]:
     }
 
 
-def small(folder: str, archive: str) -> dict[str, float]:
+def small(directory: str, archive: str) -> dict[str, float]:
     archive = os.path.abspath(archive)
-    os.chdir(folder)
+    os.chdir(directory)
     return unpack_and_remove(archive)
 
 
-def steps(folder: str, archive: str, mb: str) -> dict[str, float]:
+def steps(directory: str, archive: str, mb: str) -> dict[str, float]:
     archive = os.path.abspath(archive)
     with tarfile.open(archive) as opened:
         entries = len(opened.getnames())
-    os.chdir(folder)
+    os.chdir(directory)
     os.sync()
     rates = large("large", mb)
     shell("cat large")()
@@ -87,9 +87,9 @@ def steps(folder: str, archive: str, mb: str) -> dict[str, float]:
     return rates
 
 
-def many(folder: str, count: str) -> dict[str, float]:
+def many(directory: str, count: str) -> dict[str, float]:
     def fill(first: int) -> None:
-        (path := Path(folder, str(first))).mkdir(parents=True)
+        (path := Path(directory, str(first))).mkdir(parents=True)
         for number in range(first, min(first + 1000, int(count))):
             (path / str(number)).write_bytes(os.urandom(100))
 

@@ -14,8 +14,8 @@ REQUESTS = 6
 
 def floor_rate(bench: Bench, requests: int = REQUESTS, batch: int = 1) -> float:
     """Commits per second. The second follower gets `batch` entries at a time."""
-    program = bench.folder / "floor"
+    program = bench.directory / "floor"
     if not program.exists():
         run("cc", "-O2", "-pthread", "-o", program, SOURCE)
-    with tempfile.TemporaryDirectory(dir=bench.folder) as directory:
+    with tempfile.TemporaryDirectory(dir=bench.directory) as directory:
         return float(run(program, directory, bench.options.seconds, requests, batch).stdout)

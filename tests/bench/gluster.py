@@ -16,7 +16,7 @@ ip link set lo up
 ip link add name gluster type veth peer name unused
 ip address add 192.0.2.1/24 dev gluster
 ip link set gluster up && ip link set unused up
-for folder in /var/lib/glusterd /var/log/glusterfs /run; do mkdir -p $folder; mount -t tmpfs none $folder; done
+for directory in /var/lib/glusterd /var/log/glusterfs /run; do mkdir -p $directory; mount -t tmpfs none $directory; done
 mkdir brick1 brick2 brick3 mount
 glusterd
 gluster --mode=script volume create bench replica 3 192.0.2.1:"$PWD"/brick{1,2,3} force
@@ -28,20 +28,24 @@ exec sleep infinity
 
 
 @contextmanager
-def gluster(folder: Path) -> Iterator[Path | None]:
+def gluster(directory: Path) -> Iterator[Path | None]:
     """Yields the mount of a volume with default settings, or None if GlusterFS is not installed."""
     environment = {**os.environ, "PATH": f"{os.environ['PATH']}:/usr/sbin"}
     if not shutil.which("glusterd", path=environment["PATH"]):
         yield None
         return
-    folder.mkdir()
+    directory.mkdir()
     unshare = ["unshare", "--net", "--mount-proc", "--pid", "--kill-child"]
-    holder = spawn(*unshare, "bash", "-euc", START, folder, log=folder / "log", env=environment)
+    holder = spawn(
+        *unshare, "bash", "-euc", START, directory, log=directory / "log", env=environment
+    )
     try:
-        wait_for(lambda: (folder / "ready").exists() or holder.poll() is not None, 120, "GlusterFS")
-        assert holder.poll() is None, (folder / "log").read_text()
-        yield Path(f"/proc/{children(holder.pid)[0]}/root{folder.resolve()}/mount")
+        wait_for(
+            lambda: (directory / "ready").exists() or holder.poll() is not None, 120, "GlusterFS"
+        )
+        assert holder.poll() is None, (directory / "log").read_text()
+        yield Path(f"/proc/{children(holder.pid)[0]}/root{directory.resolve()}/mount")
     finally:
         holder.kill()
         holder.wait()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from common import Bench, Skipped, with_table
-from folders import STEPS, file_work, make_archive
+from directories import STEPS, file_work, make_archive
 from guarded_site import MODES, SLOW_SYNC_SECONDS, GuardedSite, in_site
 from peers import POSTGRES
 
@@ -38,7 +38,7 @@ def guarded(bench: Bench) -> None:
 
 def measure(bench: Bench, site: GuardedSite) -> None:
     site.set_sync_seconds(SLOW_SYNC_SECONDS)
-    archive = make_archive(site.folder)
+    archive = make_archive(site.directory)
     for number, (mode, flags) in enumerate(MODES.items()):
         where = "in a guarded directory" + mode + ", with syncs of 5 ms" * bool(site.disks)
         with site.guarded(f"idle-{number}", ["sleep", "infinity"], flags=flags) as guard:
@@ -69,9 +69,9 @@ def scattered(bench: Bench) -> None:
 def measure_scattered(bench: Bench, site: GuardedSite) -> None:
     """Overwrites random pages of 4 KiB at 0.8 MB a second, and syncs each second."""
 
-    def used_bytes(folder: Path) -> int:
+    def used_bytes(directory: Path) -> int:
         # A file may be removed while it is counted.
-        return int(run("du", "-sB1", folder, check=False).stdout.split()[0])
+        return int(run("du", "-sB1", directory, check=False).stdout.split()[0])
 
     chance, peaks = random.Random(1), defaultdict(int)
     parts = {"all of the data directory": "", "blocks": "blocks", "tree": "dbs", "log": "raft"}
@@ -86,8 +86,8 @@ def measure_scattered(bench: Bench, site: GuardedSite) -> None:
                 for page in chance.sample(range(pages), SCATTERED_WRITES_PER_SECOND):
                     os.pwrite(file.fileno(), os.urandom(4096), page * 4096)
                 os.fsync(file)
-                for part, folder in parts.items():
-                    peaks[part] = max(peaks[part], used_bytes(site.holder.data / folder))
+                for part, directory in parts.items():
+                    peaks[part] = max(peaks[part], used_bytes(site.holder.data / directory))
                 time.sleep(max(0, began + second + 1 - time.monotonic()))
     for part, peak in peaks.items():
         bench.note(f"scattered writes into 64 MB, the most space: {part}", "MB", [peak / 1e6])
@@ -102,11 +102,18 @@ def pgbench(bench: Bench) -> None:
 
 def measure_pgbench(bench: Bench, site: GuardedSite) -> None:
     """One client with pgbench's default script. Each transaction ends with a sync, so write-behind changes nothing."""
-    template, ports = site.folder / "postgres", (5001, 5002)
+    template, ports = site.directory / "postgres", (5001, 5002)
     places = (site.holder.mount / "postgres", site.plain / "postgres")
     template.mkdir()
     shutil.chown(template, "postgres", "postgres")
-    run("chmod", "755", site.folder.parent, site.folder, site.holder.folder, site.holder.mount)
+    run(
+        "chmod",
+        "755",
+        site.directory.parent,
+        site.directory,
+        site.holder.directory,
+        site.holder.mount,
+    )
     run(*AS_POSTGRES, POSTGRES / "initdb", "--no-sync", "-A", "trust", template)
     for place in places:
         run("cp", "-a", template, place, deadline=10 * LONG)
@@ -124,7 +131,7 @@ def measure_pgbench(bench: Bench, site: GuardedSite) -> None:
         said = call("pgbench", port, "-n", "-t", count)
         return float(re.findall(r"latency average = ([\d.]+)", said)[0])
 
-    alone = spawn(*servers[1], log=site.folder / "postgres.log")
+    alone = spawn(*servers[1], log=site.directory / "postgres.log")
     with site.guarded("postgres", servers[0]):
         for port in ports:
             wait_for(

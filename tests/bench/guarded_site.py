@@ -27,9 +27,9 @@ MODES = {"": [], ", with write-behind": ["--write-behind"]}
 class GuardedSite:
     """With `is_simulated`, each machine and the plain directory have a simulated disk of their own."""
 
-    def __init__(self, folder: Path, program: Path, is_simulated: bool) -> None:
-        self.folder, self.plain = folder, folder / "plain"
-        self.site = Site(folder, program, disk_mib=DISK_MIB if is_simulated else None)
+    def __init__(self, directory: Path, program: Path, is_simulated: bool) -> None:
+        self.directory, self.plain = directory, directory / "plain"
+        self.site = Site(directory, program, disk_mib=DISK_MIB if is_simulated else None)
         self.disks: list[FaultyDisk] = []
         if is_simulated:
             self.disks = [*self.site.disks.values(), FaultyDisk(self.plain, DISK_MIB)]
@@ -81,7 +81,7 @@ class GuardedSite:
         """Counts the kernel's requests to the leader's mount by their kind. The counts are there after the block, and
         stay empty if the kernel has no tracepoint for them (Linux 6.12, fs/fuse/fuse_trace.h)."""
         counts: Counter[str] = Counter()
-        tracefs = self.folder / "tracefs"
+        tracefs = self.directory / "tracefs"
         if not tracefs.exists():
             tracefs.mkdir()
             run("mount", "-t", "tracefs", "nodev", tracefs, check=False)
@@ -108,13 +108,13 @@ def in_site(bench: Bench, measure: Callable[[GuardedSite], None], is_simulated: 
     if why := isolation.why_not(bench.options.program):
         raise Skipped(why)
     bench.remove_cluster()
-    with tempfile.TemporaryDirectory(dir=bench.folder) as directory:
-        folder = Path(directory).resolve()
+    with tempfile.TemporaryDirectory(dir=bench.directory) as temporary:
+        directory = Path(temporary).resolve()
         if (child := os.fork()) == 0:
             code = 1
             try:
                 isolation.enter()
-                site = GuardedSite(folder, bench.options.program.resolve(), is_simulated)
+                site = GuardedSite(directory, bench.options.program.resolve(), is_simulated)
                 try:
                     measure(site)
                 finally:
@@ -122,11 +122,11 @@ def in_site(bench: Bench, measure: Callable[[GuardedSite], None], is_simulated: 
                     site.site.clear()
                     for disk in site.disks[-1:]:
                         disk.remove()
-                (folder / "rows").write_bytes(pickle.dumps(bench.rows))
+                (directory / "rows").write_bytes(pickle.dumps(bench.rows))
                 code = 0
             except BaseException:
                 traceback.print_exc()
             finally:
                 os._exit(code)
         assert os.waitpid(child, 0)[1] == 0, "the reason is printed above"
-        bench.rows[:] = pickle.loads((folder / "rows").read_bytes())
+        bench.rows[:] = pickle.loads((directory / "rows").read_bytes())

@@ -28,7 +28,7 @@ def half_faults(bench: Bench) -> None:
     if why := isolation.why_not(bench.options.program):
         raise Skipped(why)
     bench.remove_cluster()
-    path = bench.folder / "half-faults.json"
+    path = bench.directory / "half-faults.json"
     nemesis = [sys.executable, ROOT / "tests/torture/half_faults.py", "--outcomes", path]
     options = ["--rounds", bench.options.runs, "--faults", *OUTAGES]
     environment = os.environ | {"LITEFS_PY": str(bench.options.program)}

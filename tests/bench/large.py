@@ -42,12 +42,12 @@ def joining(bench):
     # have it, one of them twice while it takes it in, and what the log still names.
     bench.needs(7 * size)
     bench.remove_cluster()
-    folder = bench.folder / "joining"
-    folder.mkdir()
-    source = folder / "source.db"
+    directory = bench.directory / "joining"
+    directory.mkdir()
+    source = directory / "source.db"
     made = []
     with taken_down(made):
-        first = Machine(folder, "n1", bench.options.program)
+        first = Machine(directory, "n1", bench.options.program)
         made.append(first)
         first.init().start()
         work("fill", source, size, 250e6, "unsafe", deadline=LONG)
@@ -55,7 +55,7 @@ def joining(bench):
         source.unlink()
         first.sql(DB, *LOG_SCHEMA)
         told = [joined(bench, first, name, made) for name in ("n2", "n3", "n4")]
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
     speeds, before, during, longest = zip(*told, strict=True)
     what = f"joining with {gigabytes(size)}"
     bench.note(f"{what}: taken in", "MB/s", [size / 1e6 / seconds for seconds in speeds])
@@ -67,8 +67,8 @@ def joined(bench, first, name, made):
     """Seconds until a new node has it all and is ready, its writer's rate before and meanwhile, and
     the longest that a write took meanwhile."""
     seconds = 2 if bench.options.quick else 10
-    writer = Writer(first.db(DB), name, first.folder / f"writer-{name}", timeout=20)
-    node = Machine(first.folder.parent, name, bench.options.program)
+    writer = Writer(first.db(DB), name, first.directory / f"writer-{name}", timeout=20)
+    node = Machine(first.directory.parent, name, bench.options.program)
     made.append(node)
     try:
         wait_for(writer.acknowledged, 30, "a first row")
@@ -107,11 +107,11 @@ def twenty(bench):
     # The staged files stay for ten minutes, in which a fast machine writes them all.
     bench.needs(2 * size)
     bench.remove_cluster()
-    folder = bench.folder / "twenty"
-    folder.mkdir()
+    directory = bench.directory / "twenty"
+    directory.mkdir()
     made = []
     with taken_down(made):
-        node = Machine(folder, "n1", bench.options.program)
+        node = Machine(directory, "n1", bench.options.program)
         made.append(node)
         node.init().start()
         work("fill", node.db(DB), size, at_once, deadline=LONG)
@@ -119,7 +119,7 @@ def twenty(bench):
         ordered = started(node, signal.SIGTERM)
         idle = node.resident()
         killed = started(node, signal.SIGKILL)
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
     what = f"one node with {gigabytes(size)}"
     bench.note(f"{what}: a start after an orderly stop", "s", [ordered])
     bench.note(f"{what}: a start after SIGKILL", "s", [killed])

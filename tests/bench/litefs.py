@@ -25,9 +25,9 @@ WAL, ROLLBACK = "wal.db", "rollback.db"
 class Ours:
     name = "ours"
 
-    def __init__(self, folder, binary, nodes, program):
-        self.cluster = DevCluster(folder / "ours", litefs=binary, nodes=nodes, program=program)
-        self.cluster.folder.parent.mkdir(parents=True, exist_ok=True)
+    def __init__(self, directory, binary, nodes, program):
+        self.cluster = DevCluster(directory / "ours", litefs=binary, nodes=nodes, program=program)
+        self.cluster.directory.parent.mkdir(parents=True, exist_ok=True)
 
     def start(self):
         """The mounts, the primary's first."""
@@ -53,11 +53,11 @@ class Ours:
 class Alone:
     name = "bare"
 
-    def __init__(self, folder, binary, nodes, _program):
+    def __init__(self, directory, binary, nodes, _program):
         self.consul = Consul()
         names = [f"n{number}" for number in range(1, nodes + 1)]
         self.nodes = [
-            Bare(binary, folder / "bare" / name, self.consul, name, "3s") for name in names
+            Bare(binary, directory / "bare" / name, self.consul, name, "3s") for name in names
         ]
 
     def start(self):
@@ -116,8 +116,8 @@ def litefs(bench):
 
 
 def beside(bench, binary, nodes):
-    folder = bench.folder / f"litefs-{nodes}"
-    both = [kind(folder, binary, nodes, bench.options.program) for kind in (Ours, Alone)]
+    directory = bench.directory / f"litefs-{nodes}"
+    both = [kind(directory, binary, nodes, bench.options.program) for kind in (Ours, Alone)]
     found, shares = {one.name: [] for one in both}, []
     try:
         for one in both:

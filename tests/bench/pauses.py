@@ -59,7 +59,9 @@ def switchover(bench):
         target, other = bench.cluster.followers()
         with bench.cluster.writing("log.db", other, timeout=20) as [writer]:
             moment = time.time()
-            bench.cluster.command("switchover", "--dir", bench.cluster.folder, "--to", target.name)
+            bench.cluster.command(
+                "switchover", "--dir", bench.cluster.directory, "--to", target.name
+            )
             wait_for(target.is_primary, 20, "the switchover")
             moment_after = time.time()
             wait_for(lambda w=writer, m=moment_after: w.after(m) > 50, 60, "writes after it")

@@ -50,9 +50,9 @@ def peers(bench: Bench) -> None:
         ours["with"].append(work("native", bench.library, "writes", leader, seconds, "FULL"))
         bench.remove_cluster()
         for name, measure in found.items():
-            # Beside the bench's own folder, which only its user may enter.
-            with tempfile.TemporaryDirectory(dir=bench.folder.parent) as folder:
-                rates[name].append(measure(Path(folder), seconds))
+            # Beside the bench's own directory, which only its user may enter.
+            with tempfile.TemporaryDirectory(dir=bench.directory.parent) as directory:
+                rates[name].append(measure(Path(directory), seconds))
     for name, theirs in rates.items():
         for how, rate in ours.items():
             reach = GOALS.get((name, how))
@@ -64,7 +64,7 @@ def stop(process: subprocess.Popen[bytes]) -> None:
     end_process(process)
 
 
-def etcd(folder: Path, seconds: float) -> float:
+def etcd(directory: Path, seconds: float) -> float:
     """Puts, by its JSON gateway."""
     urls = [f"http://127.0.0.1:{free_port()}" for _ in range(6)]
     clients, members = urls[:3], urls[3:]
@@ -79,11 +79,11 @@ def etcd(folder: Path, seconds: float) -> float:
 
     with ExitStack() as running:
         for number, (client, member) in enumerate(zip(clients, members, strict=True)):
-            options = [f"--name=e{number}", f"--data-dir={folder}/{number}"]
+            options = [f"--name=e{number}", f"--data-dir={directory}/{number}"]
             options += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
             options += [f"--listen-peer-urls={member}", f"--initial-advertise-peer-urls={member}"]
             options += [f"--initial-cluster={everybody}"]
-            running.callback(stop, spawn("etcd", *options, log=folder / "log"))
+            running.callback(stop, spawn("etcd", *options, log=directory / "log"))
         return work("puts", wait_for(leader, 30, "a leader of etcd"), seconds)
 
 
@@ -93,12 +93,12 @@ def build_hiqlite() -> bool:
     return subprocess.run(command, cwd=Path(__file__).with_name("hiqlite")).returncode == 0
 
 
-def hiqlite(folder: Path, seconds: float) -> float:
+def hiqlite(directory: Path, seconds: float) -> float:
     """INSERTs by its client, which runs in the leader's process."""
-    ports, log = [free_port() for _ in range(6)], folder / "log"
+    ports, log = [free_port() for _ in range(6)], directory / "log"
     with ExitStack() as running:
         for number in (1, 2, 3):
-            node = spawn(HIQLITE, number, folder / str(number), seconds, *ports, log=log)
+            node = spawn(HIQLITE, number, directory / str(number), seconds, *ports, log=log)
             running.callback(stop, node)
         rates = wait_until(lambda: re.findall(r"rate ([\d.]+)\n", log.read_text()), 120, pause=0.5)
     if not rates:
@@ -106,24 +106,24 @@ def hiqlite(folder: Path, seconds: float) -> float:
     return float(rates[0])
 
 
-def postgres(folder: Path, seconds: float) -> float:
+def postgres(directory: Path, seconds: float) -> float:
     """INSERTs by pgbench. Each waits for one of two standbys."""
-    shutil.chown(folder, "postgres")
+    shutil.chown(directory, "postgres")
 
     def tool(name: str, *arguments: object) -> str:
         user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-        place = ["env", f"PGHOST={folder}", "PGPORT=1"]
+        place = ["env", f"PGHOST={directory}", "PGPORT=1"]
         return run(*user, *place, f"{POSTGRES}/{name}", *arguments, deadline=120).stdout
 
     with ExitStack() as running:
         for port in (1, 2, 3):
-            data = ["-D", folder / str(port)]
+            data = ["-D", directory / str(port)]
             tool(*(["initdb"] if port == 1 else ["pg_basebackup", "-R", "-c", "fast"]), "-N", *data)
-            options = f"-k {folder} -p {port} -h '' -c synchronous_standby_names='ANY 1 (*)'"
-            tool("pg_ctl", *data, "-o", options, "-l", folder / "log", "start")
+            options = f"-k {directory} -p {port} -h '' -c synchronous_standby_names='ANY 1 (*)'"
+            tool("pg_ctl", *data, "-o", options, "-l", directory / "log", "start")
             running.callback(tool, "pg_ctl", *data, "-m", "immediate", "stop")
         tool("psql", "-c", "CREATE TABLE t(id serial PRIMARY KEY, x text)")
-        (folder / "insert").write_text(f"INSERT INTO t(x) VALUES ('{'x' * 100}')")
-        run("sync", "-f", folder, deadline=120)
-        said = tool("pgbench", "-n", "-f", folder / "insert", "-T", max(1, round(seconds)))
+        (directory / "insert").write_text(f"INSERT INTO t(x) VALUES ('{'x' * 100}')")
+        run("sync", "-f", directory, deadline=120)
+        said = tool("pgbench", "-n", "-f", directory / "insert", "-T", max(1, round(seconds)))
         return float(re.findall(r"tps = ([\d.]+)", said)[0])

@@ -28,9 +28,9 @@ EXTRA_SYNC_SECONDS = 0.02
 def real(bench: Bench) -> None:
     programs = []
     for kind in (Gitea, PocketBase, Wagtail):
-        folder = bench.folder.resolve() / kind.name
-        (folder / "data").mkdir(parents=True)
-        programs.append((kind(folder), folder / "data"))
+        directory = bench.directory.resolve() / kind.name
+        (directory / "data").mkdir(parents=True)
+        programs.append((kind(directory), directory / "data"))
     for is_simulated in (False, True):
         in_site(bench, partial(measure, bench, programs), is_simulated)
 
@@ -62,10 +62,10 @@ def side_by_side(
     guarded, plain = site.holder.mount / name, site.plain / name
     for data in (guarded, plain):
         run("cp", "-a", template, data)
-    alone = spawn(*program.command(plain, PLAIN_PORT), log=site.folder / f"{name}.log")
+    alone = spawn(*program.command(plain, PLAIN_PORT), log=site.directory / f"{name}.log")
     with site.guarded(name, program.command(guarded, TO), (PORT, TO), flags):
         wait_for(partial(listens, PLAIN_PORT), 4 * LONG, f"{name} in the plain directory")
-        clients = [Client(port, site.folder / f"{name}-{port}") for port in (PORT, PLAIN_PORT)]
+        clients = [Client(port, site.directory / f"{name}-{port}") for port in (PORT, PLAIN_PORT)]
         yield [program.actions(client) for client in clients]
         for client in clients:
             client.connection.close()

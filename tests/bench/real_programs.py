@@ -37,12 +37,12 @@ def tool(path: str) -> Path:
 class Client:
     """One user, with a connection that stays open and a directory of their own."""
 
-    def __init__(self, port: int, folder: Path) -> None:
-        self.port, self.folder = port, folder
+    def __init__(self, port: int, directory: Path) -> None:
+        self.port, self.directory = port, directory
         self.connection = HTTPConnection("127.0.0.1", port, timeout=LONG)
         self.headers: dict[str, str] = {}
         self.cookies: dict[str, str] = {}
-        folder.mkdir()
+        directory.mkdir()
 
     def ask(self, path: str, body: bytes | None = None, kind: str = "", code: int = 200) -> str:
         cookies = "; ".join(f"{name}={value}" for name, value in self.cookies.items())
@@ -88,9 +88,9 @@ ENABLED = false
 ENABLED = false
 """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.program = folder, tool("gitea/bin/gitea")
-        gitea = self.command(folder / "data", 1)[:-1]
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.program = directory, tool("gitea/bin/gitea")
+        gitea = self.command(directory / "data", 1)[:-1]
         user = ["--username", USER, "--password", PASSWORD, "--email", EMAIL]
         run(*gitea, "migrate", deadline=INSTALL_SECONDS)
         options = ["--admin", "--access-token", "--must-change-password=false"]
@@ -98,14 +98,14 @@ ENABLED = false
         self.token = re.search(r"\b[0-9a-f]{40}\b", created.stdout)[0]
 
     def command(self, data: Path, port: int) -> list[object]:
-        config = self.folder / f"{port}.ini"
+        config = self.directory / f"{port}.ini"
         config.write_text(self.CONFIG.format(data=data, port=port))
         environment = [f"GITEA_WORK_DIR={data}", f"GITEA_CUSTOM={data}/custom", f"HOME={data}"]
         return ["env", "USER=root", *environment, self.program, "--config", config, "web"]
 
     def actions(self, client: Client) -> dict[str, Action]:
         url = f"http://{USER}:{self.token}@127.0.0.1:{client.port}/{USER}/notes.git"
-        work, numbers = client.folder / "work", itertools.count()
+        work, numbers = client.directory / "work", itertools.count()
         environment = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
 
         def git(*words: object, cwd: Path = work) -> None:
@@ -129,10 +129,10 @@ ENABLED = false
             return lambda: git("push", "origin", "main")
 
         def clone() -> Callable[[], None]:
-            return lambda: git("clone", url, next(numbers), cwd=client.folder)
+            return lambda: git("clone", url, next(numbers), cwd=client.directory)
 
         api("/user/repos", name="notes", auto_init=True, default_branch="main")
-        git("clone", url, work, cwd=client.folder)
+        git("clone", url, work, cwd=client.directory)
         (work / "src").mkdir()
         commit(200)
         git("push", "origin", "main")
@@ -150,14 +150,14 @@ ENABLED = false
 class PocketBase:
     name = "PocketBase"
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         # It has no setting for `synchronous` (core/db_connect.go). To SQLite, the number 2 means FULL.
         program, normal = tool("pocketbase/base").read_bytes(), b"_pragma=synchronous(NORMAL)"
         assert normal in program
-        self.program = folder / "pocketbase"
+        self.program = directory / "pocketbase"
         self.program.write_bytes(program.replace(normal, b"_pragma=synchronous(000002)"))
         self.program.chmod(0o755)
-        run(self.program, "superuser", "upsert", EMAIL, PASSWORD, "--dir", folder / "data")
+        run(self.program, "superuser", "upsert", EMAIL, PASSWORD, "--dir", directory / "data")
 
     def command(self, data: Path, port: int) -> list[object]:
         options = ["--automigrate=false", "--dir", data, "--http", f"127.0.0.1:{port}"]
@@ -206,17 +206,17 @@ DATABASES = {"default": {
 }}
 """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, python = folder, tool("wagtail/bin/python")
-        run(tool("wagtail/bin/wagtail"), "start", "mysite", folder, deadline=INSTALL_SECONDS)
-        (folder / "mysite/settings/local.py").write_text(self.SETTINGS)
-        manage = ["env", f"DATA={folder}/data", python, folder / "manage.py"]
+    def __init__(self, directory: Path) -> None:
+        self.directory, python = directory, tool("wagtail/bin/python")
+        run(tool("wagtail/bin/wagtail"), "start", "mysite", directory, deadline=INSTALL_SECONDS)
+        (directory / "mysite/settings/local.py").write_text(self.SETTINGS)
+        manage = ["env", f"DATA={directory}/data", python, directory / "manage.py"]
         run(*manage, "migrate", deadline=INSTALL_SECONDS)
         user = ["createsuperuser", "--noinput", "--username", USER, "--email", EMAIL]
         run("env", f"DJANGO_SUPERUSER_PASSWORD={PASSWORD}", *manage, *user)
 
     def command(self, data: Path, port: int) -> list[object]:
-        options = ["--chdir", self.folder, "--bind", f"127.0.0.1:{port}"]
+        options = ["--chdir", self.directory, "--bind", f"127.0.0.1:{port}"]
         options += ["--threads", 2, "--keep-alive", 600]
         return ["env", f"DATA={data}", tool("wagtail/bin/gunicorn"), *options, "mysite.wsgi"]
 

@@ -38,13 +38,13 @@ def amplification(bench):
     themselves; a node's part is taken as what comes to each."""
     seconds = 10 if bench.options.quick else 120
     bench.needs(8e9)
-    with own_disk(bench.folder, 8e9) as disk:
+    with own_disk(bench.directory, 8e9) as disk:
         plain = disk.path / "plain.db"
         with_table(plain)
         before = disk.written()
         done = work("transactions", plain, seconds)
         base = [(disk.written() - before) / done / 1000]
-        cluster = bench.fresh_cluster(folder=disk.path / "dev")
+        cluster = bench.fresh_cluster(directory=disk.path / "dev")
         try:
             leader = cluster.leader()
             with_table(leader.db(DB))

@@ -45,8 +45,8 @@ def wear(bench: Bench) -> None:
 
 def written_bytes(disk: FaultyDisk) -> int:
     """Includes what the page cache still had. The seventh field counts sectors (Documentation/block/stat.rst)."""
-    run("sync", "-f", disk.folder)
-    device = disk.folder.stat().st_dev
+    run("sync", "-f", disk.directory)
+    device = disk.directory.stat().st_dev
     fields = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
     return 512 * int(fields[6])
 
@@ -87,7 +87,7 @@ def measure(bench: Bench, site: GuardedSite) -> None:
         name, command = f"app{number}", [sys.executable, "-c", LOCK + code]
         (site.plain / name).mkdir()
         with (
-            running([*command, site.plain / name], site.folder / "plain.log"),
+            running([*command, site.plain / name], site.directory / "plain.log"),
             site.guarded(name, [*command, site.holder.mount / name]),
         ):
             time.sleep(SETTLE_SECONDS)

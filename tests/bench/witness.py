@@ -17,10 +17,10 @@ from harness.witness import Witness, wait_until_vote_is_free
 def witness(bench: Bench) -> None:
     program = bench.options.program
     with contextlib.ExitStack() as stack:
-        far = stack.enter_context(Witness(bench.folder / "witness", program))
+        far = stack.enter_context(Witness(bench.directory / "witness", program))
         relays = stack.enter_context(contextlib.closing(Relays()))
         relays.delay_seconds = WITNESS_ROUND_TRIP_MS / 2000
-        pair = DevCluster(bench.folder / "pair", nodes=2, program=program)
+        pair = DevCluster(bench.directory / "pair", nodes=2, program=program)
         stack.callback(pair.clear)
         stack.callback(pair.stop)
         port = relays.add(int(far.address.rpartition(":")[2]))

@@ -169,7 +169,7 @@ def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tm
         assert status_of(first, "shop")["state"] == "stopped"
         expect(ask(page, "Start shop")).to_have_text(f"shop is running on {first.name}.")
 
-        with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+        with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
             assert guards[0].get("/count")["count"] == 1
             back_up(node)
             before = moment()
@@ -345,7 +345,7 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
     def count(database):
         return node.sql(database, "SELECT count(*) FROM t")[0][0]
 
-    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup"), drill_interval="2s"):
+    with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup"), drill_interval="2s"):
         expect(ask(page, "Back up now")).to_contain_text("has everything")
         before = moment()
         node.sql(name, "DELETE FROM t")
@@ -369,7 +369,7 @@ def test_buttons_back_up_restore_undo_and_check(cluster, visit, tmp_path):
     expect(ask(page, "Check", database="none.db")).to_contain_text("missing on n1")
 
 
-def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, visit, tmp_path):
+def test_on_a_new_cluster_a_login_restores_a_directory_from_a_phone(make_cluster, visit, tmp_path):
     cluster = make_cluster()
     node = cluster.leader()
     make = 'mkdir -p "$1/shop/<b> é" && echo first | tee "$1/shop/a.txt" > "$1/shop/<b> é/b.txt"'
@@ -381,7 +381,7 @@ def test_on_a_new_cluster_a_login_restores_a_folder_from_a_phone(make_cluster, v
     expect(page.locator("#doctor-node")).to_contain_text(node.name)
     assert page.locator("html").evaluate("html => html.scrollHeight") < 3000
     page.goto(cluster.command("login", "--config", node.config).stdout.strip())
-    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+    with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         expect(ask(page, "Back up now")).to_contain_text("has everything")
         assert "token" not in page.url
         expect(page.locator("#backups [data-column='Restorable from']")).to_contain_text("UTC")
@@ -422,7 +422,7 @@ def test_the_join_command_on_the_page_adds_a_member(cluster, visit, tmp_path):
         new.cli(*words, *(word for pair in place.items() for word in pair), check=True)
         new.configure().start()
         expect(row(page, "members", "n4")).to_contain_text("followerready")
-        cluster.command("member", "remove", "n4", "--dir", cluster.folder)
+        cluster.command("member", "remove", "n4", "--dir", cluster.directory)
 
 
 def test_remote_visitors_see_nothing_without_the_token(make_cluster, settings, visit):

@@ -1,4 +1,4 @@
-"""Continuous backup to a folder, and restores from it. test_backup_s3.py has S3, test_backup_disasters.py whole clusters."""
+"""Continuous backup to a directory, and restores from it. test_backup_s3.py has S3, test_backup_disasters.py whole clusters."""
 
 import json
 import os
@@ -38,7 +38,7 @@ def settings():
 
 @pytest.fixture
 def target(cluster, tmp_path):
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with backing_up(cluster.nodes, target):
         yield target
 
@@ -49,7 +49,7 @@ def file(tmp_path):
 
 
 def test_changes_reach_every_target_automatically(cluster, db, tmp_path, file):
-    targets = [Target.in_folder(tmp_path / name) for name in ("one", "two")]
+    targets = [Target.in_directory(tmp_path / name) for name in ("one", "two")]
     cluster.create(db, *LOG_SCHEMA)
     cluster.create("cache.db", TABLE)
     with backing_up(cluster.nodes, *targets, exclude=["cache*"], interval="100ms"):
@@ -70,7 +70,7 @@ def test_litestream_restores_the_backup(cluster, db, target, tmp_path, version):
 
 
 def test_a_new_leader_sends_only_what_has_changed(cluster, db, tmp_path, file):
-    target, idle = Target.in_folder(tmp_path / "backup"), f"idle-{db}"
+    target, idle = Target.in_directory(tmp_path / "backup"), f"idle-{db}"
     for name in (db, idle):
         cluster.create(name, "PRAGMA journal_mode = wal", TABLE, *[ROWS] * 8)
     with backing_up(cluster.nodes, target):
@@ -82,7 +82,7 @@ def test_a_new_leader_sends_only_what_has_changed(cluster, db, tmp_path, file):
             cluster.heal()
     target.restore(db, file)
     assert rows(file) == 400
-    whole = list((target.folder / db).glob("*/ltx/9/*"))
+    whole = list((target.directory / db).glob("*/ltx/9/*"))
     assert len(whole) >= 3 and all(copy.samefile(whole[0]) for copy in whole)
     assert len(target.lines(idle)) == 1
 
@@ -114,7 +114,7 @@ def test_backup_is_consistent_while_a_journal_writer_overwrites_pages(cluster, d
     """The writer never releases its lock, and keeps changing the last page of 20 MB."""
     large = "INSERT INTO t VALUES (randomblob(20000000))"
     cluster.create(db, TABLE, large, "CREATE TABLE counter AS SELECT 0 AS n")
-    leader, target = cluster.leader(), Target.in_folder(tmp_path / "backup")
+    leader, target = cluster.leader(), Target.in_directory(tmp_path / "backup")
 
     def backup():
         with backing_up(cluster.nodes, target):
@@ -134,7 +134,7 @@ def test_backup_is_consistent_while_a_journal_writer_overwrites_pages(cluster, d
 
 def test_a_corrupt_page_is_not_backed_up(cluster, db, tmp_path, file):
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
-    leader, target = cluster.leader(), Target.in_folder(tmp_path / "backup")
+    leader, target = cluster.leader(), Target.in_directory(tmp_path / "backup")
     wait_for(lambda: checkpointed(leader, db), 20, "a checkpoint")
     flip(leader, db, 10)
     with backing_up(cluster.nodes, target):
@@ -186,7 +186,7 @@ def test_a_drill_on_a_follower_reports_damage_and_the_backup_is_repaired(cluster
     leader = cluster.leader()
     back_up(leader)
     assert "are intact" in target.command("backup", "drill").stdout
-    for whole in (target.folder / db).glob("*/ltx/9/*"):
+    for whole in (target.directory / db).glob("*/ltx/9/*"):
         os.truncate(whole, 120)
     assert "is damaged" in refusal(target.command("backup", "drill", check=False))
     assert "is damaged" in refusal(target.command("restore", db, file, check=False))
@@ -213,7 +213,7 @@ def test_a_changed_backup_is_drilled_sooner(cluster, db, target):
     configure(cluster.nodes, drill_interval="24h", drill_changed_interval="1s")
     wait_for(lambda: status(leader)["proven_ms"], 30, "the drill of all")
     for name in names:
-        for whole in (target.folder / name).glob("*/ltx/9/*"):
+        for whole in (target.directory / name).glob("*/ltx/9/*"):
             os.truncate(whole, 120)
     leader.sql(db, ROWS)
     assert f"/{db}/" in wait_for(lambda: status(leader)["drill_failure"], 30, "the next drill")
@@ -235,11 +235,11 @@ def test_a_restore_in_place_with_another_page_size(cluster, db, target, mode):
 def test_an_encrypted_backup_is_restored(cluster, db, tmp_path, file):
     key, other = tmp_path / "key", tmp_path / "other"
     key.write_text("k" * 44 + "\n")
-    target = Target.in_folder(tmp_path / "backup", key_file=key)
+    target = Target.in_directory(tmp_path / "backup", key_file=key)
     cluster.create(db, TABLE, *[ROWS] * 4, "INSERT INTO t VALUES ('confidential')")
     with backing_up(cluster.nodes, target):
         back_up(cluster.leader())
-        cluster.command("switchover", "--dir", cluster.folder)
+        cluster.command("switchover", "--dir", cluster.directory)
         cluster.leader().sql(db, ROWS)
         back_up(cluster.leader())
     stored = b"".join(target.files().values())
@@ -258,15 +258,15 @@ def test_backup_recovers_from_a_missing_or_emptied_directory(cluster, db, target
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, ROWS)
     leader = cluster.leader()
     back_up(leader)
-    away = target.folder.rename(tmp_path / "away")
+    away = target.directory.rename(tmp_path / "away")
     leader.sql(db, ROWS)
     assert "is its disk mounted?" in refusal(back_up(leader, check=False))
     wait_for(lambda: status(cluster.followers()[0])["behind_ms"] > 1000, 20, "the backlog")
-    assert not target.folder.exists(), "nothing is written where the disk should be"
-    away.rename(target.folder)
+    assert not target.directory.exists(), "nothing is written where the disk should be"
+    away.rename(target.directory)
     back_up(leader)
-    shutil.rmtree(target.folder.rename(away))
-    target.folder.mkdir()
+    shutil.rmtree(target.directory.rename(away))
+    target.directory.mkdir()
     back_up(leader)
     target.restore(db, file)
     assert rows(file) == 80
@@ -274,13 +274,13 @@ def test_backup_recovers_from_a_missing_or_emptied_directory(cluster, db, target
 
 def test_a_target_that_the_leader_lacks_is_reported(cluster, tmp_path):
     node = cluster.followers()[0]
-    with backing_up([node], Target.in_folder(tmp_path / "backup")):
+    with backing_up([node], Target.in_directory(tmp_path / "backup")):
         wait_for(lambda: "to all nodes" in str(status(node)) or node.is_primary(), 20, "the hint")
 
 
 def test_a_backup_by_litestream_0_3_is_left_alone(cluster, tmp_path):
-    target = Target.in_folder(tmp_path / "backup")
-    (target.folder / "app.db/generations/0123456789abcdef/snapshots").mkdir(parents=True)
+    target = Target.in_directory(tmp_path / "backup")
+    (target.directory / "app.db/generations/0123456789abcdef/snapshots").mkdir(parents=True)
     with backing_up(cluster.nodes, target):
         assert "Litestream 0.3" in refusal(back_up(cluster.leader(), check=False))
     assert "Litestream 0.3" in refusal(target.command("backup", "list", check=False))
@@ -288,27 +288,29 @@ def test_a_backup_by_litestream_0_3_is_left_alone(cluster, tmp_path):
 
 
 def test_backup_and_restore_report_a_full_disk(cluster, db, tmp_path):
-    small = Target.in_folder(tmp_path / "small")
+    small = Target.in_directory(tmp_path / "small")
     cluster.create(db, TABLE, *[ROWS] * 4)
-    run("mount", "-t", "tmpfs", "-o", "size=200k", "tmpfs", small.folder)
+    run("mount", "-t", "tmpfs", "-o", "size=200k", "tmpfs", small.directory)
     try:
         with backing_up(cluster.nodes, small):
             assert "No space left" in refusal(back_up(cluster.leader(), check=False))
-            run("mount", "-o", "remount,size=100m", small.folder)
+            run("mount", "-o", "remount,size=100m", small.directory)
             wait_for(lambda: back_up(cluster.leader(), check=False).returncode == 0, 30, "room")
-        size = shutil.disk_usage(small.folder).used + 100_000
-        run("mount", "-o", f"remount,size={size}", small.folder)
+        size = shutil.disk_usage(small.directory).used + 100_000
+        run("mount", "-o", f"remount,size={size}", small.directory)
         before = small.files()
-        assert "make room" in refusal(small.command("restore", db, small.folder / "x", check=False))
+        assert "make room" in refusal(
+            small.command("restore", db, small.directory / "x", check=False)
+        )
         assert small.files() == before
     finally:
-        run("umount", "-l", small.folder)
+        run("umount", "-l", small.directory)
 
 
 def test_an_encrypted_file_of_another_database_is_refused(cluster, db, tmp_path, file):
     (tmp_path / "key").write_text("k" * 32)
     target, node = (
-        Target.in_folder(tmp_path / "backup", key_file=tmp_path / "key"),
+        Target.in_directory(tmp_path / "backup", key_file=tmp_path / "key"),
         cluster.leader(),
     )
     names = [f"{who}-{db}" for who in ("alice", "bob")]
@@ -316,7 +318,7 @@ def test_an_encrypted_file_of_another_database_is_refused(cluster, db, tmp_path,
         node.sql(name, "PRAGMA journal_mode = wal", TABLE, ROWS)
     with backing_up(cluster.nodes, target):
         back_up(node)
-    alice, bob = (next((target.folder / name).glob("*/ltx/9/*.ltx")) for name in names)
+    alice, bob = (next((target.directory / name).glob("*/ltx/9/*.ltx")) for name in names)
     assert alice.name == bob.name
     shutil.copyfile(bob, alice)
     assert "another database" in refusal(target.command("restore", names[0], file, check=False))

@@ -23,7 +23,7 @@ def machines(tmp_path):
 
 @pytest.fixture
 def target(tmp_path):
-    return Target.in_folder(tmp_path / "backup")
+    return Target.in_directory(tmp_path / "backup")
 
 
 def send_to(target, *nodes):
@@ -41,7 +41,7 @@ def first(machines, target):
 
 
 def restored_rows(target, *options):
-    file = target.folder.with_name("restored.db")
+    file = target.directory.with_name("restored.db")
     target.restore(DB, file, *options)
     return rows(file)
 
@@ -54,8 +54,8 @@ def test_a_new_cluster_is_restored_from_the_backup_alone(machines, first, target
     back_up(first)
     first.stop(signal.SIGKILL)
     init = ["init", "--cluster", "new", *new.place(), "--restore"]
-    assert "has no backup" in refusal(new.cli(*init, Target.in_folder(tmp_path / "empty").url))
-    assert not list(new.folder.iterdir())
+    assert "has no backup" in refusal(new.cli(*init, Target.in_directory(tmp_path / "empty").url))
+    assert not list(new.directory.iterdir())
     before = target.files()
     new.cli(*init, target.url, check=True)
     new.configure().start()
@@ -84,7 +84,7 @@ def test_a_restored_cluster_does_not_miss_the_blocks_of_removed_files(machines, 
 
     wait_for(lambda: blocks()["bytes"] and not blocks()["missing_bytes"], 10, "no missing blocks")
     assert (blocks()["bytes"], blocks()["lost_bytes"]) == (3 << 20, 0)
-    send_to(Target.in_folder(target.folder.with_name("another")), new)
+    send_to(Target.in_directory(target.directory.with_name("another")), new)
     back_up(new)
     assert "is lost" not in new.log()
 

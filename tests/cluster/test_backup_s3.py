@@ -213,8 +213,8 @@ def photos(make_cluster, s3):
     return node, checksums(node.mount / "photos")
 
 
-def checksums(folder):
-    return run("sh", "-ec", 'cd "$1"; sha256sum *', "sh", folder).stdout
+def checksums(directory):
+    return run("sh", "-ec", 'cd "$1"; sha256sum *', "sh", directory).stdout
 
 
 def block_requests(relay):

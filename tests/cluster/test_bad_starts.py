@@ -35,10 +35,10 @@ def made(tmp_path_factory):
 @pytest.fixture
 def config(made, tmp_path):
     """The text of a valid configuration, with its own data directory and mount point."""
-    folder = made.folder / "n1"
-    text = (folder / "config.yml").read_text()
-    return text.replace(f"{folder}/data", f"{tmp_path}/data").replace(
-        f"{folder}/mount", f"{tmp_path}/mount"
+    directory = made.directory / "n1"
+    text = (directory / "config.yml").read_text()
+    return text.replace(f"{directory}/data", f"{tmp_path}/data").replace(
+        f"{directory}/mount", f"{tmp_path}/mount"
     )
 
 
@@ -200,10 +200,10 @@ def test_a_database_open_under_the_mount_point_prevents_the_start(config, tmp_pa
 
 
 def test_closing_the_terminal_of_dev_leaves_nothing_running(made):
-    logs = list(made.folder.glob("n*/log"))
+    logs = list(made.directory.glob("n*/log"))
     before = [log.stat().st_size for log in logs]
-    with on_a_terminal(PROGRAM, "dev", "--dir", made.folder) as (wait, close):
-        wait((made.folder / "ready.json").exists, "all nodes")
+    with on_a_terminal(PROGRAM, "dev", "--dir", made.directory) as (wait, close):
+        wait((made.directory / "ready.json").exists, "all nodes")
         assert close() == 0
     assert not made.leftovers()
     for log, size in zip(logs, before, strict=True):
@@ -310,10 +310,10 @@ def test_dev_cannot_run_twice_in_one_directory(made):
     """The second one is refused, and does not harm the first."""
     made.spawn()
     try:
-        wait_for((made.folder / "ready.json").exists, 60, "the first")
-        done = run(PROGRAM, "dev", "--dir", made.folder, check=False)
+        wait_for((made.directory / "ready.json").exists, 60, "the first")
+        done = run(PROGRAM, "dev", "--dir", made.directory, check=False)
         assert done.returncode == 75
-        said(done, str(made.folder))
+        said(done, str(made.directory))
         assert made.dev.poll() is None
     finally:
         made.stop()

@@ -17,7 +17,7 @@ def two(tmp_path):
 
 
 def serial(machine):
-    pem = (machine.folder / "tls" / "node.crt").read_text()
+    pem = (machine.directory / "tls" / "node.crt").read_text()
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest()
 
 
@@ -35,14 +35,14 @@ def test_certificates_are_renewed_and_the_ca_is_rotated_under_load(two, tmp_path
     before = serial(second)
     wait_for(lambda: serial(second) != before, 60, "a renewal")
     old = token(first)
-    ca = (first.folder / "tls" / "ca.crt").read_text()
+    ca = (first.directory / "tls" / "ca.crt").read_text()
     assert first.answer("ca", "status")["step"] == "done"
     assert "the members get the new CA" in first.ask_cli("ca", "rotate").stdout
     status = first.answer("ca", "status")
     assert status["step"] in ("spreading", "renewing"), status
     assert {one["name"] for one in status["waits_for"]} <= {"n1", "n2"}
     for node in (first, second):
-        trusted = node.folder / "tls" / "ca.crt"
+        trusted = node.directory / "tls" / "ca.crt"
         wait_for(lambda t=trusted: ca not in t.read_text(), 60, "the old CA to go")
         assert trusted.read_text().count("BEGIN CERTIFICATE") == 1
     done = second.answer("ca", "status")

@@ -60,11 +60,11 @@ time_t time(time_t *told) {
 def library(tmp_path_factory):
     if not shutil.which("cc"):
         pytest.skip("there is no C compiler")
-    folder = tmp_path_factory.mktemp("clock")
-    (folder / "clock.c").write_text(SOURCE)
-    command = ["cc", "-shared", "-fPIC", "-O1", "-o", folder / "clock.so", folder / "clock.c"]
+    directory = tmp_path_factory.mktemp("clock")
+    (directory / "clock.c").write_text(SOURCE)
+    command = ["cc", "-shared", "-fPIC", "-O1", "-o", directory / "clock.so", directory / "clock.c"]
     subprocess.run([*command, "-ldl"], check=True)
-    return folder / "clock.so"
+    return directory / "clock.so"
 
 
 def moved(library, seconds):
@@ -163,7 +163,7 @@ def test_of_three_nodes_with_a_backup_only_the_one_with_the_wrong_clock_may_stop
     """Rule 114."""
     n1, n2, n3 = three
     n1.ask_cli("member", "can-stop", "n2", "--wait")
-    with backing_up(three, Target.in_folder(tmp_path / "backup")):
+    with backing_up(three, Target.in_directory(tmp_path / "backup")):
         warning = "behind that of n3, so the backup would stop without n2"
         wait_for(lambda: warning in n1.ask_cli("status").stdout, LONG, "the warning")
         refused = n1.ask_cli("member", "can-stop", "n2", check=False)
@@ -185,7 +185,7 @@ def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witne
         witness.add_to(n1)
         n2.become_member(n1)
         wait_until_vote_is_free([n1, n2])
-        with backing_up([n1, n2], Target.in_folder(tmp_path / "backup")):
+        with backing_up([n1, n2], Target.in_directory(tmp_path / "backup")):
             warning = "so the backup would stop without n1; set the clocks (NTP)"
             wait_for(
                 lambda: warning in n2.ask_cli("status", check=False).stdout, LONG, "the warning"
@@ -203,7 +203,7 @@ def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witne
 
 
 def certificate(machine):
-    return (machine.folder / "tls" / "node.crt").read_text()
+    return (machine.directory / "tls" / "node.crt").read_text()
 
 
 def start_later(library, machines):
@@ -224,7 +224,7 @@ def form(machines):
     for machine in others:
         machine.become_member(first)
     # The manual says to move it away, so the nodes have only the key in their state.
-    (first.folder / "tls" / "ca.key").unlink()
+    (first.directory / "tls" / "ca.key").unlink()
     first.sql("app.db", "CREATE TABLE t(x)")
     for machine in machines:
         machine.barrier()

@@ -21,7 +21,7 @@ def differences(node):
 
 
 def test_one_command_sets_the_backup_of_all_nodes(cluster, db, tmp_path):
-    target, (away, node) = Target.in_folder(tmp_path / "backup"), cluster.followers()
+    target, (away, node) = Target.in_directory(tmp_path / "backup"), cluster.followers()
 
     def config_set(*words):
         return cluster.command("config", "set", *words, "--config", node.config)
@@ -74,12 +74,12 @@ def test_a_failing_backup_is_reported(cluster, db, tmp_path):
     (tmp_path / "key").write_text("k" * 32)
     node, target = (
         cluster.leader(),
-        Target.in_folder(tmp_path / "backup", key_file=tmp_path / "key"),
+        Target.in_directory(tmp_path / "backup", key_file=tmp_path / "key"),
     )
     before = [len(one.log()) for one in cluster.nodes]
     with backing_up(cluster.nodes, target):
         back_up(node)
-        shutil.rmtree(target.folder)
+        shutil.rmtree(target.directory)
         (tmp_path / "key").unlink()
         node.sql(db, TABLE)
         assert back_up(node, check=False).returncode

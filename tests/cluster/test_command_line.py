@@ -103,22 +103,22 @@ def test_each_example_of_the_help_runs(examples, tmp_path):
 
 def test_a_database_is_named_by_any_path_that_leads_to_it(cluster, tmp_path):
     cluster.create("paths.db", "CREATE TABLE t(x)")
-    relative = f"{cluster.folder.name}/n2/mount/paths.db"
-    for path in ("paths.db", "./paths.db", cluster.folder / "n3/mount/paths.db", relative):
+    relative = f"{cluster.directory.name}/n2/mount/paths.db"
+    for path in ("paths.db", "./paths.db", cluster.directory / "n3/mount/paths.db", relative):
         export = ["export", path, tmp_path / "copy.db", "--force", "--json"]
-        done = run(PROGRAM, *export, "--dir", cluster.folder.name, cwd=cluster.folder.parent)
+        done = run(PROGRAM, *export, "--dir", cluster.directory.name, cwd=cluster.directory.parent)
         assert json.loads(done.stdout)["database"] == "paths.db"
 
 
 def test_commands_that_read_the_configuration_take_config_and_dir(cluster):
-    config = cluster.folder / "n2/config.yml"
-    for how in ([config], ["--config", config], ["--dir", cluster.folder, "--node", "n2"]):
+    config = cluster.directory / "n2/config.yml"
+    for how in ([config], ["--config", config], ["--dir", cluster.directory, "--node", "n2"]):
         assert cluster.command("config", "check", *how).stdout == f"{config}: fine\n"
-        assert f"{cluster.folder}/n2/data" in cluster.command("config", "show", *how).stdout
+        assert f"{cluster.directory}/n2/data" in cluster.command("config", "show", *how).stdout
 
 
 def test_doctor_does_not_warn_of_what_dev_has_chosen(cluster):
-    done = cluster.command("doctor", "--json", "--dir", cluster.folder, check=False)
+    done = cluster.command("doctor", "--json", "--dir", cluster.directory, check=False)
     [check] = [one for one in json.loads(done.stdout) if one["name"] == "mount point"]
     assert check["state"] == "fine"
 

@@ -24,10 +24,10 @@ FULL_NODES = [3, pytest.param(5, marks=pytest.mark.slow)]
 
 
 @contextmanager
-def site_and_clone(folder, witness=False, machines=3):
+def site_and_clone(directory, witness=False, machines=3):
     """Yields a site with a table, and a machine for a clone."""
-    site = Site(folder, witness=witness, names=[f"n{number + 1}" for number in range(machines)])
-    clone = SiteMachine(folder, "client", PROGRAM, site.network)
+    site = Site(directory, witness=witness, names=[f"n{number + 1}" for number in range(machines)])
+    clone = SiteMachine(directory, "client", PROGRAM, site.network)
     try:
         site.start().nodes[0].sql(DB, "CREATE TABLE t(x)")
         site.wait_caught_up()

@@ -14,9 +14,9 @@ def settings():
 
 def flip(node, name, page, page_size=4096):
     """Corrupts the database's file directly on the disk, as a bad sector does."""
-    folders = (node.data / "dbs").iterdir()
-    (folder,) = [path for path in folders if name.encode() in (path / "record").read_bytes()]
-    file = folder / "database"
+    directories = (node.data / "dbs").iterdir()
+    (directory,) = [path for path in directories if name.encode() in (path / "record").read_bytes()]
+    file = directory / "database"
     with open(file, "r+b", buffering=0) as rotten:
         rotten.seek((page - 1) * page_size + 100)
         byte = rotten.read(1)
@@ -42,7 +42,7 @@ def test_a_corrupt_page_is_reported_and_repaired(cluster, db):
     wait_for(lambda: "a damaged page was repaired" in victim.log(), 30, "a page mended")
     victim.wait_for_log("pages=[20]")
     assert victim.content(db) == before
-    sound = json.loads(cluster.command("check", db, "--dir", cluster.folder, "--json").stdout)
+    sound = json.loads(cluster.command("check", db, "--dir", cluster.directory, "--json").stdout)
     assert {copy["state"] for copy in sound[0]["copies"].values()} == {"sound"}
     metrics = victim.ask("/metrics")[1]
     assert "rotten_pages_total 1" in metrics and "mended_pages_total 1" in metrics
@@ -82,7 +82,7 @@ def test_a_reader_never_sees_a_corrupt_page(unread, journal):
     log = victim.log()
     assert "a page that is read is not what was written" in log and "pgno=20" in log
     wait_for(lambda: "a damaged page was repaired" in victim.log(), 10, "a page mended")
-    sound = json.loads(unread.command("check", db, "--dir", unread.folder, "--json").stdout)
+    sound = json.loads(unread.command("check", db, "--dir", unread.directory, "--json").stdout)
     assert {copy["state"] for copy in sound[0]["copies"].values()} == {"sound"}
 
 

@@ -22,9 +22,9 @@ def settings():
 
 def slot(node, name):
     """Returns the directory of a database's files on a stopped node."""
-    for folder in (node.data / "dbs").iterdir():
-        if bytes([len(name)]) + name.encode() in (folder / "record").read_bytes():
-            return folder
+    for directory in (node.data / "dbs").iterdir():
+        if bytes([len(name)]) + name.encode() in (directory / "record").read_bytes():
+            return directory
     raise AssertionError(f"{node} has no files of {name}")
 
 
@@ -215,7 +215,7 @@ def test_check_names_the_corrupt_copy_while_the_cluster_writes(cluster, db):
     and names that node."""
     cluster.create(db, "CREATE TABLE t(b)", FILL)
     node = cluster.followers()[0]
-    checked = ["check", db, "--dir", cluster.folder]
+    checked = ["check", db, "--dir", cluster.directory]
     with cluster.writing(db, cluster.leader(), statement="INSERT INTO t VALUES (:who || :k)") as _:
         for _ in range(3):
             done = cluster.command(*checked)
@@ -239,12 +239,12 @@ def test_a_failed_sync_at_the_start_is_not_damage(cluster, db, tmp_path):
     node = cluster.followers()[0]
     node.barrier()
     cluster.kill(node, signal.SIGTERM)
-    folder = slot(node, db)
-    failing = ["strace", "-D", "-f", "-o", tmp_path / "trace", "-P", folder]
+    directory = slot(node, db)
+    failing = ["strace", "-D", "-f", "-o", tmp_path / "trace", "-P", directory]
     failing += ["-e", "trace=fsync", "-e", "inject=fsync:error=EIO"]
     done = run(*failing, cluster.program, "node", "--config", node.config, check=False)
     assert done.returncode == SOFTWARE
-    assert f"syncing the directory failed on {folder}: Input/output error" in done.stderr
+    assert f"syncing the directory failed on {directory}: Input/output error" in done.stderr
     cluster.restart(node)
     assert not asides(node, db)
     assert node.sql(db, "SELECT count(*) FROM t") == [[60]]

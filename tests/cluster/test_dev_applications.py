@@ -18,7 +18,7 @@ SAYS = 'echo "{word} on $LITEFS_PY_APP_NODE" | tee {file}; exec sleep 100000'
 def app(cluster):
     def ask(verb, *arguments, check=True):
         return cluster.command(
-            "app", verb, "--dir", cluster.folder, *arguments, check=check, deadline=90
+            "app", verb, "--dir", cluster.directory, *arguments, check=check, deadline=90
         )
 
     return ask
@@ -33,7 +33,7 @@ def instances(cluster):
         except OSError:
             continue
         for node in ("n1", "n2", "n3"):
-            if os.fsencode(f"LITEFS_PY_APP_DATA={cluster.folder}/{node}/mount/own") in variables:
+            if os.fsencode(f"LITEFS_PY_APP_DATA={cluster.directory}/{node}/mount/own") in variables:
                 found.add(node)
     return found
 
@@ -47,19 +47,24 @@ def test_what_cannot_work_is_refused_with_the_reason(cluster, app):
         ports = ["--listen", f"127.0.0.1:{taken.getsockname()[1]}", "--to", "1"]
         done = app("add", "web", "--yes", *ports, "--", "true", check=False)
     assert (done.returncode, "cannot listen on" in done.stderr) == (CANNOT_CREATE, True)
-    api = f"unix:{cluster.folder}/n1/api.sock"
+    api = f"unix:{cluster.directory}/n1/api.sock"
     done = cluster.command("app", "add", "web", "--api", api, "--yes", "--", "true", check=False)
     assert (done.returncode, "without --api" in done.stderr) == (NO_PERMISSION, True)
-    os.chown(cluster.folder / "n1/data", 65534, -1)
+    os.chown(cluster.directory / "n1/data", 65534, -1)
     done = app("add", "web", "--yes", "--", "true", check=False)
-    os.chown(cluster.folder / "n1/data", 0, -1)
+    os.chown(cluster.directory / "n1/data", 0, -1)
     assert (done.returncode, "run this as that user" in done.stderr) == (NO_PERMISSION, True)
     assert json.loads(app("list", "--json").stdout) == []
 
 
 def test_an_application_follows_a_kill_an_update_and_a_restart_of_the_cluster(cluster, app):
     def command(word):
-        return ["--", "sh", "-c", SAYS.format(word=word, file=cluster.folder / "n1/mount/own/said")]
+        return [
+            "--",
+            "sh",
+            "-c",
+            SAYS.format(word=word, file=cluster.directory / "n1/mount/own/said"),
+        ]
 
     def listed():
         return json.loads(app("list", "--json").stdout)[0]
@@ -87,7 +92,7 @@ def test_an_application_follows_a_kill_an_update_and_a_restart_of_the_cluster(cl
     wait_for(lambda: instances(cluster), 30, "the start")
     app("remove", "web", "--yes")
     assert not instances(cluster)
-    wait_for(lambda: not list(cluster.folder.glob("n*/apps/*")), 10, "the installations to go")
+    wait_for(lambda: not list(cluster.directory.glob("n*/apps/*")), 10, "the installations to go")
 
 
 def test_a_command_that_fails_leaves_its_reason_in_the_log(app):

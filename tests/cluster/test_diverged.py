@@ -13,7 +13,7 @@ from harness import wait_for
 
 
 def diverged(cluster, node, *arguments, check=True):
-    where = ("--dir", cluster.folder, "--node", node.name)
+    where = ("--dir", cluster.directory, "--node", node.name)
     return cluster.command("diverged", *arguments, *where, check=check)
 
 

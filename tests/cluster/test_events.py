@@ -78,7 +78,7 @@ def test_no_event_is_lost_when_the_leader_dies(cluster, db):
 def test_a_client_that_reconnects_gets_the_missed_member_changes(cluster):
     after, name = last_id(cluster.leader()), cluster.followers()[0].name
     for verb in ("demote", "promote"):
-        cluster.command("member", verb, name, "--dir", cluster.folder)
+        cluster.command("member", verb, name, "--dir", cluster.directory)
     with Subscriber([cluster.leader()], after=after, type="members") as subscriber:
         wait_for(lambda: len(subscriber.events) == 2, 30, "both changes")
     members = [{m["name"]: m["voter"] for m in event["members"]} for event in subscriber.events]

@@ -91,7 +91,7 @@ def test_the_daemon_reads_while_a_program_holds_the_lock(cluster, db, begin, tmp
         for round in range(1, 4):
             client.run("INSERT INTO t SELECT randomblob(2000) FROM pragma_function_list LIMIT 60")
             copy = tmp_path / f"{round}.db"
-            cluster.command("export", db, copy, "--dir", cluster.folder, "--node", node.name)
+            cluster.command("export", db, copy, "--dir", cluster.directory, "--node", node.name)
             with closing(sqlite3.connect(copy)) as copied:
                 assert copied.execute("SELECT count(*) FROM t").fetchone() == (60 * round + 1,)
                 assert copied.execute("PRAGMA integrity_check").fetchone() == ("ok",)
@@ -379,7 +379,7 @@ def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
     """Rule 8, Rule 20: the quorum is lost for a moment. Nothing of the failed transaction remains."""
     kinds = {f"{at}-{db}": begin for at, begin in enumerate([*KINDS.values(), WITH_JOURNAL])}
     node = cluster.followers()[0]
-    where = ["--dir", cluster.folder, "--node", node.name]
+    where = ["--dir", cluster.directory, "--node", node.name]
 
     def set_timeout(kind, time):
         cluster.command("config", "set", f"write.{kind}_timeout", time, *where)
@@ -465,7 +465,7 @@ def test_the_change_counter_of_an_imported_file_does_not_repeat(cluster, db, tmp
     tick = "UPDATE t SET x = x + 1;"
     make = "CREATE TABLE t(x); INSERT INTO t VALUES (0);"
     shell(tmp_path / db, make + 3 * tick + "PRAGMA journal_mode = wal")
-    cluster.command("import", tmp_path / db, db, "--dir", cluster.folder, "--node", node.name)
+    cluster.command("import", tmp_path / db, db, "--dir", cluster.directory, "--node", node.name)
     cluster.settle(db)
     with node.client(db) as client, other.client(db) as writer:
         run_all(client, "SELECT x FROM t", "PRAGMA journal_mode = delete")

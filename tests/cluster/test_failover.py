@@ -60,7 +60,7 @@ def test_a_writer_on_the_killed_leader_gets_true_results(cluster, db):
     """Every result that the writer got is true, whatever happened to its node."""
     cluster.create(db, *LOG_SCHEMA)
     leader = cluster.leader()
-    writer = Writer(leader.db(db), "local", cluster.folder / "local")
+    writer = Writer(leader.db(db), "local", cluster.directory / "local")
     wait_for(lambda: len(writer.acknowledged()) > 20, what="some rows")
     cluster.kill(leader)
     writer.kill()
@@ -150,7 +150,7 @@ def test_a_killed_application_releases_its_locks(cluster, db, kills):
     writers = []
     for number in range(kills):
         node = cluster.nodes[number % 3]
-        writer = Writer(node.db(db), f"victim{number}", cluster.folder / f"victim{number}.{db}")
+        writer = Writer(node.db(db), f"victim{number}", cluster.directory / f"victim{number}.{db}")
         wait_for(lambda w=writer, n=number: len(w.acknowledged()) > n % 7, what="some rows")
         writer.kill()
         writers.append(writer)
@@ -182,7 +182,7 @@ def test_a_switchover_under_load_fails_no_statement(cluster, db, measured):
         for _ in range(3):
             target = cluster.followers()[0]
             moment = time.time()
-            cluster.command("switchover", "--dir", cluster.folder, "--to", target.name, "--json")
+            cluster.command("switchover", "--dir", cluster.directory, "--to", target.name, "--json")
             wait_for(target.is_primary, what=f"{target} to lead")
             go_on(writers, moment, 10)
     assert [w.failures() for w in writers] == [[], [], []]
@@ -211,7 +211,7 @@ def test_a_clean_stop_interrupts_no_local_commit(cluster, db):
     cluster.create(db, *LOG_SCHEMA)
     for number in range(6):
         node, names = cluster.leader(), [f"local{number}.{n}" for n in range(2)]
-        writers = [Writer(node.db(db), name, cluster.folder / f"{name}.{db}") for name in names]
+        writers = [Writer(node.db(db), name, cluster.directory / f"{name}.{db}") for name in names]
         wait_for(lambda w=writers: all(len(x.acknowledged()) > 20 for x in w), what="some rows")
         cluster.kill(node, signal.SIGTERM)
         for writer in writers:

@@ -4,7 +4,7 @@ from harness import PROGRAM, Machine, run, taken_down
 
 
 def test_its_certificate_is_valid_for_90_days(tmp_path):
-    certificate = Machine(tmp_path, "n1", PROGRAM).init().folder / "tls/node.crt"
+    certificate = Machine(tmp_path, "n1", PROGRAM).init().directory / "tls/node.crt"
     for days, expires in ((89, 0), (91, 1)):
         lasts = ["openssl", "x509", "-noout", "-checkend", days * 86400, "-in", certificate]
         assert run(*lasts, check=False).returncode == expires

@@ -1,4 +1,4 @@
-"""A mount without `mount.files` (`--flat`): one folder that takes only databases. All other suites have the default."""
+"""A mount without `mount.files` (`--flat`): one directory that takes only databases. All other suites have the default."""
 
 import pytest
 from refusals import filled, logged, node, refused, unharmed  # noqa: F401

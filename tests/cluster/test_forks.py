@@ -23,9 +23,9 @@ ROWS = "SELECT x FROM t"
 
 
 @contextmanager
-def halted_node(folder, witness):
+def halted_node(directory, witness):
     """Yields a node that has halted with the rows 1 to 5, and the running nodes, which have the row 6."""
-    site = Site(folder, witness=witness)
+    site = Site(directory, witness=witness)
     try:
         intact, *restored = site.start().nodes
         intact.sql(DB, "CREATE TABLE t(x)")
@@ -65,7 +65,7 @@ def join_again(machine, member):
 
 def rows_set_aside(machine):
     (aside,) = json.loads(machine.ask_cli("diverged", "list", "--json").stdout)
-    path = machine.folder / "aside.db"
+    path = machine.directory / "aside.db"
     machine.ask_cli("diverged", "export", aside["id"], path, "--database", DB)
     with closing(sqlite3.connect(path)) as connection:
         return [value for (value,) in connection.execute(ROWS)]

@@ -24,10 +24,10 @@ TOLD = ("FULL", "IOERR", "BUSY", "CANTOPEN", "disk", "full", "locked", "unable t
 def three(tmp_path_factory):
     """Three machines, each with a small disk of its own."""
     made = []
-    folder = tmp_path_factory.mktemp("full")
+    directory = tmp_path_factory.mktemp("full")
     with taken_down(made):
         for name in ("n1", "n2", "n3"):
-            machine = Machine(folder, name, PROGRAM)
+            machine = Machine(directory, name, PROGRAM)
             machine.data.mkdir()
             disk = ["mount", "-t", "tmpfs", "-o", "size=64m", "none", machine.data]
             subprocess.run(disk, check=True)
@@ -230,7 +230,7 @@ def test_a_node_starts_once_its_disk_has_space(three, db, writer):
 def test_a_node_outlives_a_checkpoint_for_which_its_disk_has_no_room(tmp_path):
     """The transaction fits twice, into the log and the WAL, but not a third time."""
     with taken_down([Machine(tmp_path, "n1", PROGRAM)]) as (node,):
-        disk = SmallDisk(node.folder / "disk", 256)
+        disk = SmallDisk(node.directory / "disk", 256)
         node.data = disk.data
         node.init(raft=["log_purge_bytes: 1MiB"]).start()
         node.sql("app.db", "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")

@@ -196,9 +196,9 @@ def test_a_node_answers_while_a_change_of_its_databases_waits_for_the_disk(site,
     site.create(f"{change}.db", "CREATE TABLE t(x)")
     disk, databases = FaultyDisk(tmp_path / "disk"), sick.data / "dbs"
     sick.stop()
-    run("cp", "-a", f"{databases}/.", disk.folder)
-    run("rmdir", disk.folder / "lost+found")
-    run("mount", "--bind", disk.folder, databases)
+    run("cp", "-a", f"{databases}/.", disk.directory)
+    run("rmdir", disk.directory / "lost+found")
+    run("mount", "--bind", disk.directory, databases)
     try:
         sick.start()
         disk.hang()
@@ -213,17 +213,17 @@ def test_a_node_answers_while_a_change_of_its_databases_waits_for_the_disk(site,
         disk.repair()
         sick.stop()
         run("umount", databases)
-        run("rsync", "-a", "--delete", f"{disk.folder}/", databases)
+        run("rsync", "-a", "--delete", f"{disk.directory}/", databases)
         disk.remove()
         sick.start()
 
 
-def is_syncing(threads, folder):
-    """Whether one of these threads waits in a call on a descriptor below the folder (proc_pid_syscall(5))."""
+def is_syncing(threads, directory):
+    """Whether one of these threads waits in a call on a descriptor below the directory (proc_pid_syscall(5))."""
     for thread in threads.iterdir():
         with suppress(OSError, IndexError):
             descriptor = int((thread / "syscall").read_text().split()[1], 16)
-            is_below = (thread / f"fd/{descriptor}").readlink().is_relative_to(folder)
+            is_below = (thread / f"fd/{descriptor}").readlink().is_relative_to(directory)
             if is_below and ") D " in (thread / "stat").read_text():
                 return True
     return False

@@ -41,14 +41,14 @@ def lead(node):
     wait_for(lambda: node.is_primary() or not node.ask_cli(*switch, check=False), LONG, node)
 
 
-def use_up_inodes(folder):
+def use_up_inodes(directory):
     """Returns the files that have them. The directory is on a tmpfs, which can be given fewer."""
-    run("mount", "-o", "remount,nr_inodes=500", folder)
+    run("mount", "-o", "remount,nr_inodes=500", directory)
     # The node creates files meanwhile, so the number of free inodes is not known in advance.
     with pytest.raises(OSError, match="No space left on device"):
         for number in range(500):
-            (folder / f"inode-{number}").touch()
-    return list(folder.glob("inode-*"))
+            (directory / f"inode-{number}").touch()
+    return list(directory.glob("inode-*"))
 
 
 def test_nodes_with_different_data_are_failing(tmp_path):
@@ -119,14 +119,14 @@ def test_nodes_with_different_data_are_failing(tmp_path):
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
     """Three nodes in a network. n3 has a small disk."""
-    folder, network = tmp_path_factory.mktemp("three"), Network(["n1", "n2", "n3"], "health-")
+    directory, network = tmp_path_factory.mktemp("three"), Network(["n1", "n2", "n3"], "health-")
     try:
         network.make()
         with taken_down(
-            [Machine(folder, name, network=network) for name in network.names]
+            [Machine(directory, name, network=network) for name in network.names]
         ) as nodes:
             n1, n2, n3 = nodes
-            n3.disk = SmallDisk(n3.folder / "disk")
+            n3.disk = SmallDisk(n3.directory / "disk")
             n3.data = n3.disk.data
             n1.init().start()
             n2.become_member(n1)
@@ -185,7 +185,7 @@ def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
     """Rule 113."""
     n1, n2, n3 = three
     lead(n1)
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with backing_up([n1, n2], target):
         assert "n3 could not continue the backup" in refusal_to_stop(n1, n1)
         with backing_up([n3], target):
@@ -200,9 +200,9 @@ def test_a_follower_that_cannot_read_the_backup_is_a_risk(three, tmp_path):
     (key := tmp_path / "key").write_bytes(right)
     (key_of_n3 := tmp_path / "key-of-n3").write_bytes(wrong)
     obstacle = f"n3 could not continue the backup: file://{tmp_path}"
-    with backing_up([n1, n2], Target.in_folder(tmp_path / "backup", key_file=key)):
+    with backing_up([n1, n2], Target.in_directory(tmp_path / "backup", key_file=key)):
         back_up(n1)
-        with backing_up([n3], Target.in_folder(tmp_path / "backup", key_file=key_of_n3)):
+        with backing_up([n3], Target.in_directory(tmp_path / "backup", key_file=key_of_n3)):
             wait_for_problem(n1, obstacle)
             key_of_n3.write_bytes(right)
             wait_for(lambda: "could not continue" not in problems(n1), LONG, "the right key")
@@ -233,7 +233,7 @@ def test_one_of_two_nodes_may_stop_only_if_the_other_and_the_witness_can_write(t
     isolation.mount("tmpfs", card, "tmpfs", data="size=16m")
     n1, n2 = Machine(tmp_path, "n1"), Machine(tmp_path, "n2")
     with Witness(card, PROGRAM) as witness, taken_down([n1, n2]):
-        n2.disk = SmallDisk(n2.folder / "disk")
+        n2.disk = SmallDisk(n2.directory / "disk")
         n2.data = n2.disk.data
         n1.init().start()
         witness.add_to(n1)

@@ -37,7 +37,7 @@ def test_each_change_has_its_reason(cluster):
 
     # A planned switchover, requested through the Unix socket of a follower.
     leader, (asked, target), term = cluster.leader(), cluster.followers(), cluster.nodes[0].term()
-    by = ("--dir", cluster.folder, "--node", asked.name)
+    by = ("--dir", cluster.directory, "--node", asked.name)
     cluster.command("switchover", *by, "--to", target.name)
     change = change_after(cluster, term, "switchover")
     assert change["asked"] == f"the Unix socket of {asked.name}"
@@ -78,10 +78,10 @@ def test_each_change_has_its_reason(cluster):
     term = cluster.leader().term()
     cluster.stop()
     for name in ("n1", "n2", "n3"):
-        kept = (cluster.folder / name / "data" / "history").read_text().splitlines()
+        kept = (cluster.directory / name / "data" / "history").read_text().splitlines()
         assert len(kept) >= len(before)
     # A torn line loses only that entry.
-    damaged = cluster.folder / "n1" / "data" / "history"
+    damaged = cluster.directory / "n1" / "data" / "history"
     damaged.write_bytes(damaged.read_bytes()[:-30])
     cluster.start()
     leader = cluster.leader()
@@ -89,8 +89,8 @@ def test_each_change_has_its_reason(cluster):
     for node in cluster.nodes:
         wait_for(lambda node=node: told(node)[: len(before)] == before, 10, f"{node}'s history")
 
-    shown = run(cluster.program, "history", "--dir", cluster.folder).stdout
+    shown = run(cluster.program, "history", "--dir", cluster.directory).stdout
     assert shown.splitlines()[0].split() == ["TERM", "LEADER", "SINCE", "NO", "LEADER", "WHY"]
     assert {change["leader"] for change in before} <= set(shown.split())
-    said = json.loads(run(cluster.program, "history", "--json", "--dir", cluster.folder).stdout)
+    said = json.loads(run(cluster.program, "history", "--json", "--dir", cluster.directory).stdout)
     assert said[: len(before)] == before

@@ -52,12 +52,12 @@ def refused(done, code, *words):
 
 
 def importing(cluster, path, name, node, check=True, deadline=60):
-    where = ("--dir", cluster.folder, "--node", node.name)
+    where = ("--dir", cluster.directory, "--node", node.name)
     return cluster.command("import", path, name, *where, "--json", check=check, deadline=deadline)
 
 
 def exporting(cluster, name, path, node, *more, check=True):
-    where = ("--dir", cluster.folder, "--node", node.name)
+    where = ("--dir", cluster.directory, "--node", node.name)
     return cluster.command("export", name, path, *where, "--json", *more, check=check)
 
 
@@ -76,14 +76,14 @@ def begin(node, name, content):
 
 
 @contextmanager
-def small_disk(folder, size):
+def small_disk(directory, size):
     """A small separate file system."""
-    folder.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "none", folder], check=True)
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "none", directory], check=True)
     try:
-        yield folder
+        yield directory
     finally:
-        subprocess.run(["umount", "-l", folder], check=True)
+        subprocess.run(["umount", "-l", directory], check=True)
 
 
 @pytest.mark.parametrize("where", [slow("leader"), "follower"])
@@ -208,7 +208,7 @@ def test_a_file_that_changes_during_the_import_is_rejected(cluster, db, tmp_path
     node = cluster.leader()
     cluster.pause(node)
     process = subprocess.Popen(
-        [cluster.program, "import", path, db, "--dir", cluster.folder, "--node", node.name],
+        [cluster.program, "import", path, db, "--dir", cluster.directory, "--node", node.name],
         stderr=subprocess.PIPE, text=True, preexec_fn=die_with_parent,
     )  # fmt: skip
     # It notes the state of the file before it opens it, and cannot finish while the node is paused.
@@ -313,12 +313,12 @@ def test_an_import_is_atomic_when_its_node_is_killed(cluster, db, tmp_path, who)
     leader, node, third = cluster.leader(), *cluster.followers()
     victim = {"itself": node, "leader": leader, "follower": third}[who]
     process = subprocess.Popen(
-        [cluster.program, "import", path, db, "--dir", cluster.folder, "--node", node.name],
+        [cluster.program, "import", path, db, "--dir", cluster.directory, "--node", node.name],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, preexec_fn=die_with_parent,
     )  # fmt: skip
-    staged = [other.folder / "data" / "staged" for other in (node, victim)]
+    staged = [other.directory / "data" / "staged" for other in (node, victim)]
     wait_for(
-        lambda: process.poll() is not None or all(any(folder.iterdir()) for folder in staged),
+        lambda: process.poll() is not None or all(any(directory.iterdir()) for directory in staged),
         30, "the file on its way",
     )  # fmt: skip
     cluster.kill(victim)
@@ -426,7 +426,7 @@ def test_an_interrupted_export_leaves_no_file(cluster, db, tmp_path):
         process = subprocess.Popen(
             [
                 cluster.program, "export", db, tmp_path / "out.db",
-                "--dir", cluster.folder, "--node", node.name,
+                "--dir", cluster.directory, "--node", node.name,
             ],
             stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
             preexec_fn=die_with_parent,

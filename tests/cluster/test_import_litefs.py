@@ -27,12 +27,12 @@ def ltx(path, last, checksum, pages):
     return file
 
 
-def lay_out(folder, name, wal=True, rows=1):
+def lay_out(directory, name, wal=True, rows=1):
     """Creates a database in LiteFS's layout: `database`, a `wal` with the frames since the last checkpoint, and two
     LTX files."""
-    place = folder / "dbs" / name
+    place = directory / "dbs" / name
     place.mkdir(parents=True)
-    made = folder / "made.db"
+    made = directory / "made.db"
     connection = sqlite3.connect(made, isolation_level=None)
     connection.execute(f"PRAGMA journal_mode={'wal' if wal else 'delete'}")
     connection.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, b)")
@@ -47,16 +47,16 @@ def lay_out(folder, name, wal=True, rows=1):
         if part.exists():
             (place / file).write_bytes(part.read_bytes())
     connection.close()
-    for part in folder.glob("made.db*"):
+    for part in directory.glob("made.db*"):
         part.unlink()
     ltx(place / "ltx", 3, 1 << 63, len(image) // 4096)
     ltx(place / "ltx", 12, ltx_checksum(image), len(image) // 4096)
     return place
 
 
-def bring(cluster, folder, *more, check=True):
-    where = ("--dir", cluster.folder, "--node", cluster.leader().name)
-    return cluster.command("import", folder, *more, *where, check=check)
+def bring(cluster, directory, *more, check=True):
+    where = ("--dir", cluster.directory, "--node", cluster.leader().name)
+    return cluster.command("import", directory, *more, *where, check=check)
 
 
 def test_all_databases_of_litefs_are_imported(cluster, db, tmp_path):
@@ -125,7 +125,7 @@ def test_a_mismatch_with_the_ltx_file_stops_the_whole_import(cluster, db, tmp_pa
     assert not spooled(cluster.leader())
 
 
-@pytest.mark.skipif(not REAL.exists(), reason="no data folder of a real LiteFS was recorded")
+@pytest.mark.skipif(not REAL.exists(), reason="no data directory of a real LiteFS was recorded")
 def test_the_directory_of_a_real_litefs_is_imported(cluster):
     """Left by LiteFS 0.5.14 after a SIGKILL: one database with a rollback journal, one in WAL mode whose
     transactions are in its WAL."""

@@ -49,7 +49,7 @@ def is_notifying(pid):
 @contextmanager
 def mapping(node):
     """Runs the mapper, and yields the path of its output."""
-    log = node.folder / "mapper.log"
+    log = node.directory / "mapper.log"
     mapper = spawn(sys.executable, "-c", MAPPER, node.mount / "mapped", log=log)
     try:
         yield log
@@ -72,9 +72,9 @@ def kill_while_notifying(node):
 
 
 @contextmanager
-def lone_node(folder, passthrough):
+def lone_node(directory, passthrough):
     """A node whose mount no fd store keeps."""
-    with taken_down([Machine(folder, "n1", PROGRAM)]) as (node,):
+    with taken_down([Machine(directory, "n1", PROGRAM)]) as (node,):
         try:
             yield node.init(mount=["immutable: off", f"passthrough: {passthrough}"]).start()
         except BaseException:

@@ -117,7 +117,7 @@ def test_invalid_tokens_are_rejected_and_change_nothing(three, machines):
     try:
         members = wait_for(lambda: first.members() if "n5" in first.members() else None)
         refused(used, NO_PERMISSION, "used")
-        taken = Machine(node.folder, "n5", PROGRAM)
+        taken = Machine(node.directory, "n5", PROGRAM)
         done = taken.join(good, first)
         assert (done.returncode, "has this name" in done.stderr) == (NO_PERMISSION, True)
         # The token is still valid after the refusal, and an existing configuration is not overwritten.
@@ -212,7 +212,7 @@ def test_a_learner_only_reads_until_it_is_promoted(three, machines):
 def put_back(machine, copy):
     """Restores all files of the machine from the copy."""
     for name in ("data", "tls", "config.yml"):
-        there = machine.folder / name
+        there = machine.directory / name
         shutil.rmtree(there) if there.is_dir() else there.unlink(missing_ok=True)
         kept = copy / name
         if kept.is_dir():
@@ -222,7 +222,9 @@ def put_back(machine, copy):
 
 
 def copied(machine, place):
-    shutil.copytree(machine.folder, place, ignore=shutil.ignore_patterns("mount", "*.sock", "log"))
+    shutil.copytree(
+        machine.directory, place, ignore=shutil.ignore_patterns("mount", "*.sock", "log")
+    )
     return place
 
 
@@ -255,14 +257,14 @@ def test_a_cluster_is_created_only_once(machines, tmp_path):
         assert first.ends() == CONFIG
         assert "an old copy" in first.log() and "member remove f1" in first.log()
         assert second.process.poll() is None, "it was not removed, and stays"
-        (first.folder / "log").unlink()
+        (first.directory / "log").unlink()
     put_back(first, good)
     first.start()
     wait_for(second.is_ready, 30, "both")
 
     clone = Machine(tmp_path, "f1", PROGRAM)
     put_back(clone, good)
-    text = clone.config.read_text().replace(str(first.folder), str(clone.folder))
+    text = clone.config.read_text().replace(str(first.directory), str(clone.directory))
     text = text.replace(f"127.0.0.1:{first.api_port}", f"127.0.0.1:{clone.api_port}")
     port = first.mesh.rpartition(":")[2]
     clone.config.write_text(text.replace(f"0.0.0.0:{port}", clone.mesh))
@@ -380,9 +382,9 @@ def test_a_change_that_would_lose_the_quorum_is_rejected(machines):
         CANNOT_CREATE,
         True,
     )
-    key = (first.folder / "tls" / "ca.key").read_text()
+    key = (first.directory / "tls" / "ca.key").read_text()
     first.cli("init", "--cluster", "other", *first.place(), "--replace", check=True)
-    (kept,) = (first.folder / "tls").glob("before-*/ca.key")
+    (kept,) = (first.directory / "tls").glob("before-*/ca.key")
     assert (kept.read_text(), kept.stat().st_mode & 0o777) == (key, 0o600)
     first.start()
     # A single node is its own quorum, even some time after its last write.

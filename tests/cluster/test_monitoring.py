@@ -90,7 +90,7 @@ def scrape(node):
 def metrics(cluster, db, tmp_path):
     """The metrics of a leader that has done some work."""
     cluster.create(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with backing_up(cluster.nodes, target), Receiver(cluster.nodes) as receiver:
         back_up(cluster.leader())
         wait_for(lambda: receiver.events, 30, "the webhook's first request")

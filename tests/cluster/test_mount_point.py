@@ -28,7 +28,7 @@ def test_doctor_warns_of_an_unprotected_directory_beneath_the_mount(node):
 
 def test_a_wrongly_configured_directory_is_left_alone(node):
     node.init().start().stop()
-    photos = node.folder / "photos"
+    photos = node.directory / "photos"
     photos.mkdir()
     (photos / "a.jpg").write_text("precious")
     node.config.write_text(node.config.read_text().replace(str(node.mount), str(photos)))

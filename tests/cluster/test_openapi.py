@@ -101,7 +101,7 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
     assert nodes[0].ask("POST", "/restore", {"database": db}) == 412
     assert nodes[0].ask("GET", "/backup/contents") == 412
     assert nodes[0].ask("POST", "/logins") == 200
-    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+    with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         wait_for(lambda: nodes[0].ask("POST", "/backup", {"take_over": False}) == 200, 30)
         assert nodes[0].ask("GET", "/backup/contents") == 200
         assert nodes[0].ask("POST", "/restore?timeout=1ms", {"database": db}) == 202
@@ -113,7 +113,7 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
         applications(nodes[0], cluster)
         witness(nodes[0], tmp_path)
         members_and_tokens(nodes[0], cluster)
-        cluster.command("switchover", "--dir", cluster.folder)
+        cluster.command("switchover", "--dir", cluster.directory)
         types = set(document["components"]["schemas"]["EventType"]["enum"])
         wait_for(lambda: {event["type"] for event in subscriber.events} == types, 30, "all types")
     # An event joins the fields of two schemas, so only the whole is strict.

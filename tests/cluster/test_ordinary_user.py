@@ -50,13 +50,13 @@ def no_control():
 def cluster(device, no_control):
     if reason := why_not():
         pytest.skip(reason)
-    folder = Path(tempfile.mkdtemp(prefix="litefs-py-user-"))
-    os.chown(folder, NOBODY, NOBODY)
+    directory = Path(tempfile.mkdtemp(prefix="litefs-py-user-"))
+    os.chown(directory, NOBODY, NOBODY)
     program = PROGRAM
     if run(*AS_NOBODY, "test", "-x", program, check=False).returncode:
-        program = shutil.copy(PROGRAM, folder / "litefs-py")
+        program = shutil.copy(PROGRAM, directory / "litefs-py")
     made = DevCluster(
-        folder / "dev",
+        directory / "dev",
         program=program,
         user=NOBODY,
         settings={'immutable: "off"': "immutable: auto"},
@@ -69,7 +69,7 @@ def cluster(device, no_control):
         assert not left, f"left behind: {left}"
     finally:
         made.clear()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def sql(node, name, *statements, check=True):
@@ -92,7 +92,7 @@ def test_every_node_writes(cluster):
         sql(node, "app.db", f"INSERT INTO t VALUES ('{node}')")
     same(cluster, "app.db", 3)
     assert sql(cluster.nodes[1], "app.db", "PRAGMA journal_mode") == ["wal"]
-    owner = os.stat(cluster.folder / "n1").st_uid
+    owner = os.stat(cluster.directory / "n1").st_uid
     assert owner == NOBODY
 
 

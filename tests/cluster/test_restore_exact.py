@@ -30,12 +30,12 @@ print(json.dumps({str(path): describe(path) for path in paths}))
 """
 
 
-def describe(folder):
-    return json.loads(run(sys.executable, "-c", DESCRIBE, folder).stdout)
+def describe(directory):
+    return json.loads(run(sys.executable, "-c", DESCRIBE, directory).stdout)
 
 
-def sh(folder, script):
-    return run("sh", "-ec", f'cd "$1"; {script}', "sh", folder).stdout
+def sh(directory, script):
+    return run("sh", "-ec", f'cd "$1"; {script}', "sh", directory).stdout
 
 
 def set_xattr(path, name):
@@ -65,7 +65,7 @@ def node(cluster):
 
 @pytest.fixture
 def target(node, tmp_path):
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with backing_up([node], target):
         yield target
 
@@ -100,7 +100,7 @@ def write_version(node, app, number):
 def test_a_damaged_block_changes_nothing_unless_it_is_skipped(node, app, target, restore, tmp_path):
     """Rule 77."""
     at, old, copy = write_version(node, app, 1), describe(app), tmp_path / "copy"
-    (block,) = target.folder.glob(f".litefs-files/blocks/*-{hash_of(app / 'b')}")
+    (block,) = target.directory.glob(f".litefs-files/blocks/*-{hash_of(app / 'b')}")
     write_version(node, app, 2)
     new = describe(app)
     rot(block)
@@ -133,13 +133,13 @@ def test_a_damaged_block_changes_nothing_unless_it_is_skipped(node, app, target,
 def test_a_drill_reads_the_blocks_of_earlier_states(node, app, tmp_path, is_encrypted):
     (tmp_path / "key").write_text("k" * 32)
     key = {"key_file": tmp_path / "key"} if is_encrypted else {}
-    target = Target.in_folder(tmp_path / "backup", **key)
+    target = Target.in_directory(tmp_path / "backup", **key)
     with backing_up([node], target):
         for script in ("head -c 200000 /dev/urandom > a", "rm a"):
             sh(app, script)
             back_up(node)
     target.command("backup", "drill")
-    block = max(target.folder.glob(".litefs-files/blocks/*"))
+    block = max(target.directory.glob(".litefs-files/blocks/*"))
     rot(block)
     assert block.name in refusal(target.command("backup", "drill", check=False))
 
@@ -148,12 +148,12 @@ def test_a_drill_reads_the_blocks_of_earlier_states(node, app, tmp_path, is_encr
     "harm", [os.unlink, lambda path: os.truncate(path, 120)], ids=["gone", "cut"]
 )
 def test_a_damaged_database_can_be_skipped(node, app, restore, tmp_path, harm):
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with backing_up([node], target):
         at, old = write_version(node, app, 1), describe(app)
         write_version(node, app, 2)
     new, options = describe(app), ["--in-place", "--at", at, "--from", target.url, "--force"]
-    for file in (target.folder / app.name).glob("two.db/*/ltx/*/*.ltx"):
+    for file in (target.directory / app.name).glob("two.db/*/ltx/*/*.ltx"):
         harm(file)
     assert restore(*options, check=False).returncode == 65 and describe(app) == new
     assert "two.db was not restored" in refusal(restore(*options, "--skip-damaged", check=False))
@@ -200,7 +200,7 @@ def test_in_place_equals_a_new_directory(node, app, target, restore, tmp_path):
 
 
 def test_a_file_with_a_lost_block_is_restored(cluster, node, app, restore, tmp_path):
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     sh(app, "head -c 200000 /dev/urandom > photo")
     with backing_up([node], target):
         back_up(node)

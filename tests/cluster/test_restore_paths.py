@@ -1,4 +1,4 @@
-"""Restores of files and folders, with their databases, as of one moment."""
+"""Restores of files and directories, with their databases, as of one moment."""
 
 import json
 import os
@@ -60,7 +60,7 @@ def describe(path):
 
 @pytest.fixture
 def target(cluster, tmp_path):
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with backing_up(cluster.nodes, target, exclude=["*/cache.db"]):
         yield target
 
@@ -253,14 +253,14 @@ def test_a_time_without_a_zone_is_shown_in_utc_and_local_time(shop, restore, tmp
 
 
 def test_one_working_target_is_enough(cluster, node, db, tmp_path):
-    gone, good = (Target.in_folder(tmp_path / name) for name in ("gone", "good"))
+    gone, good = (Target.in_directory(tmp_path / name) for name in ("gone", "good"))
     node.sql(db, TABLE, ROWS)
     with backing_up(cluster.nodes, gone, good):
         back_up(node)
         drilled = cluster.command("backup", "drill", "--config", node.config).stdout
         assert [line.split(": ")[0] for line in drilled.splitlines()] == [gone.url, good.url]
         at = moment()
-        shutil.rmtree(gone.folder)
+        shutil.rmtree(gone.directory)
         node.sql(db, "DELETE FROM t")
         said = cluster.command("restore", db, "--in-place", "--at", at, "--config", node.config)
         assert "To take it back" in said.stdout and node.sql(db, COUNT) == [[40]]
@@ -271,10 +271,10 @@ def names(file):
         return {name for (name,) in database.execute("SELECT x FROM t")}
 
 
-def check_is_one_state(folder):
+def check_is_one_state(directory):
     """Returns the number of rows."""
-    first, second = names(folder / "first.db"), names(folder / "second.db")
-    files = {file.name for file in folder.glob("n*") if file.stat().st_size == 20_000}
+    first, second = names(directory / "first.db"), names(directory / "second.db")
+    files = {file.name for file in directory.glob("n*") if file.stat().st_size == 20_000}
     assert second <= first <= files
     assert len(files) <= len(second) + 3, "each writer is within one turn"
     return len(second)
@@ -283,27 +283,28 @@ def check_is_one_state(folder):
 @pytest.mark.parametrize("is_guarded", [False, True], ids=["all-nodes", "write-behind"])
 def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_path, is_guarded):
     """Rules 51 and 135."""
-    target, folder, times = Target.in_folder(tmp_path / "backup"), db.removesuffix(".db"), []
-    folder = application_name(folder)
-    run("mkdir", cluster.leader().mount / folder)
+    target, directory, times = Target.in_directory(tmp_path / "backup"), db.removesuffix(".db"), []
+    directory = application_name(directory)
+    run("mkdir", cluster.leader().mount / directory)
     for name in ("first.db", "second.db"):
-        cluster.create(f"{folder}/{name}", "PRAGMA journal_mode = wal", TABLE)
+        cluster.create(f"{directory}/{name}", "PRAGMA journal_mode = wal", TABLE)
 
     def restored(at, into):
-        return json.loads(target.command("restore", folder, into, "--at", at, "--json").stdout)
+        return json.loads(target.command("restore", directory, into, "--at", at, "--json").stdout)
 
     def has_later_moment():
-        listed = target.command("backup", "list", folder, "--at", "now", "--json").stdout
+        listed = target.command("backup", "list", directory, "--at", "now", "--json").stdout
         time_ms = json.loads(listed)["time_ms"]
         return time_ms > max(times, default=began * 1000) and time_ms
 
     nodes = cluster.followers()[:1] if is_guarded else cluster.nodes
-    guarding = running(nodes[0], folder, "--write-behind") if is_guarded else nullcontext()
+    guarding = running(nodes[0], directory, "--write-behind") if is_guarded else nullcontext()
     with guarding, backing_up(cluster.nodes, target, interval="100ms"):
         back_up(cluster.leader())
         command, began = [sys.executable, "-c", UPLOADER], time.time()
         writers = [
-            spawn(*command, node.mount / folder, node.name, log=tmp_path / "log") for node in nodes
+            spawn(*command, node.mount / directory, node.name, log=tmp_path / "log")
+            for node in nodes
         ]
         try:
             for _ in range(6):
@@ -326,7 +327,7 @@ def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_pat
         )
         assert "of the log" in said.stdout
         new.configure().start()
-        run("cp", "-r", new.mount / folder, tmp_path / "of-new")
+        run("cp", "-r", new.mount / directory, tmp_path / "of-new")
     assert check_is_one_state(tmp_path / "of-new") == counts[3]
 
 

@@ -141,7 +141,7 @@ def test_both_versions_share_their_health_and_the_settings(nodes, tmp_path):
     new.end()
     new.run(PROGRAM)
     for setter, other in ((new, old), (old, new)):
-        url = Target.in_folder(tmp_path / f"backup-{setter.name}").url
+        url = Target.in_directory(tmp_path / f"backup-{setter.name}").url
         program = PROGRAM if setter is new else EARLIER
         targets = json.dumps([{"url": url}])
         run(program, "config", "set", "backup.targets", targets, "--config", setter.config)
@@ -197,7 +197,7 @@ def test_an_application_moves_between_the_versions(nodes):
 @since_applications
 def test_both_versions_share_large_files_and_continue_one_backup(nodes, tmp_path):
     start_all(nodes, EARLIER)
-    target, expected = Target.in_folder(tmp_path / "backup"), tmp_path / "expected"
+    target, expected = Target.in_directory(tmp_path / "backup"), tmp_path / "expected"
     configure(nodes, targets=[target.settings])
     expected.mkdir()
     run("mkdir", nodes[0].mount / "uploads")

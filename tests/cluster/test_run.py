@@ -59,7 +59,7 @@ class Application:
         ][0]
 
     def command(self, *arguments, check=True):
-        return run(PROGRAM, *arguments, "--dir", self.cluster.folder, check=check, deadline=90)
+        return run(PROGRAM, *arguments, "--dir", self.cluster.directory, check=check, deadline=90)
 
     def steer(self, verb, *options, check=True):
         return self.command("app", verb, self.name, *options, check=check)
@@ -91,7 +91,7 @@ def test_every_machine_forwards_to_the_one_instance(cluster, app):
 
 def test_a_guard_needs_only_a_name_a_directory_and_a_command(cluster, app):
     guard = app.guard(cluster.node("n2"), ports=(None, None))
-    guard.target = ["--dir", cluster.folder, "--node", "n2"]
+    guard.target = ["--dir", cluster.directory, "--node", "n2"]
     guard.command = [
         "sh",
         "-c",
@@ -451,7 +451,7 @@ def test_an_older_version_does_not_take_over(cluster, app):
 
 def test_a_restore_in_place_restarts_the_application(cluster, app, tmp_path):
     first, _ = app.start(count=2)
-    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+    with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         first.get("/count")
         back_up(cluster.leader())
         position = first.node.position(f"{app.name}/counts.db")

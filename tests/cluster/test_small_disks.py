@@ -17,22 +17,22 @@ DISK_MIB = 600
 RESERVE_MIB = DISK_MIB // 4
 BLOCK_RESERVE_MIB = DISK_MIB * 640 // 2048
 
-# Writes files until the folder has the given MiB or there is no room, and prints how many MiB it has. The files are so
+# Writes files until the directory has the given MiB or there is no room, and prints how many MiB it has. The files are so
 # sparse that their content stays in the tree, as that of many small files does.
 FILL = """
 import errno, os, sys
-folder, wanted = sys.argv[1], int(sys.argv[2])
-os.makedirs(folder, exist_ok=True)
-while (mib := 2 * len(os.listdir(folder))) < wanted:
+directory, wanted = sys.argv[1], int(sys.argv[2])
+os.makedirs(directory, exist_ok=True)
+while (mib := 2 * len(os.listdir(directory))) < wanted:
     try:
-        with open(f"{folder}/{mib}", "wb") as file:
+        with open(f"{directory}/{mib}", "wb") as file:
             for offset in (3 << 20, 7 << 20):
                 file.seek(offset)
                 file.write(os.urandom(1 << 20))
     except OSError as error:
         assert error.errno == errno.ENOSPC, error
-        if os.path.exists(f"{folder}/{mib}"):
-            os.remove(f"{folder}/{mib}")
+        if os.path.exists(f"{directory}/{mib}"):
+            os.remove(f"{directory}/{mib}")
         break
 print(mib)
 """

@@ -18,7 +18,7 @@ def refused(cluster, node, to, *words):
     code, body = node.by_socket("/switchover?timeout=20s", "POST", {"to": to}, timeout=30)
     assert code == 412, (code, body)
     assert all(word in body["error"] for word in (to, *words)), body
-    where = ("--dir", cluster.folder, "--node", node.name)
+    where = ("--dir", cluster.directory, "--node", node.name)
     done = cluster.command("switchover", *where, "--to", to, check=False)
     assert (done.returncode, done.stdout) == (UNAVAILABLE, ""), done
     assert to in done.stderr and len(done.stderr.strip().splitlines()) == 1, done.stderr

@@ -30,7 +30,7 @@ def test_top_sorts_by_load_at_any_size_and_q_restores_the_terminal(cluster):
         fits = len(page) <= lines and max(map(len, page)) <= columns
         return fits and first and first[0].startswith("顧客.db")
 
-    command = [cluster.program, "top", "--dir", cluster.folder]
+    command = [cluster.program, "top", "--dir", cluster.directory]
     with cluster.writing("顧客.db", cluster.followers()[0]):
         process = subprocess.Popen(
             command, stdin=terminal, stdout=terminal, preexec_fn=die_with_parent

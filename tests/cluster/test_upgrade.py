@@ -9,7 +9,7 @@ import yaml
 
 from harness import PROGRAM, ROOT, DevCluster, run
 
-FOLDERS = sorted((ROOT / "tests" / "fixtures").glob("data-folder-v*"))
+DIRECTORIES = sorted((ROOT / "tests" / "fixtures").glob("data-folder-v*"))
 SETTINGS = {"journal: wal": "journal: any", "log_purge_bytes: 64MiB": "log_purge_bytes: 1MiB"}
 QUESTIONS = [
     "SELECT id, word FROM t ORDER BY id",
@@ -19,20 +19,20 @@ QUESTIONS = [
 ]
 
 
-@pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
-def test_a_data_directory_of_an_earlier_version_is_read(folder, tmp_path):
+@pytest.mark.parametrize("directory", DIRECTORIES, ids=lambda directory: directory.name)
+def test_a_data_directory_of_an_earlier_version_is_read(directory, tmp_path):
     """Every row is present in both journal modes, and new writes persist."""
     cluster = DevCluster(tmp_path / "dev", nodes=1, settings=SETTINGS)
     try:
         # Configuration and certificates are made anew: those of the fixture would expire.
         cluster.set_up()
-        data = cluster.folder / "n1" / "data"
+        data = cluster.directory / "n1" / "data"
         shutil.rmtree(data, ignore_errors=True)
         # tarfile's filter is not in every Python 3.11.
-        command = ["tar", "--no-same-owner", "-xf", folder / "data.tar.xz", "-C", data.parent]
+        command = ["tar", "--no-same-owner", "-xf", directory / "data.tar.xz", "-C", data.parent]
         subprocess.run(command, check=True)
         (node,) = cluster.start().nodes
-        expected = json.loads((folder / "expected.json").read_text())
+        expected = json.loads((directory / "expected.json").read_text())
         assert sorted(node.databases()) == sorted(expected)
         for name, answers in expected.items():
             assert [node.sql(name, question) for question in QUESTIONS] == answers

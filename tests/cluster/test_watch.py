@@ -15,7 +15,7 @@ from harness.processes import TIMEOUT_FACTOR
 
 @contextmanager
 def watching(cluster, output, *arguments):
-    command = [cluster.program, "status", "--watch", "--dir", cluster.folder, *arguments]
+    command = [cluster.program, "status", "--watch", "--dir", cluster.directory, *arguments]
     process = subprocess.Popen(
         command, stdout=output, stderr=subprocess.PIPE, text=True, preexec_fn=die_with_parent
     )
@@ -78,7 +78,7 @@ def test_check_waits_only_once_for_an_unreachable_node(cluster):
     cluster.pause(away)
     main, terminal = pty.openpty()
     process = subprocess.Popen(
-        [cluster.program, "check", *names, "--dir", cluster.folder, "--node", cluster.leader().name],
+        [cluster.program, "check", *names, "--dir", cluster.directory, "--node", cluster.leader().name],
         stdout=subprocess.PIPE, stderr=terminal, text=True, preexec_fn=die_with_parent,
     )  # fmt: skip
     os.close(terminal)

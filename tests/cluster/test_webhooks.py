@@ -68,7 +68,7 @@ def test_a_hanging_request_blocks_no_writer_and_may_arrive_late(cluster, db):
         leader.sql(db, TABLE)
         wait_for(lambda: receiver.requests, 30, "the first request")
         leader.sql(db, *[ROW] * 50)
-        cluster.command("switchover", "--dir", cluster.folder)
+        cluster.command("switchover", "--dir", cluster.directory)
         leader.sql(db, *[ROW] * 50)
         assert receiver.problems({db: leader.position(db)}) == []
         released.set()

@@ -33,7 +33,7 @@ def problems(node):
 
 def write_large_file(node, name):
     """Another process writes, so that the test's deadline holds. Returns the content."""
-    source = node.folder / name
+    source = node.directory / name
     source.write_bytes(os.urandom(LARGE_BYTES))
     run("cp", source, node.mount / name)
     return source.read_bytes()
@@ -41,7 +41,7 @@ def write_large_file(node, name):
 
 def test_either_node_of_a_dev_cluster_may_fail(make_cluster, tmp_path):
     """no-lost-ack, converges: the leader fails first, and then the node that has worked alone."""
-    cluster, target = make_cluster(nodes=2, witness=True), Target.in_folder(tmp_path / "backup")
+    cluster, target = make_cluster(nodes=2, witness=True), Target.in_directory(tmp_path / "backup")
     cluster.create("app.db", *LOG_SCHEMA)
     pair, writers = [cluster.leader(), *cluster.followers()], []
     with backing_up(cluster.nodes, target):
@@ -69,19 +69,19 @@ def test_either_node_of_a_dev_cluster_may_fail(make_cluster, tmp_path):
     wait_for(lambda: not witness_of(pair[0])["has_one_copy"], LONG, "two copies")
 
     os.kill(
-        json.loads((cluster.folder / "ready.json").read_text())["witness"]["pid"], signal.SIGKILL
+        json.loads((cluster.directory / "ready.json").read_text())["witness"]["pid"], signal.SIGKILL
     )
     wait_for(lambda: "cannot borrow a vote" in problems(pair[0]), LONG, "the witness's absence")
     assert can_stop(*pair) == TRY_AGAIN
-    cluster.command("dev", "--dir", cluster.folder, "restart", "witness")
+    cluster.command("dev", "--dir", cluster.directory, "restart", "witness")
     wait_until_it_may_go(*pair)
 
 
 @contextmanager
-def two_nodes(folder, prepare=lambda second: None):
+def two_nodes(directory, prepare=lambda second: None):
     """Yields two nodes, a machine that is no member yet, and the witness."""
-    machines = [Machine(folder, name, PROGRAM) for name in ("n1", "n2", "n3")]
-    with Witness(folder / "witness", PROGRAM) as witness, taken_down(machines):
+    machines = [Machine(directory, name, PROGRAM) for name in ("n1", "n2", "n3")]
+    with Witness(directory / "witness", PROGRAM) as witness, taken_down(machines):
         first, second, _ = machines
         prepare(second)
         first.init().start()
@@ -149,7 +149,7 @@ def test_a_witness_that_cannot_write_is_noticed_moved_and_replaced_during_an_out
 
 
 def give_small_disk(disks, machine):
-    disks.append(SmallDisk(machine.folder / "disk", 256))
+    disks.append(SmallDisk(machine.directory / "disk", 256))
     machine.data = disks[-1].data
 
 
@@ -204,7 +204,7 @@ def test_blocks_that_only_the_absent_node_has_are_not_lost(tmp_path):
 
 def test_a_file_that_only_a_dead_node_has_stops_neither_the_backup_nor_its_replacement(tmp_path):
     """Rule 119, nothing-discarded: the file returns if the dead node's disk does."""
-    disks, target = [], Target.in_folder(tmp_path / "backup")
+    disks, target = [], Target.in_directory(tmp_path / "backup")
     with two_nodes(tmp_path, partial(give_small_disk, disks)) as (dead, second, third, _):
         second.stop()
         content = write_large_file(dead, "video")

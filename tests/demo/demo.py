@@ -58,18 +58,18 @@ def show(cluster):
         say(f"    {node.name}  {role}  {characters} characters  {log:5} rows  {node.position(DB)}")
 
 
-def play(cluster, folder):
+def play(cluster, directory):
     say("starting three nodes")
     cluster.start()
     leader = cluster.leader()
     for node in cluster.nodes:
         say(f"    {node.name}  {node.mount}  {node.api}{'  <- leads' if node is leader else ''}")
 
-    count = build(folder / "plain.db")
-    size = (folder / "plain.db").stat().st_size / 1e6
+    count = build(directory / "plain.db")
+    size = (directory / "plain.db").stat().st_size / 1e6
     first, second = cluster.followers()
     say(f"loading {count} characters ({size:.1f} MB) on {first}:  sqlite3 {DB} '.restore plain.db'")
-    shell(first.db(DB), f".restore {folder / 'plain.db'}")
+    shell(first.db(DB), f".restore {directory / 'plain.db'}")
     show(cluster)
 
     say(f"on {second}, by the sqlite3 shell: an INSERT;  on {leader}, by Python: an UPDATE")
@@ -141,10 +141,10 @@ def main():
         "--program", help="path of litefs-py (default: target/release, else target/debug)"
     )
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="litefs-py-demo-") as folder:
-        cluster = DevCluster(Path(folder) / "dev", program=arguments.program or fastest_build())
+    with tempfile.TemporaryDirectory(prefix="litefs-py-demo-") as directory:
+        cluster = DevCluster(Path(directory) / "dev", program=arguments.program or fastest_build())
         try:
-            failed = play(cluster, Path(folder))
+            failed = play(cluster, Path(directory))
             fail_over(cluster)
             say("stopping")
             code = cluster.stop()

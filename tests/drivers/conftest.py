@@ -24,13 +24,15 @@ BETTER_SQLITE3 = "better-sqlite3@12.11.1"
 JARS = ("org.xerial:sqlite-jdbc:3.50.3.0", "org.slf4j:slf4j-api:2.0.17")
 
 
-def build(folder, *commands):
+def build(directory, *commands):
     """Skips the test on a machine without the language's tools. A build that fails is a failure."""
     for command in commands:
         if not shutil.which(command[0]):
             pytest.skip(f"there is no {command[0]}")
         with host_network():
-            made = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=900)
+            made = subprocess.run(
+                command, cwd=directory, capture_output=True, text=True, timeout=900
+            )
         assert made.returncode == 0, f"{command}: {(made.stdout + made.stderr)[-2000:]}"
 
 
@@ -41,14 +43,14 @@ def go(driver):
 
 
 def node():
-    folder = BUILT / "node"
-    folder.mkdir(parents=True, exist_ok=True)
-    shutil.copy(HERE / "node" / "client.js", folder)
-    if not (folder / "node_modules").exists():
+    directory = BUILT / "node"
+    directory.mkdir(parents=True, exist_ok=True)
+    shutil.copy(HERE / "node" / "client.js", directory)
+    if not (directory / "node_modules").exists():
         # If the registry's binary is unavailable, the module is compiled with the headers of this Node.js.
         install = ["npm", "install", "--nodedir=/usr", "--no-audit", "--no-fund", BETTER_SQLITE3]
-        build(folder, install)
-    return ["node", folder / "client.js"]
+        build(directory, install)
+    return ["node", directory / "client.js"]
 
 
 def java():

@@ -43,7 +43,7 @@ def serve(places):
 
     def serve(place, text):
         *first, last = text.splitlines()
-        script = place.folder / f"block-{len(running)}"
+        script = place.directory / f"block-{len(running)}"
         script.write_text("\n".join([*first, f"exec {last}"]))
         running.append(place.begin(f"sh -e {script}"))
         return running[-1]
@@ -72,7 +72,7 @@ def test_pocketbase(places, serve, monkeypatch):
     monkeypatch.setenv("GOBIN", str(BUILT / "pocketbase"))
     build(HERE, ["go", "install", POCKETBASE])
     for place in places:
-        (place.folder / "bin" / "pocketbase").symlink_to(BUILT / "pocketbase" / "base")
+        (place.directory / "bin" / "pocketbase").symlink_to(BUILT / "pocketbase" / "base")
     n1, n2, _ = places
     login = ""
 
@@ -89,7 +89,7 @@ def test_pocketbase(places, serve, monkeypatch):
 
     def upload(place):
         text = os.urandom(200_000).hex()
-        (place.folder / "work" / "upload.txt").write_text(text)
+        (place.directory / "work" / "upload.txt").write_text(text)
         assert ask(place, "collections/notes/records", "-F file=@upload.txt")
         return text
 
@@ -167,7 +167,7 @@ def test_wagtail(places, serve, monkeypatch):
 def test_litestream(places, serve):
     program = litestream(LITESTREAMS[-1])
     for place in places:
-        (place.folder / "bin" / "litestream").symlink_to(program)
+        (place.directory / "bin" / "litestream").symlink_to(program)
     n1, n2, n3 = places
     count = "sqlite3 /var/lib/app/shop.db 'select count(*) from orders'"
 

@@ -20,20 +20,20 @@ model Post {
 
 @pytest.fixture
 def project():
-    folder = BUILT / "prisma"
-    migration = folder / "migrations" / "20260101000000_init"
-    shutil.rmtree(folder / "migrations", ignore_errors=True)
+    directory = BUILT / "prisma"
+    migration = directory / "migrations" / "20260101000000_init"
+    shutil.rmtree(directory / "migrations", ignore_errors=True)
     migration.mkdir(parents=True)
     shutil.copy(HERE / "prisma" / "migration.sql", migration)
-    (folder / "migrations" / "migration_lock.toml").write_text('provider = "sqlite"\n')
+    (directory / "migrations" / "migration_lock.toml").write_text('provider = "sqlite"\n')
     for name in ("prisma.config.ts", "schema.prisma"):
-        shutil.copy(HERE / "prisma" / name, folder)
-    if not (folder / "node_modules").exists():
+        shutil.copy(HERE / "prisma" / name, directory)
+    if not (directory / "node_modules").exists():
         # Its own engine is not needed: the adapter has SQLite.
         install = ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"]
-        build(folder, [*install, *PACKAGES, BETTER_SQLITE3])
-        build(folder, ["npm", "rebuild", "better-sqlite3", "--nodedir=/usr"])
-    return folder
+        build(directory, [*install, *PACKAGES, BETTER_SQLITE3])
+        build(directory, ["npm", "rebuild", "better-sqlite3", "--nodedir=/usr"])
+    return directory
 
 
 def test_migrations_beside_a_writer(cluster, db, project):

@@ -1,4 +1,4 @@
-"""Tests of folders and ordinary files on the mount. They need what those in tests/cluster need."""
+"""Tests of directories and ordinary files on the mount. They need what those in tests/cluster need."""
 
 import itertools
 import time
@@ -34,8 +34,8 @@ def settle(cluster):  # noqa: F811
 
 
 @pytest.fixture
-def folder(cluster, settle, request):  # noqa: F811
-    """The name of a folder on the mount, of this test's own."""
+def directory(cluster, settle, request):  # noqa: F811
+    """The name of a directory on the mount, of this test's own."""
     name = f"test-{zlib.crc32(request.node.name.encode()):08x}"
     run("mkdir", cluster.leader().mount / name)
     settle()
@@ -46,8 +46,8 @@ def folder(cluster, settle, request):  # noqa: F811
 def program_in():
     """Starts programs that have file_calls.py as `calls`."""
 
-    def start(folder):
-        program = programs.enter_context(Program(folder, PYTHONPATH=str(Path(__file__).parent)))
+    def start(directory):
+        program = programs.enter_context(Program(directory, PYTHONPATH=str(Path(__file__).parent)))
         program("import file_calls as calls")
         return program
 
@@ -56,9 +56,9 @@ def program_in():
 
 
 @pytest.fixture
-def program_on(folder, program_in):
+def program_on(directory, program_in):
     def start(node):
-        program = program_in(node.mount / folder)
+        program = program_in(node.mount / directory)
         program.node = node
         return program
 
@@ -72,21 +72,23 @@ def programs(cluster, program_on):  # noqa: F811
 
 
 @pytest.fixture
-def guard_on(cluster, folder):  # noqa: F811
+def guard_on(cluster, directory):  # noqa: F811
     """Starts the guards of an idle application in the test's directory. The first one gets the grant."""
 
     def start(node, *options):
         command = ["sleep", "600"]
-        guard = Guard(node, folder, *(options or LONG_LEASE), ports=(None, None), command=command)
+        guard = Guard(
+            node, directory, *(options or LONG_LEASE), ports=(None, None), command=command
+        )
         guards.callback(guard.stop)
         guard.start()
-        wait_for_state(node, folder, "running")
+        wait_for_state(node, directory, "running")
         return guard
 
     with ExitStack() as guards:
         yield start
         cluster.heal()
-    cluster.leader().by_socket(f"/applications/{folder}", "DELETE")
+    cluster.leader().by_socket(f"/applications/{directory}", "DELETE")
 
 
 @pytest.fixture
@@ -96,27 +98,27 @@ def options():
 
 
 @pytest.fixture
-def fail_over(cluster, folder, guard_on, programs, options):  # noqa: F811
+def fail_over(cluster, directory, guard_on, programs, options):  # noqa: F811
     """Gives the first program's node the grant. The returned function pauses that node until the second one has it."""
     a, b, _ = programs
     guard_on(a.node, *SHORT_LEASE, *options)
     guard_on(b.node, *SHORT_LEASE, *options)
-    wait_for(lambda: status_of(a.node, folder)["standbys"], LONG, "a standby")
-    wait_for_state(a.node, folder, "running", node=a.node.name)
+    wait_for(lambda: status_of(a.node, directory)["standbys"], LONG, "a standby")
+    wait_for_state(a.node, directory, "running", node=a.node.name)
 
     def pause():
         cluster.pause(a.node)
-        wait_for_state(b.node, folder, "running", node=b.node.name)
+        wait_for_state(b.node, directory, "running", node=b.node.name)
 
     return pause
 
 
 @pytest.fixture
-def set_aside(folder):
-    """Returns the texts that lost+found has of a path in the test's folder, as a program sees them."""
+def set_aside(directory):
+    """Returns the texts that lost+found has of a path in the test's directory, as a program sees them."""
 
     def texts(program, path):
-        path = Path("../lost+found", folder, path)
+        path = Path("../lost+found", directory, path)
         pattern = path.with_name(f"{'[0-9a-f]' * 16}-{path.name}")
         return program(f"import glob; sorted(map(read, glob.glob('{pattern}')))")
 
@@ -147,7 +149,7 @@ def before_writeback(settle):
 
 @pytest.fixture(scope="session")
 def samples(tmp_path_factory):
-    """A plain folder with small files to copy. Each database has a table `t`, and the writer of two was killed."""
+    """A plain directory with small files to copy. Each database has a table `t`, and the writer of two was killed."""
     path = tmp_path_factory.mktemp("samples")
     with Program(path) as writer:
         writer("""

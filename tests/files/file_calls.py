@@ -1,6 +1,6 @@
 """Calls that the programs of these tests make. Each program has this module as `calls`.
 
-Names are relative to the program's folder. The tests' own process takes only constants from here.
+Names are relative to the program's directory. The tests' own process takes only constants from here.
 """
 
 import ctypes
@@ -31,8 +31,8 @@ connections = {}
 
 
 def confine():
-    """Makes the folder the root of this process. SQLite opens files by their whole path, and other users than root may
-    not pass through the folders above a test's."""
+    """Makes the directory the root of this process. SQLite opens files by their whole path, and other users than root may
+    not pass through the directories above a test's."""
     os.chroot(".")
     os.chdir("/")
     os.setgroups([])
@@ -108,8 +108,8 @@ def remove(*names):
             os.unlink(name)
 
 
-def load_samples(folder):
-    samples.update({path.name: path.read_bytes() for path in Path(folder).iterdir()})
+def load_samples(directory):
+    samples.update({path.name: path.read_bytes() for path in Path(directory).iterdir()})
 
 
 def put(name, content, flags, empties=False):
@@ -243,7 +243,7 @@ def dump(content):
 
 
 def survey(dumped=(), unread=(), left_out=()):
-    """Describes each file of the folder. The content of those in `dumped` is described by SQL and not by bytes."""
+    """Describes each file of the directory. The content of those in `dumped` is described by SQL and not by bytes."""
     found = {}
     for name in set(os.listdir()) - set(left_out):
         shown, content = os.stat(name), None

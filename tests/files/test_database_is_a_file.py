@@ -105,7 +105,9 @@ def test_a_reader_does_not_make_a_database_of_an_empty_file(programs, settle):
 
 
 @pytest.mark.parametrize("statement", ["SELECT * FROM sqlite_master", "CREATE TABLE t(x)"])
-def test_sqlite_removes_no_files_of_another_user_from_a_sticky_folder(programs, settle, statement):
+def test_sqlite_removes_no_files_of_another_user_from_a_sticky_directory(
+    programs, settle, statement
+):
     """database-is-a-file: the daemon does nothing for a caller that the caller may not do."""
     a, b, _ = programs
     names = ["notes-wal", "notes-shm", "notes-journal"]
@@ -119,7 +121,7 @@ def test_sqlite_removes_no_files_of_another_user_from_a_sticky_folder(programs, 
         assert program("calls.survey(left_out=['notes'])") == before
 
 
-def test_a_user_commits_to_the_database_of_another_in_a_sticky_folder(programs):
+def test_a_user_commits_to_the_database_of_another_in_a_sticky_directory(programs):
     """database-is-a-file: the commit removes the journal, so that has to be the writer's own."""
     a = programs[0]
     a(

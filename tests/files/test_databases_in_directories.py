@@ -1,4 +1,4 @@
-"""Databases in folders: made, copied, moved and removed as files."""
+"""Databases in directories: made, copied, moved and removed as files."""
 
 import json
 import shutil
@@ -14,12 +14,12 @@ COUNT = "SELECT count(*) FROM t"
 
 
 def sql(program, name, *statements):
-    return shell(program.folder / name, *statements).stdout.strip()
+    return shell(program.directory / name, *statements).stdout.strip()
 
 
-def test_a_database_is_known_by_its_path(cluster, programs, folder, tmp_path):
+def test_a_database_is_known_by_its_path(cluster, programs, directory, tmp_path):
     a, b, _ = programs
-    name = f"{folder}/.hidden/app.db"
+    name = f"{directory}/.hidden/app.db"
     a("os.mkdir('.hidden')")
     cluster.create(name, *LOG_SCHEMA, on=a.node)
     with cluster.writing(name, *cluster.nodes) as writers:
@@ -29,20 +29,20 @@ def test_a_database_is_known_by_its_path(cluster, programs, folder, tmp_path):
     assert f'database="{name}"' in b.node.ask("/metrics")[1]
     node = ["--config", b.node.config]
     cluster.command("export", name, tmp_path / "out.db", *node)
-    cluster.command("import", tmp_path / "out.db", f"{folder}/x/y/in.db", *node)
+    cluster.command("import", tmp_path / "out.db", f"{directory}/x/y/in.db", *node)
     assert sql(b, "x/y/in.db", ".dump") == sql(b, ".hidden/app.db", ".dump")
-    onto_folder = ["import", tmp_path / "out.db", f"{folder}/x", *node]
-    assert "in the way" in refusal(cluster.command(*onto_folder, check=False))
+    onto_directory = ["import", tmp_path / "out.db", f"{directory}/x", *node]
+    assert "in the way" in refusal(cluster.command(*onto_directory, check=False))
     checked = json.loads(cluster.command("check", "--json", *node).stdout)
     assert {name, ".litefs-files"} <= {one["name"] for one in checked}
     assert b.errno("os.rmdir('x/y')") == "ENOTEMPTY"
     b("shutil.rmtree('x'); shutil.rmtree('.hidden')")
-    assert not [name for name in b.node.databases() if name.startswith(folder)]
+    assert not [name for name in b.node.databases() if name.startswith(directory)]
 
 
 @pytest.fixture
 def crashed(program_in, tmp_path):
-    """The folder of an application that was killed: with rows in a WAL, and in the middle of a transaction."""
+    """The directory of an application that was killed: with rows in a WAL, and in the middle of a transaction."""
     application = program_in(tmp_path)
     application(f"""
         wal, bank = (sqlite3.connect(name, isolation_level=None) for name in ('app.db', 'bank.db'))
@@ -68,7 +68,7 @@ def test_a_copy_becomes_a_database_with_its_wal_or_journal(programs, crashed, se
         pytest.skip(f"there is no {tool}")
     a, b, c = programs
     original = crashed(f"listing(times={tool != 'rsync'})")
-    a.sh(COPIES[tool].format(crashed.folder))
+    a.sh(COPIES[tool].format(crashed.directory))
     settle()
     assert b(f"listing(times={tool != 'rsync'})") == original
     inode = c("early = sqlite3.connect('app.db'); os.stat('app.db').st_ino")
@@ -88,7 +88,7 @@ def test_all_nodes_begin_with_one_file_at_once(
     busy = 20 * TIMEOUT_FACTOR
     for number in range(rounds):
         if is_copy:
-            programs[0].sh(f"for s in '' -wal; do cp {crashed.folder}/app.db$s {number}$s; done")
+            programs[0].sh(f"for s in '' -wal; do cp {crashed.directory}/app.db$s {number}$s; done")
         for program in programs:
             program.begin(
                 f"db = sqlite3.connect('{number}', {busy}); _ = db.executescript('{script}')"
@@ -111,15 +111,15 @@ def test_all_nodes_begin_with_one_file_at_once(
     ids=range(5),
 )
 def test_a_database_is_moved_or_replaced_unless_it_is_open(
-    programs, folder, settle, tmp_path, command, path, count
+    programs, directory, settle, tmp_path, command, path, count
 ):
     """Rule 36."""
     a, b, c = programs
     command = f"OUT={tmp_path}/out.db; {command}"
     a("os.mkdir('old')")
-    sql(a, "old/app.db", TABLE, ROWS, f"VACUUM INTO '{a.folder}/other.db'")
+    sql(a, "old/app.db", TABLE, ROWS, f"VACUUM INTO '{a.directory}/other.db'")
     settle()
-    with b.node.client(f"{folder}/old/app.db") as user:
+    with b.node.client(f"{directory}/old/app.db") as user:
         user.one(COUNT)
         assert "busy" in a.sh(command, check=False).stderr
         user.run(ROWS)
@@ -164,22 +164,22 @@ def test_the_root_directory_behaves_like_the_flat_mount(cluster, program_in, set
     assert leader.databases(tree=True).keys() - leader.databases().keys() == {".litefs-files"}
 
 
-def test_an_imported_database_has_one_flock(cluster, programs, folder, crashed, settle):
+def test_an_imported_database_has_one_flock(cluster, programs, directory, crashed, settle):
     """It has no entry when the first node opens it, and has one when the second does."""
     a, b, _ = programs
-    place = [f"{folder}/in.db", "--config", a.node.config]
-    cluster.command("import", crashed.folder / "app.db", *place)
+    place = [f"{directory}/in.db", "--config", a.node.config]
+    cluster.command("import", crashed.directory / "app.db", *place)
     take = "file = open('in.db'); flock(file, LOCK_EX | LOCK_NB)"
     a(f"{take}; os.chmod('in.db', 0o600)")
     settle()
     assert b.errno(take) == "EAGAIN"
 
 
-def test_an_invalid_database_stays_an_ordinary_file(programs, folder, crashed, settle):
+def test_an_invalid_database_stays_an_ordinary_file(programs, directory, crashed, settle):
     """database-is-a-file: SQLite gives its own answers, and takes the file as soon as it is whole."""
     a, b, _ = programs
     sql(crashed, "bank.db", COUNT)
-    a(f"whole = open('{crashed.folder}/bank.db', 'rb').read()")
+    a(f"whole = open('{crashed.directory}/bank.db', 'rb').read()")
     a(
         "write('cipher.db', whole[:100] + random.Random(1).randbytes(len(whole) - 100)); write('text.db', 'text')"
     )
@@ -188,7 +188,7 @@ def test_an_invalid_database_stays_an_ordinary_file(programs, folder, crashed, s
     before = b("listing()")
     for name, answer in [("cipher.db", "CORRUPT"), ("text.db", "NOTADB"), ("half.db", "CORRUPT")]:
         with pytest.raises(SqlError, match=f"SQLITE_{answer}"):
-            b.node.sql(f"{folder}/{name}", TABLE)
+            b.node.sql(f"{directory}/{name}", TABLE)
     assert b("listing()") == before
     a("half.write(whole[9000:]); half.close()")
     settle()
@@ -205,7 +205,7 @@ def test_a_database_that_was_only_opened_hides_no_file(programs, settle):
     assert a("os.listdir(), read('filled')") == [["filled"], "text"]
 
 
-def test_a_folder_with_a_kept_journal_is_removed(programs):
+def test_a_directory_with_a_kept_journal_is_removed(programs):
     a = programs[0]
     a("os.mkdir('old'); db = sqlite3.connect('old/app.db')")
     sql(a, "old/app.db", "PRAGMA journal_mode = wal", TABLE)
@@ -232,7 +232,7 @@ def test_litestream_beside_an_application(programs, tmp_path):
 
     sql(a, "app.db", "PRAGMA journal_mode = wal", TABLE)
     wait_for(lambda: a("os.listdir()") == ["app.db"], 10, "an empty WAL")
-    replicator = spawn(program, "replicate", a.folder / "app.db", url, log=tmp_path / "log")
+    replicator = spawn(program, "replicate", a.directory / "app.db", url, log=tmp_path / "log")
     try:
         wait_for(lambda: restored_rows() is not False, 30, "Litestream's first copy")
         for count, writer in [(40, a), (80, b), (120, a)]:

@@ -47,7 +47,7 @@ def test_lock_ranges_and_kinds_conflict_across_nodes(programs):
 def test_a_job_runs_once_and_a_waiter_can_be_ended(programs, is_database):
     a, b, c = programs
     if is_database:
-        shell(a.folder / "job", "CREATE TABLE t(x)")
+        shell(a.directory / "job", "CREATE TABLE t(x)")
     a(TRY)
     assert b.errno(TRY) == "EAGAIN"
     assert b.sh("flock --wait 0.2 job true", check=False).returncode == 1

@@ -33,7 +33,7 @@ def test_open_files_survive_a_daemon_restart(cluster, goes_on, programs, settle,
     a(f"new.write(' second'); new.close(); _ = db.executescript('{ROWS}')")
     settle()
     assert a("old.read() == 'a' * 300_000") and b("read('new')") == "first second"
-    shell(b.folder / "app.db", ROWS)
+    shell(b.directory / "app.db", ROWS)
     settle()
     assert a("db.execute('SELECT count(*) FROM t').fetchone()") == [120]
 
@@ -69,7 +69,7 @@ def test_no_write_is_lost_while_daemons_are_killed(
         assert program(f"all(read(name) == name[2:] * 999 for name in {names})")
 
 
-def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, folder, set_aside):
+def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, directory, set_aside):
     """Rule 34: nobody has changed these files meanwhile, so their late drafts are published."""
     a, b, c = programs
     a("write('old', 'old'); write('log', 'one '); write('report', ''); write('open', 'whole')")
@@ -80,7 +80,7 @@ def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, folde
         assert a.errno("os.mkdir('new')") == "EIO"
         assert a.errno("flock(open('old'), LOCK_EX)") == "ENOLCK"
     assert a("read('old'), read('report')") == ["old", "kept"]
-    assert unpublished(a.node) == [f"{folder}/log", f"{folder}/report"]
+    assert unpublished(a.node) == [f"{directory}/log", f"{directory}/report"]
     a("f = open('open', 'wb', 0); f.write(b'half')")
     cluster.kill(a.node, signal.SIGTERM)
     run(PROGRAM, "unmount", a.node.mount, check=False)
@@ -112,12 +112,12 @@ def test_a_corrupt_page_of_the_tree_is_repaired(programs, settle):
     b.node.wait_for_log("the disk changed it")
 
 
-def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_path):
-    a, target = programs[0], Target.in_folder(tmp_path / "backup")
+def test_the_backup_has_the_files(cluster, programs, program_in, directory, tmp_path):
+    a, target = programs[0], Target.in_directory(tmp_path / "backup")
     a(
         "os.makedirs('media/a'); write('media/a/photo', os.urandom(200_000)); os.symlink('a', 'media/b')"
     )
-    shell(a.folder / "app.db", TABLE, ROWS)
+    shell(a.directory / "app.db", TABLE, ROWS)
     media = a("os.chown('media/a', 5, 6); listing('media', True)")
     with backing_up(cluster.nodes, target):
         back_up(a.node)
@@ -125,13 +125,19 @@ def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_pat
         a.sh("rm -r *")
         back_up(a.node)
         cluster.command(
-            "restore", f"{folder}/app.db", "--in-place", "--at", before, "--config", a.node.config
+            "restore",
+            f"{directory}/app.db",
+            "--in-place",
+            "--at",
+            before,
+            "--config",
+            a.node.config,
         )
-    assert shell(a.folder / "app.db", "SELECT count(*) FROM t").stdout == "40\n"
+    assert shell(a.directory / "app.db", "SELECT count(*) FROM t").stdout == "40\n"
     target.restore(TREE, tmp_path / "tree", "--at", before)
     unpack = ["unpack", tmp_path / "tree", tmp_path / "out", "--from", target.url]
     cluster.command(*unpack)
-    assert program_in(tmp_path / "out" / folder)("listing('media', True)") == media
+    assert program_in(tmp_path / "out" / directory)("listing('media', True)") == media
     assert "exists" in refusal(cluster.command(*unpack, check=False))
     with taken_down([Machine(tmp_path, "new", PROGRAM)]) as (new,):
         new.cli(
@@ -146,9 +152,9 @@ def test_the_backup_has_the_files(cluster, programs, program_in, folder, tmp_pat
             check=True,
         )
         new.configure(mount=["immutable: off"]).start()
-        with program_in(new.mount / folder) as program:
+        with program_in(new.mount / directory) as program:
             assert program("write('more', 'x'); listing('media', True)") == media
-        assert new.sql(f"{folder}/app.db", "SELECT count(*) FROM t") == [[40]]
+        assert new.sql(f"{directory}/app.db", "SELECT count(*) FROM t") == [[40]]
 
 
 def test_a_tree_in_format_1_is_unpacked(tmp_path):

@@ -100,15 +100,15 @@ def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_o
     assert a("read('new')") == b("read('new')") == "next"
 
 
-def test_cached_names_end_before_the_next_epoch_is_shown(cluster, folder, programs, fail_over):
+def test_cached_names_end_before_the_next_epoch_is_shown(cluster, directory, programs, fail_over):
     """Rule 87, file-before-row. When the node wakes up, it still believes that it is the sole writer."""
     a, b, _ = programs
     a("write('old', 'x')")
     fail_over()
     # The kernel never caches the absence of a name outside the directory.
-    b(f"os.rename('old', 'new'); write('../{folder}.done', '')")
+    b(f"os.rename('old', 'new'); write('../{directory}.done', '')")
     a.begin(f"""
-        while not os.path.exists('../{folder}.done'):
+        while not os.path.exists('../{directory}.done'):
             os.path.exists('new'), os.path.exists('old')
         os.path.exists('new'), os.path.exists('old')""")
     cluster.resume(a.node)
@@ -138,8 +138,8 @@ def test_a_lock_and_a_reader_write_nothing_to_the_disk(cluster, programs, guard_
     guard_on(a.node)
     a("write('f', 'x'); flock(lock := open('lock', 'w'), LOCK_EX); lock.flush()")
 
-    def times(*folders):
-        paths = [path for folder in folders for path in (folder, *folder.rglob("*"))]
+    def times(*directories):
+        paths = [path for directory in directories for path in (directory, *directory.rglob("*"))]
         return {path: os.stat(path).st_mtime_ns for path in paths}
 
     def is_quiet():

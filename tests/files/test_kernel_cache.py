@@ -12,7 +12,7 @@ KEEP_LISTING = """
     def keep_listing():
         while not is_done.wait(0.005):
             with contextlib.suppress(OSError):
-                [entry.stat() for folder in ('.', 'd') for entry in os.scandir(folder)]
+                [entry.stat() for directory in ('.', 'd') for entry in os.scandir(directory)]
     is_done = threading.Event()
     threading.Thread(target=keep_listing, daemon=True).start()"""
 
@@ -95,7 +95,7 @@ def test_content_that_changed_while_the_daemon_was_away_is_not_kept(cluster, pro
     a("write('f', 'new', 'r+'); os.utime('f', (1, 1))")
     cluster.restart(b.node)
     settle()
-    assert b(f"read('{b.folder}/f')") == "new"
+    assert b(f"read('{b.directory}/f')") == "new"
 
 
 @pytest.mark.parametrize("copy", ["tar -C {0} -cf - . | tar -xf - -C d", "cp -a {0}/. d"])

@@ -28,12 +28,12 @@ def short_expiry():
 
 
 @pytest.fixture(autouse=True)
-def no_blocks_are_left(short_expiry, cluster, folder, settle):
+def no_blocks_are_left(short_expiry, cluster, directory, settle):
     """Each test begins without blocks, and shows at its end that their space comes back (Rule 65)."""
     yield
     cluster.heal()
     settle()
-    shutil.rmtree(cluster.leader().mount / folder)
+    shutil.rmtree(cluster.leader().mount / directory)
     wait_for(lambda: not any(map(blocks_of, cluster.nodes)), 60, "the removal of all blocks")
 
 
@@ -234,7 +234,7 @@ def test_a_block_that_no_node_has_comes_from_the_backup_or_is_an_error(cluster, 
     a, b, c = programs
     write_random(a, "saved", MIB)
     until_all_have(cluster, 1)
-    with backing_up(cluster.nodes, Target.in_folder(tmp_path / "backup")):
+    with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         back_up(c.node)
         for node in cluster.nodes:
             damage(blocks_of(node)[0])
@@ -304,7 +304,7 @@ def unpublished(node):
     return node.by_socket("/cluster")[1]["unpublished_files"]
 
 
-def test_a_removal_on_another_node_ends_a_draft_that_found_no_room(cluster, programs, folder):
+def test_a_removal_on_another_node_ends_a_draft_that_found_no_room(cluster, programs, directory):
     a, b, c = programs
     with ExitStack() as small_disks:
         for blocks in (b.node.data / "blocks", c.node.data / "blocks"):
@@ -313,15 +313,15 @@ def test_a_removal_on_another_node_ends_a_draft_that_found_no_room(cluster, prog
             small_disks.callback(run, "umount", "-l", blocks)
         assert a.errno("write('f', os.urandom(1 << 20))") == "ENOSPC"
         cluster.restart(a.node)
-        assert unpublished(a.node) == [f"{folder}/f"]
+        assert unpublished(a.node) == [f"{directory}/f"]
         b.node.barrier()
         b("os.unlink('f')")
         wait_for(lambda: not unpublished(a.node), 60, "the end of the draft")
-    assert not (a.node.mount / "lost+found" / folder).exists()
+    assert not (a.node.mount / "lost+found" / directory).exists()
 
 
 def test_a_late_draft_is_set_aside_whole_after_its_blocks_have_expired(
-    cluster, programs, program_on, folder
+    cluster, programs, program_on, directory
 ):
     a, *others = programs
     # The size of each file and of its edit. The first ends with a piece in the tree, and the second with a padded block.
@@ -345,7 +345,7 @@ def test_a_late_draft_is_set_aside_whole_after_its_blocks_have_expired(
     b(f"for name in {list(files)}: write(name, 'replaced')")
     wait_for(lambda: not blocks_of(b.node), 60, "the expiry")
     cluster.restart(a.node)
-    aside = b.node.mount / "lost+found" / folder
+    aside = b.node.mount / "lost+found" / directory
     try:
         wait_for(lambda: not unpublished(a.node), 60, "the end of the drafts")
         b.node.barrier()
@@ -367,16 +367,16 @@ def target(request, tmp_path):
     if request.param == "encrypted":
         files["key_file"] = tmp_path / "key"
         files["key_file"].write_text("k" * 44 + "\n")
-    return Target.in_folder(tmp_path / "backup", **files)
+    return Target.in_directory(tmp_path / "backup", **files)
 
 
 def stored(target):
     """The blocks in the target, each with its inode, which a second upload would change."""
-    return {path: path.stat().st_ino for path in sorted(target.folder.glob(f"{TREE}/blocks/*"))}
+    return {path: path.stat().st_ino for path in sorted(target.directory.glob(f"{TREE}/blocks/*"))}
 
 
 def test_the_backup_uploads_each_block_once_and_restores_it(
-    cluster, programs, program_in, folder, target, tmp_path
+    cluster, programs, program_in, directory, target, tmp_path
 ):
     """Rule 68."""
     a, _, leader = programs
@@ -400,24 +400,24 @@ def test_the_backup_uploads_each_block_once_and_restores_it(
             assert program("os.path.samefile('after', 'link')")
             assert program("os.getxattr('link', 'user.a') == b'b'")
 
-    target.command("restore", folder, tmp_path / "copy")
+    target.command("restore", directory, tmp_path / "copy")
     check(tmp_path / "copy")
     target.restore(TREE, tmp_path / "tree")
     target.command("unpack", tmp_path / "tree", tmp_path / "from-backup")
-    check(tmp_path / "from-backup" / folder)
+    check(tmp_path / "from-backup" / directory)
     cluster.command("unpack", tmp_path / "tree", tmp_path / "from-node", "--config", a.node.config)
-    check(tmp_path / "from-node" / folder)
+    check(tmp_path / "from-node" / directory)
     with taken_down([Machine(tmp_path, "new", PROGRAM)]) as (new,):
         restore = ["--restore", target.url, *target.secrets]
         new.cli("init", "--cluster", "new", *new.place(), *restore, check=True)
         new.configure().start()
-        check(new.mount / folder)
+        check(new.mount / directory)
 
 
 def test_a_drill_finds_damaged_and_missing_blocks_and_they_are_sent_again(
-    cluster, programs, folder, tmp_path
+    cluster, programs, directory, tmp_path
 ):
-    a, target = programs[0], Target.in_folder(tmp_path / "backup")
+    a, target = programs[0], Target.in_directory(tmp_path / "backup")
     write_random(a, "f", 5 * MIB)
     with backing_up(cluster.nodes, target):
         back_up(a.node)
@@ -426,7 +426,7 @@ def test_a_drill_finds_damaged_and_missing_blocks_and_they_are_sent_again(
         damage(first)
         assert first.name in refusal(target.command("backup", "drill", check=False))
         assert "is damaged" in refusal(
-            target.command("restore", folder, tmp_path / "f", check=False)
+            target.command("restore", directory, tmp_path / "f", check=False)
         )
         second.unlink()
         configure(cluster.nodes, drill_interval="1s")
@@ -436,7 +436,7 @@ def test_a_drill_finds_damaged_and_missing_blocks_and_they_are_sent_again(
 
 def test_blocks_that_a_recovery_has_lost_return_and_reach_the_backup(tmp_path, program_in):
     """One is written again, and the other comes with a former member."""
-    target = Target.in_folder(tmp_path / "backup")
+    target = Target.in_directory(tmp_path / "backup")
     with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (first, second):
         second.become_member(first.init().start())
         with program_in(first.mount) as program:

@@ -156,7 +156,7 @@ def test_the_next_daemon_knows_that_a_process_has_lost_its_lock(
 def test_readers_go_on_when_the_majority_is_lost_during_a_mkdir(
     cluster, programs, program_on, settle, tmp_path, measured
 ):
-    """readers-go-on: the kernel locks a folder during a mkdir, and programs keep making folders beside the database."""
+    """readers-go-on: the kernel locks a directory during a mkdir, and programs keep making directories beside the database."""
     a, b, c = programs
     a("calls.sql('app.db', 'rwc', 'PRAGMA journal_mode = wal', 'CREATE TABLE t AS SELECT 7')")
     settle()

@@ -21,10 +21,10 @@ def test_the_names_of_a_hard_link_are_one_file_on_all_nodes(programs, settle):
     assert a("sorted(os.listdir())") == ["d", "h"]
 
 
-def test_links_that_are_refused(programs, folder):
+def test_links_that_are_refused(programs, directory):
     a = programs[0]
     a("write('f', 'x'); os.mkdir('d'); os.mkfifo('pipe')")
-    a.node.sql(f"{folder}/app.db", TABLE)
+    a.node.sql(f"{directory}/app.db", TABLE)
     assert a.errno("os.link('f', 'd')") == "EEXIST"
     for name in ("d", "app.db", "pipe"):
         assert a.errno(f"os.link('{name}', 'link')") == "EPERM", name

@@ -1,4 +1,4 @@
-"""Folders and ordinary files, on three nodes."""
+"""Directories and ordinary files, on three nodes."""
 
 import random
 
@@ -224,7 +224,7 @@ def test_lseek_finds_data_and_holes(programs, settle):
     a("view.close(); os.close(fd); os.unlink('image')")
 
 
-def test_set_id_bits_end_as_on_a_local_disk(cluster, folder, program_in, tmp_path):
+def test_set_id_bits_end_as_on_a_local_disk(cluster, directory, program_in, tmp_path):
     changes = """
         import itertools
         calls.confine(); os.chmod('.', 0o777)
@@ -239,4 +239,4 @@ def test_set_id_bits_end_as_on_a_local_disk(cluster, folder, program_in, tmp_pat
             calls.as_user(user, change, name)
             modes.append(oct(os.stat(name).st_mode))
         modes"""
-    assert program_in(cluster.leader().mount / folder)(changes) == program_in(tmp_path)(changes)
+    assert program_in(cluster.leader().mount / directory)(changes) == program_in(tmp_path)(changes)

@@ -111,7 +111,7 @@ def test_fallocate(programs, settle, mode, offset, length, expected):
 
 
 def test_two_names_are_exchanged(programs, settle):
-    """programs-run: RENAME_EXCHANGE takes files and folders, and needs both names."""
+    """programs-run: RENAME_EXCHANGE takes files and directories, and needs both names."""
     a, b, _ = programs
     a("write('one', '1'); write('two', '2'); os.makedirs('x/y'); write('x/y/three', '3')")
     inodes = "[os.stat(name).st_ino for name in ('one', 'two')]"

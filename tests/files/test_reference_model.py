@@ -1,6 +1,6 @@
-"""Generated steps that mix SQLite with file calls on the same names, on two nodes and in a plain folder.
+"""Generated steps that mix SQLite with file calls on the same names, on two nodes and in a plain directory.
 
-database-is-a-file: while no connection is open, each call has the result that it has in the plain folder. While one is
+database-is-a-file: while no connection is open, each call has the result that it has in the plain directory. While one is
 open, a call has that result, or is refused and changes nothing. Reading changes nothing.
 
 These differences are intended, and the comparison allows them:
@@ -142,7 +142,7 @@ def generated_steps(chance, model):
 
 
 class Place:
-    """The programs in one folder. Connections that stay open have their own, because the close of any descriptor of a
+    """The programs in one directory. Connections that stay open have their own, because the close of any descriptor of a
     file ends all locks that its process has on it."""
 
     def __init__(self, start, samples):
@@ -170,7 +170,7 @@ def is_padded(file):
 
 
 class Model:
-    """Takes each step on the mount and in the plain folder, and compares the two."""
+    """Takes each step on the mount and in the plain directory, and compares the two."""
 
     # The mount shows the result of a step within so many seconds.
     DEADLINE = 15
@@ -179,7 +179,7 @@ class Model:
         self.plain, self.mounts, self.settle, self.is_sticky = plain, mounts, settle, is_sticky
         # In the directory of an application, the first node takes all steps.
         self.is_guarded, self.history = is_guarded, []
-        # What the plain folder had after the last step, and what the mount had.
+        # What the plain directory had after the last step, and what the mount had.
         self.files, self.mounted = {}, {}
         # The steps that opened the connections that are still open, by the name of their database.
         self.open = {}
@@ -202,7 +202,7 @@ class Model:
 
     def on_both(self, step):
         answer, expected = self.on_mount(step), self.plain.take(step)
-        self.check(answer == expected, f"{step} gave {answer}, and {expected} in a plain folder")
+        self.check(answer == expected, f"{step} gave {answer}, and {expected} in a plain directory")
         return answer
 
     def take(self, step):
@@ -219,7 +219,7 @@ class Model:
         self.compare()
 
     def is_defined(self, step):
-        """Leaves out the steps for which the plain folder is no reference."""
+        """Leaves out the steps for which the plain directory is no reference."""
         first = step.names[0]
         if step.call == "connect":
             return first not in self.open and not self.files.keys() & companions_of(first)
@@ -248,7 +248,7 @@ class Model:
 
     def call_beside_connections(self, step, held):
         if "errno" in self.on_mount(step):
-            # The comparison with the plain folder, where the call is not made, shows that nothing has changed.
+            # The comparison with the plain directory, where the call is not made, shows that nothing has changed.
             for database in held:
                 node = self.node_to_use(database, step.node)
                 self.on_both(Step(node, ROOT, "sql", [database], ("ro", SELECT)))
@@ -256,7 +256,7 @@ class Model:
         expected = self.plain.take(step)
         is_on_companion = any(name in companions_of(one) for one in held for name in step.names)
         if not is_on_companion:
-            self.check("errno" not in expected, f"{step} gave {expected} in a plain folder")
+            self.check("errno" not in expected, f"{step} gave {expected} in a plain directory")
             self.check(expected["value"] is not False, f"{step} did not write")
             if step.call in ATTRIBUTE_CALLS:
                 return
@@ -357,7 +357,7 @@ class Model:
             self.readers.remove(database)
             self.recover(step.node, database)
         if database in self.written:
-            # In a plain folder the last close writes the file, and on the mount the commit has done so.
+            # In a plain directory the last close writes the file, and on the mount the commit has done so.
             self.has_changed(database)
 
     def disconnect_all(self):
@@ -365,14 +365,14 @@ class Model:
             self.disconnect(Step(opening.node, opening.user, "disconnect", [database]))
 
     def recover(self, node, database):
-        """Does in both folders what SQLite has left undone, and the daemon may have done already."""
+        """Does in both directories what SQLite has left undone, and the daemon may have done already."""
         if database in self.files and is_padded(self.files[database]):
             self.written.add(database)
         self.on_both(Step(node, ROOT, "sql", [database], ("rw", SELECT)))
         self.on_both(Step(node, ROOT, "remove", companions_of(database)))
 
     def has_changed(self, database):
-        """From now on the plain folder tells neither the bytes of this file nor its mtime."""
+        """From now on the plain directory tells neither the bytes of this file nor its mtime."""
         self.written.add(database)
         self.plain.caller.answer(f"os.utime('{database}')")
 
@@ -396,14 +396,14 @@ class Model:
 
     def differences(self, answers):
         if any("errno" in answer for answer in answers):
-            yield f"the folder cannot be read: {answers}"
+            yield f"the directory cannot be read: {answers}"
             return
         nodes = [answer["value"] for answer in answers]
         for name in sorted(set(self.files).union(*nodes)):
             expected, found = self.files.get(name), [files.get(name) for files in nodes]
             if expected is None or None in found:
                 there = [file is not None for file in found]
-                yield f"{name} is on the nodes: {there}, in a plain folder: {expected is not None}"
+                yield f"{name} is on the nodes: {there}, in a plain directory: {expected is not None}"
                 continue
             for key, value in expected.items():
                 values = [file[key] for file in found]
@@ -411,17 +411,17 @@ class Model:
                     if values[0] != values[1]:
                         yield f"the mtime of {name} differs between the nodes: {values}"
                 elif values != [value, value]:
-                    yield f"the {key} of {name} is {values} on the nodes, {value} in a plain folder"
+                    yield f"the {key} of {name} is {values} on the nodes, {value} in a plain directory"
 
 
 @pytest.fixture
-def model(cluster, program_on, program_in, settle, samples, tmp_path, seed, folder):
+def model(cluster, program_on, program_in, settle, samples, tmp_path, seed, directory):
     nodes = [cluster.followers()[0], cluster.leader()]
     plain = Place(lambda: program_in(tmp_path), samples)
     mounts = [Place(partial(program_on, node), samples) for node in nodes]
     is_guarded = seed > 0 and seed % 3 == 0
     options = ["--write-behind"] * (seed % 2)
-    with running(nodes[0], folder, *options) if is_guarded else nullcontext():
+    with running(nodes[0], directory, *options) if is_guarded else nullcontext():
         yield Model(plain, mounts, settle, seed % 2 == 1, is_guarded)
 
 
@@ -436,12 +436,12 @@ def take_steps(model, seed, count):
 
 @pytest.mark.parametrize("seed", [slow(0), slow(1), 2, 3])
 def test_sqlite_and_file_calls_behave_as_in_a_plain_directory(model, seed):
-    """database-is-a-file: odd seeds run in a sticky folder, and every third one in that of an application."""
+    """database-is-a-file: odd seeds run in a sticky directory, and every third one in that of an application."""
     take_steps(model, seed, 50)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 130))
 def test_many_more_steps_behave_as_in_a_plain_directory(model, seed):
-    """database-is-a-file: odd seeds run in a sticky folder, and every third one in that of an application."""
+    """database-is-a-file: odd seeds run in a sticky directory, and every third one in that of an application."""
     take_steps(model, seed, 200)

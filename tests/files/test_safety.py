@@ -31,7 +31,7 @@ def can_stop(asked, *words):
 
 
 def upload(machine, name):
-    (source := machine.folder / name).write_bytes(os.urandom(MIB))
+    (source := machine.directory / name).write_bytes(os.urandom(MIB))
     run("cp", source, machine.mount / name)
 
 
@@ -57,7 +57,7 @@ def test_safety_follows_the_backup_and_the_members(machines, tmp_path):
     wait_for_safety(n2, "at_risk", "backup")
     assert "there is no backup" in n2.ask_cli("status").stdout
     assert can_stop(n2, "n/4", "--wait").returncode == NO_INPUT
-    with backing_up(machines, Target.in_folder(tmp_path / "backup")):
+    with backing_up(machines, Target.in_directory(tmp_path / "backup")):
         for machine in machines:
             wait_for_safety(machine, "safe")
         wait_for(lambda: "safety: safe" in n2.ask_cli("status").stdout, LONG, "the text")
@@ -75,7 +75,7 @@ def test_no_machine_may_be_wiped_while_another_lacks_blocks(machines):
     """Rule 76."""
     n1, _, n3 = machines
     assert can_stop(n1, "n2", "--wipe", "--wait").returncode == 0
-    n3.disk = SmallDisk(n3.folder / "disk")
+    n3.disk = SmallDisk(n3.directory / "disk")
     leave_no_room_for_blocks(n3)
     upload(n1, "first")
     # No periodic report has told of this file yet.

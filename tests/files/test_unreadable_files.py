@@ -12,7 +12,7 @@ from harness.tiers import slow
 
 
 def upload(machine, name):
-    source = machine.folder.parent / name
+    source = machine.directory.parent / name
     source.write_bytes(os.urandom(1 << 20))
     run("cp", source, machine.mount / name)
     return source.read_bytes()
@@ -33,7 +33,7 @@ def test_the_backup_and_a_replacement_go_on_although_a_block_may_be_in_a_broken_
     machines = [Machine(tmp_path, f"n{number}") for number in range(1, count + 2)]
     *survivors, dead, new = machines
     first = survivors[0]
-    sound, broken = (Target.in_folder(tmp_path / name) for name in ("sound", "broken"))
+    sound, broken = (Target.in_directory(tmp_path / name) for name in ("sound", "broken"))
     with taken_down(machines):
         first.init().start()
         for machine in (*survivors[1:], dead):
@@ -51,8 +51,8 @@ def test_the_backup_and_a_replacement_go_on_although_a_block_may_be_in_a_broken_
             wait_for(machine.serves, 2 * LONG, f"{machine.name} to serve")
         wait_for(lambda: "are lost: video; replace or remove" in status(first), LONG, "the name")
 
-        shutil.rmtree(broken.folder, ignore_errors=True)
-        broken.folder.write_text("no directory")
+        shutil.rmtree(broken.directory, ignore_errors=True)
+        broken.directory.write_text("no directory")
         configure(survivors, targets=[sound.settings, broken.settings], drill_interval="0s")
         wait_for(lambda: "a backup that does: video;" in status(first), LONG, "the doubt")
         invoice = upload(first, "invoice")

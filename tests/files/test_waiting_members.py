@@ -17,7 +17,7 @@ MIB = 1 << 20
 def machines(tmp_path):
     """n1 runs alone, and has a large file."""
     with taken_down([Machine(tmp_path, f"n{number}", PROGRAM) for number in range(1, 5)]) as made:
-        disk = SmallDisk(made[1].folder / "disk")
+        disk = SmallDisk(made[1].directory / "disk")
         disk.fill()
         made[1].data = disk.data
         upload(made[0].init().start(), "first")
@@ -25,7 +25,7 @@ def machines(tmp_path):
 
 
 def upload(machine, name):
-    source = machine.folder.parent / name
+    source = machine.directory.parent / name
     source.write_bytes(os.urandom(MIB))
     run("cp", source, machine.mount / name)
 
@@ -108,7 +108,7 @@ def test_a_removal_that_waits_can_be_cancelled_or_finished_by_a_new_node(three_v
     wait_for_voters(n1, "n1", "n2", "n4")
     upload(n1, "third")
     for name in ("first", "second"):
-        run("cmp", n4.folder.parent / name, n4.mount / name)
+        run("cmp", n4.directory.parent / name, n4.mount / name)
 
 
 def test_recover_and_diverged_list_count_blocks(machines):

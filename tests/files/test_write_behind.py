@@ -101,11 +101,11 @@ def test_a_change_reaches_the_others_without_any_call(programs, guard_on):
     ],
     ids=["commit", "commit-outside", "file", "directory"],
 )
-def test_a_barrier_waits_for_all_earlier_changes(folder, programs, fail_over, barrier):
+def test_a_barrier_waits_for_all_earlier_changes(directory, programs, fail_over, barrier):
     """Rule 134. The node is stopped long before it would send the changes by itself."""
     a, b, _ = programs
     a(f"""
-        db, outside = [sqlite3.connect(name, isolation_level=None) for name in ('a.db', '../{folder}.db')]
+        db, outside = [sqlite3.connect(name, isolation_level=None) for name in ('a.db', '../{directory}.db')]
         for one in (db, outside): one.executescript('PRAGMA journal_mode = wal; CREATE TABLE t(x)')
         write('old', 'x'); other = open('old'); here = os.open('.', os.O_RDONLY); os.fsync(here)""")
     a(f"""

@@ -2,7 +2,7 @@
 
     from harness import LOG_SCHEMA, DevCluster
 
-    cluster = DevCluster(folder).start()
+    cluster = DevCluster(directory).start()
     cluster.create("app.db", *LOG_SCHEMA)
     with cluster.writing("app.db", *cluster.followers()) as writers:
         cluster.kill(cluster.leader())

@@ -17,11 +17,11 @@ class UnixConnection(http.client.HTTPConnection):
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self.timeout)
         # The path of a socket is limited to 108 bytes, and that of a test's directory may be longer.
-        folder = os.open(os.path.dirname(self.path), os.O_PATH)
+        directory = os.open(os.path.dirname(self.path), os.O_PATH)
         try:
-            self.sock.connect(f"/proc/self/fd/{folder}/{os.path.basename(self.path)}")
+            self.sock.connect(f"/proc/self/fd/{directory}/{os.path.basename(self.path)}")
         finally:
-            os.close(folder)
+            os.close(directory)
 
 
 def request(connection, path, method="GET", body=None, headers=None):

@@ -172,10 +172,10 @@ MANY_OPERATIONS = 4 * LONG
 class Program(Client):
     """A process that runs file_client.py. Calling the object runs code there, which must succeed."""
 
-    def __init__(self, folder, **environment):
-        self.folder, self.unread = folder, b""
+    def __init__(self, directory, **environment):
+        self.directory, self.unread = directory, b""
         self.process = subprocess.Popen(
-            [sys.executable, Path(__file__).with_name("file_client.py"), folder],
+            [sys.executable, Path(__file__).with_name("file_client.py"), directory],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, **environment},
@@ -201,7 +201,9 @@ class Program(Client):
         return self.answer(code).get("errno")
 
     def sh(self, script, deadline=MANY_OPERATIONS, **options):
-        return run("bash", "-euc", f'cd "$0"; {script}', self.folder, deadline=deadline, **options)
+        return run(
+            "bash", "-euc", f'cd "$0"; {script}', self.directory, deadline=deadline, **options
+        )
 
 
 def content(database, timeout=BUSY_DEADLINE):

@@ -16,14 +16,14 @@ MNT_FORCE, MNT_DETACH = 1, 2
 
 
 class Bare:
-    """One LiteFS in a folder."""
+    """One LiteFS in a directory."""
 
-    def __init__(self, binary, folder, consul, name="n1", ttl="2s"):
-        self.binary, self.folder, self.name = binary, Path(folder), name
-        self.port, self.mount = free_port(), self.folder / "mount"
-        self.data = self.folder / "data"
-        self.config = self.folder / "litefs.yml"
-        self.folder.mkdir(parents=True, exist_ok=True)
+    def __init__(self, binary, directory, consul, name="n1", ttl="2s"):
+        self.binary, self.directory, self.name = binary, Path(directory), name
+        self.port, self.mount = free_port(), self.directory / "mount"
+        self.data = self.directory / "data"
+        self.config = self.directory / "litefs.yml"
+        self.directory.mkdir(parents=True, exist_ok=True)
         self.config.write_text(
             json.dumps(
                 {
@@ -50,7 +50,7 @@ class Bare:
 
     def start(self):
         command = [self.binary, "mount", "-no-expand-env", "-config", self.config]
-        self.process = spawn(*command, log=self.folder / "log")
+        self.process = spawn(*command, log=self.directory / "log")
         wait_for(self.info, 20, "LiteFS's HTTP")
         return self
 
@@ -72,7 +72,7 @@ class Bare:
         return sqlite3.connect(f"{self.mount}/{database}", timeout=timeout, isolation_level=None)
 
     def log(self):
-        return (self.folder / "log").read_text(errors="replace")
+        return (self.directory / "log").read_text(errors="replace")
 
     def stop(self, how=signal.SIGTERM):
         if self.process and self.process.poll() is None:
@@ -88,13 +88,13 @@ class Bare:
 
 
 @contextlib.contextmanager
-def bare(binary, folder, nodes=1, ttl="2s"):
+def bare(binary, directory, nodes=1, ttl="2s"):
     """Starts a fake Consul and some LiteFS nodes. The first node is the primary."""
     consul, started = Consul(), []
     try:
         for number in range(1, nodes + 1):
             started.append(
-                Bare(binary, Path(folder) / f"n{number}", consul, f"n{number}", ttl).start()
+                Bare(binary, Path(directory) / f"n{number}", consul, f"n{number}", ttl).start()
             )
             started[0].primary()
         yield consul, *started

@@ -154,5 +154,7 @@ def held(node):
         "threads": len(os.listdir(process / "task")),
         "maps": (process / "maps").read_text().count("\n"),
         "rows in /cluster": rows(node.ask("/cluster")[1]),
-        "passing files": sum(len(list(folder.rglob("*"))) for folder in passing if folder.exists()),
+        "passing files": sum(
+            len(list(directory.rglob("*"))) for directory in passing if directory.exists()
+        ),
     }

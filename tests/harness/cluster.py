@@ -25,8 +25,8 @@ class Cluster:
     # All nodes must reach the same position within this many seconds after the last write.
     SETTLED = 20
 
-    def __init__(self, folder, nodes=()):
-        self.folder, self.nodes = Path(folder).resolve(), list(nodes)
+    def __init__(self, directory, nodes=()):
+        self.directory, self.nodes = Path(directory).resolve(), list(nodes)
 
     def node(self, name):
         return next(node for node in self.nodes if node.name == name)
@@ -172,7 +172,7 @@ class Cluster:
         writers = []
         for number, node in enumerate(nodes):
             who = f"{node.name}.{number}.{time.time_ns()}"
-            writers.append(Writer(node.db(name), who, self.folder / f"writer-{who}", **options))
+            writers.append(Writer(node.db(name), who, self.directory / f"writer-{who}", **options))
         try:
             wait_for(
                 lambda: all(w.acknowledged() for w in writers), LONG, "every writer's first row"
@@ -189,12 +189,12 @@ class Cluster:
 
     def leftovers(self):
         """Mounts and processes of this cluster that are still there."""
-        found = [f"mount {path}" for path in mounts_below(self.folder)]
-        return found + [f"process {pid}: {line}" for pid, line in processes_of(self.folder)]
+        found = [f"mount {path}" for path in mounts_below(self.directory)]
+        return found + [f"process {pid}: {line}" for pid, line in processes_of(self.directory)]
 
     def clear(self):
         """Kills the remaining processes and removes the remaining mounts after a failure."""
-        for pid, _ in processes_of(self.folder):
+        for pid, _ in processes_of(self.directory):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        unmount_below(self.folder)
+        unmount_below(self.directory)

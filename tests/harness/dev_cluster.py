@@ -15,19 +15,19 @@ from harness.programs import PROGRAM
 
 class DevCluster(Cluster):
     def __init__(
-        self, folder, nodes=3, program=None, settings=None, user=None, flat=False, witness=False, litefs=None
+        self, directory, nodes=3, program=None, settings=None, user=None, flat=False, witness=False, litefs=None
     ):  # fmt: skip
         """`settings` maps lines of each node's configuration to their replacements, before the first start. `user`
         is the uid and gid that run the cluster instead of root. With `flat`, the mount takes only databases
         (`--flat`). `litefs` is the path of a LiteFS, which is then the engine."""
-        super().__init__(folder)
+        super().__init__(directory)
         self.count, self.program, self.litefs = nodes, Path(program or PROGRAM), litefs
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
         self.options = (
             ["--flat"] * flat + ["--witness"] * witness + ["--engine=litefs"] * bool(litefs)
         )
-        self.dev_log = self.folder.with_suffix(".dev.log")
+        self.dev_log = self.directory.with_suffix(".dev.log")
         if litefs:
             self.SETTLED = 30
 
@@ -43,10 +43,18 @@ class DevCluster(Cluster):
     # Start and stop
 
     def spawn(self, **environment):
-        command = [self.program, "dev", "--dir", self.folder, "--nodes", self.count, *self.options]
+        command = [
+            self.program,
+            "dev",
+            "--dir",
+            self.directory,
+            "--nodes",
+            self.count,
+            *self.options,
+        ]
         if self.litefs:
             # `litefs-py dev` looks for `litefs` on PATH, but the program under test may have another name.
-            link = self.folder.parent / "bin" / "litefs"
+            link = self.directory.parent / "bin" / "litefs"
             link.parent.mkdir(exist_ok=True)
             if not link.exists():
                 link.symlink_to(self.litefs)
@@ -55,20 +63,20 @@ class DevCluster(Cluster):
         self.dev = spawn(*command, log=self.dev_log, env=os.environ | environment, **self.user)
 
     def set_up(self):
-        """Creates the folder, the certificates and the configuration, and starts no node."""
+        """Creates the directory, the certificates and the configuration, and starts no node."""
         self.spawn(LITEFS_PY_DEV_NODE_PROGRAM="/bin/false")
         end_process(self.dev, 60)
         self.dev = None
-        assert (self.folder / "dev.json").exists(), self.dev_log.read_text(errors="replace")
+        assert (self.directory / "dev.json").exists(), self.dev_log.read_text(errors="replace")
         self.dev_log.unlink()
         self.configure(self.settings)
 
     def start(self, deadline=60):
         """Returns when all nodes serve."""
-        if self.settings and not (self.folder / "dev.json").exists():
+        if self.settings and not (self.directory / "dev.json").exists():
             self.set_up()
         self.spawn()
-        ready = self.folder / "ready.json"
+        ready = self.directory / "ready.json"
 
         def is_ready():
             if self.dev.poll() is not None:
@@ -79,16 +87,17 @@ class DevCluster(Cluster):
         wait_for(is_ready, deadline, "ready.json")
         node_type = LitefsNode if self.litefs else Node
         self.nodes = [
-            node_type(self.folder / told["name"], told["api"], told["pid"]) for told in self.told()
+            node_type(self.directory / told["name"], told["api"], told["pid"])
+            for told in self.told()
         ]
         return self
 
     def told(self):
         """Returns what `litefs-py dev` reports about its nodes."""
-        return json.loads((self.folder / "ready.json").read_text())["nodes"]
+        return json.loads((self.directory / "ready.json").read_text())["nodes"]
 
     def configure(self, settings):
-        for config in self.folder.glob("n*/config.yml"):
+        for config in self.directory.glob("n*/config.yml"):
             text = config.read_text()
             for old, new in settings.items():
                 assert old in text, f"{config} has no line {old!r}"
@@ -124,7 +133,7 @@ class DevCluster(Cluster):
     def restart(self, node, deadline=60):
         """Stops the node cleanly if it still runs, starts it, and waits until it is ready."""
         self.resume(node)
-        self.command("dev", "--dir", self.folder, "restart", node.name, deadline=deadline)
+        self.command("dev", "--dir", self.directory, "restart", node.name, deadline=deadline)
         self.has_restarted(node)
 
     def has_restarted(self, node):
@@ -139,14 +148,14 @@ class DevCluster(Cluster):
         for pid in reversed(children.split()):
             with contextlib.suppress(OSError):
                 line = Path(f"/proc/{pid}/cmdline").read_text()
-                if int(pid) != node.pid and str(node.folder) in line:
+                if int(pid) != node.pid and str(node.directory) in line:
                     return int(pid)
         return None
 
     def restarting(self, node):
         """Starts a restart without waiting. The returned process ends when the node is ready."""
         return subprocess.Popen(
-            [self.program, "dev", "--dir", self.folder, "restart", node.name],
+            [self.program, "dev", "--dir", self.directory, "restart", node.name],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )

@@ -27,12 +27,12 @@ FUSE_BIG_WRITES, FOPEN_DIRECT_IO = 1 << 5, 1
 
 
 class FaultyDisk:
-    """Mounts a new disk on `folder`. Use it in a mount namespace of its own."""
+    """Mounts a new disk on `directory`. Use it in a mount namespace of its own."""
 
-    def __init__(self, folder: Path, mib: int = 512) -> None:
-        self.folder, self.ballast = folder, folder / "ballast"
-        image, self.device = folder.with_suffix(".image"), folder.with_suffix(".device")
-        folder.mkdir()
+    def __init__(self, directory: Path, mib: int = 512) -> None:
+        self.directory, self.ballast = directory, directory / "ballast"
+        image, self.device = directory.with_suffix(".image"), directory.with_suffix(".device")
+        directory.mkdir()
         self.device.touch()
         with image.open("wb") as file:
             file.truncate(mib << 20)
@@ -45,7 +45,7 @@ class FaultyDisk:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.server = subprocess.Popen(command, text=True, bufsize=1, **pipes)
         assert self.server.stdout.readline() == "mounted\n"
-        subprocess.run(["mount", "-t", "ext4", "-o", "loop", self.device, folder], check=True)
+        subprocess.run(["mount", "-t", "ext4", "-o", "loop", self.device, directory], check=True)
 
     def set_sync_seconds(self, seconds: float) -> None:
         print(seconds, file=self.server.stdin)
@@ -57,7 +57,7 @@ class FaultyDisk:
         print("hang", file=self.server.stdin)
 
     def fill(self, free_mib: int) -> None:
-        disk = os.statvfs(self.folder)
+        disk = os.statvfs(self.directory)
         with self.ballast.open("wb") as file:
             os.posix_fallocate(file.fileno(), 0, disk.f_bavail * disk.f_frsize - (free_mib << 20))
 
@@ -69,7 +69,7 @@ class FaultyDisk:
     def remove(self) -> None:
         self.set_sync_seconds(0)
         # The test's cluster may have removed these mounts already.
-        subprocess.run(["umount", "--lazy", "--quiet", self.folder, self.device], check=False)
+        subprocess.run(["umount", "--lazy", "--quiet", self.directory, self.device], check=False)
         self.server.communicate()
 
 

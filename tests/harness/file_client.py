@@ -1,4 +1,4 @@
-"""A program that works with files in its folder. It runs each line of Python that it is sent, and answers with the value
+"""A program that works with files in its directory. It runs each line of Python that it is sent, and answers with the value
 of its last expression, or with the name of the errno."""
 
 import ast

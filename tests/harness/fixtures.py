@@ -1,6 +1,6 @@
 """Fixtures for pytest: the skips, and clusters by `litefs-py dev`.
 
-The conftest.py of each folder imports those that its tests use.
+The conftest.py of each directory imports those that its tests use.
 """
 
 from contextlib import contextmanager
@@ -43,8 +43,8 @@ def make_cluster(tmp_path_factory):
     """Starts clusters, and takes them down after the file's last test."""
 
     def make(settings=None, **options):
-        folder = tmp_path_factory.mktemp("cluster") / "dev"
-        clusters.append(DevCluster(folder, settings=settings, **options))
+        directory = tmp_path_factory.mktemp("cluster") / "dev"
+        clusters.append(DevCluster(directory, settings=settings, **options))
         return clusters[-1].start()
 
     with taking_down() as clusters:

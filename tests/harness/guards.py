@@ -41,7 +41,7 @@ class Guard:
         self.program, self.inside = program or PROGRAM, list(inside)
         self.port, self.to = ports or (free_port(), free_port())
         self.command = command or [*COUNTER, self.to]
-        self.data, self.log_path = node.mount / name, node.folder / f"{name}.log"
+        self.data, self.log_path = node.mount / name, node.directory / f"{name}.log"
         self.target, self.process = ["--config", node.config], None
 
     def __repr__(self):

@@ -14,12 +14,12 @@ REFUSAL_TIMEOUT = 2
 
 
 def parts_of(machine: Machine) -> dict[str, Path]:
-    return {"data": machine.data, "tls": machine.folder / "tls", "config": machine.config}
+    return {"data": machine.data, "tls": machine.directory / "tls", "config": machine.config}
 
 
 def take_image(machine: SiteMachine) -> Path:
     """The machine is paused meanwhile."""
-    image = Path(tempfile.mkdtemp(prefix="image-", dir=machine.folder))
+    image = Path(tempfile.mkdtemp(prefix="image-", dir=machine.directory))
     machine.signal(signal.SIGSTOP)
     try:
         for name, path in parts_of(machine).items():
@@ -40,7 +40,7 @@ def restore_image(machine: Machine, image: Path) -> None:
 def boot_clone(original: SiteMachine, image: Path, clone: SiteMachine) -> None:
     """The clone has all files of the original, in its own directories."""
     restore_image(clone, image)
-    config = clone.config.read_text().replace(f"{original.folder}/", f"{clone.folder}/")
+    config = clone.config.read_text().replace(f"{original.directory}/", f"{clone.directory}/")
     clone.config.write_text(config)
     clone.start(ready=False)
 

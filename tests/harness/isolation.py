@@ -110,11 +110,11 @@ def host_network():
 
 
 @contextmanager
-def installing(folder):
-    """Wraps a download or a build into `folder`. The block has the machine's network, and other tests that need the
+def installing(directory):
+    """Wraps a download or a build into `directory`. The block has the machine's network, and other tests that need the
     same directory wait for it."""
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with open(f"{folder}.lock", "w") as lock, host_network():
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with open(f"{directory}.lock", "w") as lock, host_network():
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 

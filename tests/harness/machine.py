@@ -13,12 +13,12 @@ from harness.programs import PROGRAM
 
 
 class Machine(Node):
-    """`litefs-py node` with the configuration in `folder/name`, which `init`, `join` or the test writes."""
+    """`litefs-py node` with the configuration in `directory/name`, which `init`, `join` or the test writes."""
 
-    def __init__(self, folder, name, program=PROGRAM, network=None):
+    def __init__(self, directory, name, program=PROGRAM, network=None):
         """With a `network`, its programs run in the namespace of this name, and requests use the Unix socket."""
-        super().__init__(Path(folder) / name)
-        self.folder.mkdir(parents=True, exist_ok=True)
+        super().__init__(Path(directory) / name)
+        self.directory.mkdir(parents=True, exist_ok=True)
         self.program, self.network, self.process = program, network, None
         # The options of `litefs-py node`, and additional environment variables for the programs of this machine.
         self.options, self.environment = ["--config", self.config], {}
@@ -33,7 +33,7 @@ class Machine(Node):
     @classmethod
     def of(cls, node, program=PROGRAM):
         """Takes over a node of a `DevCluster` that has been stopped."""
-        machine = cls(node.folder.parent, node.name, program)
+        machine = cls(node.directory.parent, node.name, program)
         machine.api = node.api
         return machine
 
@@ -100,7 +100,7 @@ class Machine(Node):
         """Starts the daemon without waiting. `inside` is a command prefix, such as `setpriv`."""
         command = [*self.inside, *inside, program or self.program, "node", *self.options]
         options.setdefault("env", os.environ | self.environment)
-        self.process = spawn(*command, log=self.folder / "log", **options)
+        self.process = spawn(*command, log=self.directory / "log", **options)
         self.pid, self.killed, self.paused = self.process.pid, False, False
 
     def start(self, ready=True, **options):
@@ -140,7 +140,7 @@ class Machine(Node):
         if self.is_alive():
             self.process.kill()
             end_process(self.process, 60)
-        unmount_below(self.folder)
+        unmount_below(self.directory)
 
 
 @contextmanager

@@ -28,7 +28,7 @@ def check_cover(node):
         node.stop(how)
         node.ask_cli("unmount")
         assert "Read-only file system" in refusal(node)
-        assert mounts_below(node.folder) == [str(node.mount)]
+        assert mounts_below(node.directory) == [str(node.mount)]
         for check in (found, doctor(node)["mount point"]):
             assert check["state"] == "warning" and "LINUX_IMMUTABLE" in check["advice"], check
 
@@ -44,7 +44,7 @@ def check_stray_files(node):
         before = doctor(node)["mount point"]
         node.start()
         assert "sets it aside" in before["advice"]
-        (kept,) = node.folder.glob("mount.aside/*")
+        (kept,) = node.directory.glob("mount.aside/*")
         assert (kept / "uploads/a").read_text() == "saved\n"
         assert str(kept) in node.log()
         checks = doctor(node)

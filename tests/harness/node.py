@@ -13,12 +13,12 @@ from harness.processes import LONG, TIMEOUT_FACTOR, cpu_seconds, is_alive, wait_
 class Node:
     """A node in a directory. The object stays the same when the node's process is restarted."""
 
-    def __init__(self, folder, api=None, pid=None):
+    def __init__(self, directory, api=None, pid=None):
         """`api` is the URL of the HTTP API. Without it, requests use the Unix socket."""
-        self.folder, self.api, self.pid = Path(folder), api, pid
-        self.name = self.folder.name
-        self.config, self.socket = self.folder / "config.yml", self.folder / "api.sock"
-        self.data, self.mount = self.folder / "data", self.folder / "mount"
+        self.directory, self.api, self.pid = Path(directory), api, pid
+        self.name = self.directory.name
+        self.config, self.socket = self.directory / "config.yml", self.directory / "api.sock"
+        self.data, self.mount = self.directory / "data", self.directory / "mount"
         # What the tests have done to its process.
         self.killed = self.paused = False
 
@@ -110,7 +110,7 @@ class Node:
 
     def log(self):
         """Returns only complete lines. A reader can see half of a write that crosses a page boundary."""
-        text = (self.folder / "log").read_text(errors="replace")
+        text = (self.directory / "log").read_text(errors="replace")
         return text[: text.rfind("\n") + 1]
 
     def wait_for_log(self, text):

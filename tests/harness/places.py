@@ -16,7 +16,7 @@ from harness.network import Network
 from harness.processes import die_with_parent, run, spawn
 from harness.programs import PROGRAM
 
-# The manual's paths. Each machine has its own folder there.
+# The manual's paths. Each machine has its own directory there.
 OWN = [
     "/etc/litefs-py",
     "/var/lib/litefs-py",
@@ -28,28 +28,28 @@ OWN = [
     "/var/lib/litefs",
     "/tmp/cluster",
 ]
-# A network share: all machines have the same folder there.
+# A network share: all machines have the same directory there.
 SHARE = "/mnt/backup"
 
 
 class Place(Machine):
     """A machine with a mount namespace of its own, which is held by a process that sleeps."""
 
-    def __init__(self, name, folder, network):
-        super().__init__(folder, name, "litefs-py", network)
-        self.options, self.socket = [], self.folder / "run/litefs-py/api.sock"
+    def __init__(self, name, directory, network):
+        super().__init__(directory, name, "litefs-py", network)
+        self.options, self.socket = [], self.directory / "run/litefs-py/api.sock"
         for own in (*OWN, "/work"):
-            (self.folder / own.lstrip("/")).mkdir(parents=True)
-        (folder / "share").mkdir(exist_ok=True)
+            (self.directory / own.lstrip("/")).mkdir(parents=True)
+        (directory / "share").mkdir(exist_ok=True)
         for name in ("bin", "root"):
-            (self.folder / name).mkdir()
-        (self.folder / "bin" / "litefs-py").symlink_to(PROGRAM.resolve())
-        binds = {own: f"{self.folder}{own}" for own in OWN}
-        binds |= {SHARE: folder / "share", "/usr/local/sbin": self.folder / "bin"}
+            (self.directory / name).mkdir()
+        (self.directory / "bin" / "litefs-py").symlink_to(PROGRAM.resolve())
+        binds = {own: f"{self.directory}{own}" for own in OWN}
+        binds |= {SHARE: directory / "share", "/usr/local/sbin": self.directory / "bin"}
 
         def enter():
             die_with_parent()
-            enter_own_root(self.folder / "root", [*OWN, SHARE])
+            enter_own_root(self.directory / "root", [*OWN, SHARE])
             for path, source in binds.items():
                 mount(source, path, None, MS_BIND)
 
@@ -63,21 +63,21 @@ class Place(Machine):
 
     def sh(self, text, deadline=60):
         """Runs shell commands in an empty directory outside the checkout."""
-        command = f"cd {self.folder}/work\n{text}"
+        command = f"cd {self.directory}/work\n{text}"
         return run(*self.inside, "sh", "-ec", command, deadline=deadline)
 
     def begin(self, text):
         """Starts a command that runs until it is stopped."""
-        script = f"cd {self.folder}/work; exec {text.strip()}"
-        return spawn(*self.inside, "sh", "-ec", script, log=self.folder / "log")
+        script = f"cd {self.directory}/work; exec {text.strip()}"
+        return spawn(*self.inside, "sh", "-ec", script, log=self.directory / "log")
 
     def renew(self):
         """Makes it a machine on which nothing was ever installed."""
         self.stop()
         # The node has made its bare mount point immutable.
-        run("chattr", "-i", self.folder / "litefs", check=False)
+        run("chattr", "-i", self.directory / "litefs", check=False)
         for own in OWN:
-            for path in (self.folder / own.lstrip("/")).iterdir():
+            for path in (self.directory / own.lstrip("/")).iterdir():
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     def clear(self):
@@ -86,11 +86,11 @@ class Place(Machine):
         finally:
             self.holder.kill()
             self.holder.wait(30)
-            run("chattr", "-i", self.folder / "litefs", check=False)
+            run("chattr", "-i", self.directory / "litefs", check=False)
 
 
 @contextmanager
-def three_places(folder):
+def three_places(directory):
     """Yields the machines by name, and removes them and their network at the end."""
     if os.geteuid() != 0 or not shutil.which("curl"):
         pytest.skip("needs root and curl")
@@ -99,7 +99,7 @@ def three_places(folder):
     try:
         network.make()
         for name in network.names:
-            made.append(Place(name, folder, network))
+            made.append(Place(name, directory, network))
         yield {place.name: place for place in made}
     finally:
         for place in made:

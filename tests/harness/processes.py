@@ -145,7 +145,7 @@ def cpu_seconds_of_tree(pid):
     return seconds
 
 
-def processes_of(folder):
+def processes_of(directory):
     """Finds the pid and command line of each process that has a path of this directory in its command line."""
     found = []
     for entry in Path("/proc").iterdir():
@@ -155,20 +155,20 @@ def processes_of(folder):
             line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:
             continue
-        if f"{folder}" in line and is_alive(int(entry.name)):
+        if f"{directory}" in line and is_alive(int(entry.name)):
             found.append((int(entry.name), line.strip()))
     return found
 
 
-def mounts_below(folder):
+def mounts_below(directory):
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
     points = [line.split()[4].replace("\\040", " ") for line in lines]
-    return [point for point in points if point.startswith(f"{folder}/")]
+    return [point for point in points if point.startswith(f"{directory}/")]
 
 
-def unmount_below(folder):
+def unmount_below(directory):
     """Removes by force the mounts that a dead daemon has left."""
-    for path in reversed(mounts_below(folder)):
+    for path in reversed(mounts_below(directory)):
         subprocess.run(["umount", "-l", path], check=False, timeout=30)
 
 

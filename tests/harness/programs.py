@@ -46,8 +46,10 @@ def why_no_cluster(program=PROGRAM, tools=()):
 def find_litefs():
     """Returns (path, None) for the LiteFS in LITEFS_PY_TEST_LITEFS, in target/tools or on PATH, or (None, reason)."""
     named = os.environ.get("LITEFS_PY_TEST_LITEFS")
-    folders = [Path(folder) / "litefs" for folder in (TOOLS, *os.get_exec_path()) if folder]
-    for path in [Path(named)] if named else folders:
+    directories = [
+        Path(directory) / "litefs" for directory in (TOOLS, *os.get_exec_path()) if directory
+    ]
+    for path in [Path(named)] if named else directories:
         if os.access(path, os.X_OK) and path.is_file():
             return path.resolve(), None
     if named:

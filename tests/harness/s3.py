@@ -29,11 +29,11 @@ def find_minio():
 
 
 class Minio:
-    def __init__(self, programs, folder):
-        self.programs, self.folder, self.process = programs, folder, None
+    def __init__(self, programs, directory):
+        self.programs, self.directory, self.process = programs, directory, None
         self.port = free_port()
         self.environment = {
-            "HOME": str(folder),
+            "HOME": str(directory),
             "PATH": os.environ["PATH"],
             "MINIO_ROOT_USER": "root",
             "MINIO_ROOT_PASSWORD": SECRET,
@@ -50,7 +50,7 @@ class Minio:
         self.client("anonymous", "set", "public", f"s3/{BUCKET}")
         for key, actions in KEYS.items():
             statement = {"Effect": "Allow", "Action": actions, "Resource": ["arn:aws:s3:::*"]}
-            policy = self.folder / f"{key}.json"
+            policy = self.directory / f"{key}.json"
             policy.write_text(json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
             self.client("admin", "policy", "create", "s3", key, policy)
             self.client("admin", "user", "add", "s3", key, SECRET)
@@ -59,8 +59,8 @@ class Minio:
 
     def start(self):
         """Returns when the server takes writes."""
-        log = self.folder / "log"
-        command = ["server", "--address", f"127.0.0.1:{self.port}", self.folder / "data"]
+        log = self.directory / "log"
+        command = ["server", "--address", f"127.0.0.1:{self.port}", self.directory / "data"]
         self.process = spawn(self.programs / "minio", *command, log=log, env=self.environment)
 
         def serves():
@@ -87,7 +87,7 @@ class Minio:
             return server.getresponse().status < 300
 
     def target(self, path, port=None, key="writer", secret=SECRET, **files):
-        credentials = self.folder / f"credentials-{key}-{secret}"
+        credentials = self.directory / f"credentials-{key}-{secret}"
         text = f"[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"
         if not credentials.exists():
             credentials.write_text(text)

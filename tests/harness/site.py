@@ -29,8 +29,8 @@ def set_link(name, state):
 class SiteMachine(Machine):
     """Its node runs as `litefs-py node --restart`, so programs keep their files when the daemon restarts."""
 
-    def __init__(self, folder, name, program, network):
-        super().__init__(folder, name, program, network)
+    def __init__(self, directory, name, program, network):
+        super().__init__(directory, name, program, network)
         self.options.append("--restart")
 
     def daemon_pid(self):
@@ -81,19 +81,19 @@ class SiteMachine(Machine):
 class Site(Cluster):
     """Use it in a mount namespace of its own."""
 
-    def __init__(self, folder, program=PROGRAM, witness=False, disk_mib=None, names=NAMES):
+    def __init__(self, directory, program=PROGRAM, witness=False, disk_mib=None, names=NAMES):
         """With `witness`, the last machine runs a witness instead of a node. With `disk_mib`, each node has its data
         directory on a `FaultyDisk` of this size."""
         self.network = Network([*names, "client"])
         nodes = names[:-1] if witness else names
         super().__init__(
-            folder, [SiteMachine(folder, name, program, self.network) for name in nodes]
+            directory, [SiteMachine(directory, name, program, self.network) for name in nodes]
         )
         self.guards, self.disks = [], {}
         for machine in self.nodes if disk_mib else ():
-            self.disks[machine] = FaultyDisk(machine.folder / "disk", disk_mib)
-            machine.data = self.disks[machine].folder / "data"
-        self.witness = Witness.on(self.network, names[-1], folder, program) if witness else None
+            self.disks[machine] = FaultyDisk(machine.directory / "disk", disk_mib)
+            machine.data = self.disks[machine].directory / "data"
+        self.witness = Witness.on(self.network, names[-1], directory, program) if witness else None
 
     def start(self):
         self.network.make()

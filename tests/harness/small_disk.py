@@ -11,10 +11,10 @@ FREE_WHEN_FULL = 0.3
 
 
 class SmallDisk:
-    def __init__(self, folder: Path, mib: int = 256) -> None:
-        folder.mkdir(exist_ok=True)
-        isolation.mount("tmpfs", folder, "tmpfs", data=f"size={mib}m")
-        self.data, self.ballast = folder / "data", folder / "ballast"
+    def __init__(self, directory: Path, mib: int = 256) -> None:
+        directory.mkdir(exist_ok=True)
+        isolation.mount("tmpfs", directory, "tmpfs", data=f"size={mib}m")
+        self.data, self.ballast = directory / "data", directory / "ballast"
 
     def fill(self, free_share: float = FREE_WHEN_FULL) -> None:
         """By default, leaves room for the log and the databases, but none for more blocks."""

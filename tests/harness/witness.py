@@ -8,17 +8,17 @@ from harness.processes import LONG, end_process, free_port, run, spawn, wait_for
 
 
 class Witness:
-    def __init__(self, folder, program, address=None, inside=()):
+    def __init__(self, directory, program, address=None, inside=()):
         """`inside` is a command prefix, such as `nsenter`."""
-        self.folder, self.program, self.inside = Path(folder), program, inside
+        self.directory, self.program, self.inside = Path(directory), program, inside
         self.address = address or f"127.0.0.1:{free_port()}"
-        self.data, self.log, self.process = self.folder / "data", self.folder / "log", None
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.data, self.log, self.process = self.directory / "data", self.directory / "log", None
+        self.directory.mkdir(parents=True, exist_ok=True)
 
     @classmethod
-    def on(cls, network, name, folder, program):
+    def on(cls, network, name, directory, program):
         """A witness in the network's namespace of this name."""
-        return cls(folder / name, program, f"{network.address(name)}:4322", network.inside(name))
+        return cls(directory / name, program, f"{network.address(name)}:4322", network.inside(name))
 
     def __enter__(self):
         return self.start()

@@ -34,8 +34,8 @@ def make_cluster(tmp_path_factory, litefs):
     """Starts clusters, and takes them down after the file's last test."""
 
     def make(**options):
-        folder = tmp_path_factory.mktemp("litefs") / "dev"
-        clusters.append(DevCluster(folder, litefs=litefs, **options))
+        directory = tmp_path_factory.mktemp("litefs") / "dev"
+        clusters.append(DevCluster(directory, litefs=litefs, **options))
         return clusters[-1].start()
 
     with taking_down() as clusters:

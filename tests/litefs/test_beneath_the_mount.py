@@ -40,4 +40,4 @@ def test_systemd_hears_ready_only_when_the_mount_is_there(node, litefs, tmp_path
     assert "READY=1" not in systemd.read()
     late.symlink_to(litefs)
     wait_for(lambda: "READY=1" in systemd.read(), 2 * LONG, "READY")
-    assert mounts_below(node.folder) == [str(node.mount)]
+    assert mounts_below(node.directory) == [str(node.mount)]

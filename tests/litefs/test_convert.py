@@ -26,17 +26,17 @@ def many(who, n=2000):
     return MANY.format(who=who, n=n)
 
 
-def tree(folder):
+def tree(directory):
     """Returns the content of all files below a directory, to check that the original is unchanged."""
     return {
-        str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in sorted(folder.rglob("*"))
+        str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
+        for path in sorted(directory.rglob("*"))
         if path.is_file()
     }
 
 
 def set_config(node, engine, data):
-    """The node has another engine, and another data folder, from its next start on."""
+    """The node has another engine, and another data directory, from its next start on."""
     file = node / "config.yml"
     text = re.sub(r"(?m)^engine: .*$", f"engine: {engine}", file.read_text())
     file.write_text(re.sub(r"(?m)^data_dir: .*$", f"data_dir: {node / data}", text))
@@ -85,13 +85,13 @@ def moved(make_cluster):
 def test_conversion_works_in_both_directions(moved, measured):
     """Three nodes go from LiteFS to the embedded engine and back, and keep all rows and positions."""
     cluster, expected, positions = moved
-    folder, nodes = cluster.folder, [cluster.folder / f"n{number}" for number in (1, 2, 3)]
+    directory, nodes = cluster.directory, [cluster.directory / f"n{number}" for number in (1, 2, 3)]
     begun = time.monotonic()
     told = [converted(node, "embedded", "data", "moved") for node in nodes]
     assert [one["part"] for one in told] == ["founder", "newcomer", "newcomer"]
     for one in told[:2]:
         assert {db["name"]: db["position"] for db in one["databases"]} == positions
-    embedded = DevCluster(folder, program=PROGRAM)
+    embedded = DevCluster(directory, program=PROGRAM)
     try:
         embedded.start()
         wait_for(lambda: all(node.is_ready() for node in embedded.nodes), 120, "all nodes ready")
@@ -150,12 +150,12 @@ def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured
     position = cluster.settle("load.db")
     assert cluster.stop() == 0
     stopped = time.time()
-    nodes = [cluster.folder / name for name in ("n1", "n2", "n3")]
+    nodes = [cluster.directory / name for name in ("n1", "n2", "n3")]
     told = together(nodes, "embedded", "data", "moved")
     databases = [one["databases"] for one in told]
     assert [(one["position"], one["cut"]) for (one,) in databases] == [(position, False)] * 3
     done = time.time()
-    embedded = DevCluster(cluster.folder, program=PROGRAM)
+    embedded = DevCluster(cluster.directory, program=PROGRAM)
     try:
         embedded.start()
         with Rover(embedded, "load.db", tmp_path / "after") as after:
@@ -180,8 +180,8 @@ def test_an_application_moves_and_loses_nothing(make_cluster, tmp_path, measured
 @pytest.fixture(scope="module")
 def one(tmp_path_factory):
     """A cleanly stopped node of the embedded engine with a database."""
-    folder = tmp_path_factory.mktemp("one") / "dev"
-    cluster = DevCluster(folder, nodes=1, program=PROGRAM).start()
+    directory = tmp_path_factory.mktemp("one") / "dev"
+    cluster = DevCluster(directory, nodes=1, program=PROGRAM).start()
     try:
         cluster.create("app.db", *LOG_SCHEMA, many("a"))
         cluster.leader().sql("app.db", many("b", 100))
@@ -189,7 +189,7 @@ def one(tmp_path_factory):
         assert cluster.stop() == 0
     finally:
         cluster.clear()
-    return folder / "n1", position
+    return directory / "n1", position
 
 
 def test_litefs_alone_opens_what_was_converted(one, litefs, tmp_path):
@@ -276,7 +276,7 @@ def test_a_node_that_runs_or_was_killed_is_not_converted(tmp_path):
     cluster = DevCluster(tmp_path / "dev", nodes=1, program=PROGRAM).start()
     try:
         cluster.create("app.db", *LOG_SCHEMA, many("a"))
-        node, into = cluster.folder / "n1", tmp_path / "into"
+        node, into = cluster.directory / "n1", tmp_path / "into"
         done = convert(node, "litefs", "--into", into, check=False)
         refused(done, TRY_AGAIN, "in use")
         cluster.leader().sql("app.db", many("b", 100))

@@ -79,10 +79,10 @@ def test_only_loopback_ports_are_open(cluster):
 
 def test_the_facade_lets_nobody_in_without_its_token(cluster):
     """authenticated-access: the token also appears in no log."""
-    text = (cluster.nodes[0].folder / "data/litefs-daemon/litefs.yml").read_text()
+    text = (cluster.nodes[0].directory / "data/litefs-daemon/litefs.yml").read_text()
     token = text.split("http://litefs:")[1].split("@")[0]
     url = "http://" + text.split("@")[1].split('"')[0]
-    mode = (cluster.nodes[0].folder / "data/litefs-daemon/litefs.yml").stat().st_mode & 0o777
+    mode = (cluster.nodes[0].directory / "data/litefs-daemon/litefs.yml").stat().st_mode & 0o777
     assert mode == 0o600
     for node in cluster.nodes:
         assert token not in node.log()
@@ -283,7 +283,7 @@ def test_a_database_that_litefs_cannot_open_is_fetched(cluster, db):
     leader, node = cluster.leader(), cluster.followers()[0]
     before = len(node.by_socket("/diverged")[1])
     cluster.kill(node, signal.SIGTERM)
-    file = node.folder / "data/litefs/dbs" / db / "database"
+    file = node.directory / "data/litefs/dbs" / db / "database"
     with file.open("r+b") as database:
         database.seek(4096 + 100)
         database.write(b"rotten")
@@ -299,7 +299,7 @@ def test_an_empty_node_catches_up(cluster, db):
     """caught-up, converges: it is never primary before it has everything."""
     leader, node = cluster.leader(), cluster.followers()[0]
     cluster.kill(node, signal.SIGTERM)
-    shutil.rmtree(node.folder / "data/litefs")
+    shutil.rmtree(node.directory / "data/litefs")
     leader.sql(db, "INSERT INTO log VALUES ('b', 1)")
     cluster.restart(node)
     cluster.same(db)
@@ -398,7 +398,7 @@ def test_an_application_is_run(make_cluster, tmp_path):
     config.write_text(text.replace("exec: []", f"exec: {json.dumps(command)}"))
     path = {
         **os.environ,
-        "PATH": f"{one.litefs.parent}:{one.folder.parent / 'bin'}:{os.environ['PATH']}",
+        "PATH": f"{one.litefs.parent}:{one.directory.parent / 'bin'}:{os.environ['PATH']}",
     }
     daemon = subprocess.Popen([one.program, "node", "--config", config], env=path)
     try:

@@ -12,7 +12,7 @@ def test_positions_and_primaries_are_reported(cluster, db):
         primary.sql(db, "UPDATE counter SET n = n + 1")
         position = cluster.settle(db)
         wait_for(lambda: subscriber.positions.get(db) == (0, position), 30, "the position")
-        cluster.command("switchover", "--to", replica.name, "--dir", cluster.folder)
+        cluster.command("switchover", "--to", replica.name, "--dir", cluster.directory)
         (change,) = wait_for(lambda: subscriber.of("leader"), 30, "the next primary")
         assert change["leader"] == replica.name
     assert all(node["report"] for node in replica.ask("/nodes")[1])

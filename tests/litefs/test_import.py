@@ -24,7 +24,7 @@ def make(path, rows=500, mode="delete", size=4096):
 
 
 def bring_in(cluster, node, path, name, check=True):
-    where = ("--dir", cluster.folder, "--node", node.name)
+    where = ("--dir", cluster.directory, "--node", node.name)
     return cluster.command("import", path, name, *where, "--json", check=check)
 
 
@@ -42,7 +42,7 @@ def test_a_file_becomes_a_database_on_all_nodes(cluster, tmp_path, who):
     cluster.write(name, "INSERT INTO t(b) VALUES ('more')")
     cluster.same(name)
     assert cluster.followers()[0].sql(name, "PRAGMA journal_mode") == [["wal"]]
-    assert not list((node.folder / "data/imports").iterdir())
+    assert not list((node.directory / "data/imports").iterdir())
 
 
 def test_an_import_includes_the_wal_and_handles_large_pages(cluster, tmp_path):

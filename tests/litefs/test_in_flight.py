@@ -13,10 +13,10 @@ from harness import LONG, end_process, wait_for
 from harness.slow_calls import slow_calls
 
 
-def commit_in_flight(node, db, folder, who):
+def commit_in_flight(node, db, directory, who):
     """Writes the WAL that an application's SQLite would leave, into a stopped node."""
-    files = node.folder / "data/litefs/dbs" / db
-    copy = folder / f"{who}.db"
+    files = node.directory / "data/litefs/dbs" / db
+    copy = directory / f"{who}.db"
     shutil.copy(files / "database", copy)
     shutil.copy(files / "wal", f"{copy}-wal")
     with closing(sqlite3.connect(copy, isolation_level=None)) as connection:
@@ -56,7 +56,7 @@ def test_a_commit_in_flight_survives_the_loss_of_all_nodes(cluster, db, tmp_path
 @contextmanager
 def held_start(cluster, gates):
     """Makes each call of LiteFS wait until the directory `gates` has a file that is named after its subcommand."""
-    link = cluster.folder.parent / "bin" / "litefs"
+    link = cluster.directory.parent / "bin" / "litefs"
     link.unlink()
     wait = f'until [ -e "{gates}/$1" ]; do sleep 0.05; done'
     link.write_text(f'#!/bin/sh\n{wait}\nexec {cluster.litefs} "$@"\n')
@@ -85,7 +85,7 @@ def test_a_commit_in_flight_is_set_aside_after_a_failover(cluster, db, tmp_path)
     with held_start(cluster, tmp_path):
         restart = cluster.restarting(leader)
         daemon = wait_for(lambda: cluster.next_pid(leader), LONG, "the next daemon")
-        files = leader.folder / "data/litefs/dbs" / db
+        files = leader.directory / "data/litefs/dbs" / db
         trace = tmp_path / "trace"
         with slow_calls(daemon, "copy_file_range", 600, trace, "-f", "-P", files / "database"):
             (tmp_path / "version").touch()

@@ -21,12 +21,12 @@ from harness.tiers import slow
 def test_the_promises_hold_under_a_nemesis(tmp_path, seed, seconds, faults, least, measured):
     """one-primary, one-history, nothing-discarded, converges: what the clients recorded is judged by
     tests/torture/litefs_judge.py. Of what is planned, nothing is lost."""
-    folder = tmp_path / "run"
+    directory = tmp_path / "run"
     said = run_torture(
-        "litefs_run.py", "--seed", seed, "--seconds", seconds, "--folder", folder, *faults,
+        "litefs_run.py", "--seed", seed, "--seconds", seconds, "--directory", directory, *faults,
         "--faults-min", least, deadline=seconds + 120,
     )  # fmt: skip
-    report = json.loads((folder / "report.json").read_text())
+    report = json.loads((directory / "report.json").read_text())
     assert report["problems"] == [] and report["finished"], said
     assert report["faults_total"] >= least, said
     assert report["transactions"]["acknowledged"] > 500 / TIMEOUT_FACTOR, said

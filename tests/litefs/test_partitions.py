@@ -12,10 +12,10 @@ from harness.tiers import slow
 GIVES_UP = 4 + 0.4 * TIMEOUT_FACTOR
 
 
-def partition(name, folder):
+def partition(name, directory):
     """Cuts the links of a new cluster, and checks the result like a round of the nemesis."""
-    run_torture("litefs_partitions.py", "--folder", folder, "--scenarios", name, deadline=180)
-    return json.loads((folder / "partitions.json").read_text())[name]
+    run_torture("litefs_partitions.py", "--directory", directory, "--scenarios", name, deadline=180)
+    return json.loads((directory / "partitions.json").read_text())[name]
 
 
 @pytest.mark.parametrize("which", ["alone", slow("unheard"), slow("deaf")])

@@ -11,13 +11,13 @@ from harness import PROGRAM
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import find_litefs
 
-FOLDER = Path(__file__).parents[1] / "torture"
+DIRECTORY = Path(__file__).parents[1] / "torture"
 
 
 def run_torture(script, *arguments, deadline):
     """Returns the script's output. The test is skipped if the script says that it cannot run here."""
     process = subprocess.Popen(
-        [sys.executable, FOLDER / script, *map(str, arguments)],
+        [sys.executable, DIRECTORY / script, *map(str, arguments)],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -1,5 +1,5 @@
-// Reads every LTX file of one folder by the Go module, says on standard output what it holds, and
-// writes the same content, by the Go module, to a file of the same name in another folder.
+// Reads every LTX file of one directory by the Go module, says on standard output what it holds, and
+// writes the same content, by the Go module, to a file of the same name in another directory.
 //
 //	ltx_go FROM TO
 package main

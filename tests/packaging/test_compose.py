@@ -45,27 +45,27 @@ def test_the_file_uses_the_image_of_this_version():
 
 
 class Host:
-    """A machine with a container engine. Its paths, such as /etc/litefs-py, are below `folder`."""
+    """A machine with a container engine. Its paths, such as /etc/litefs-py, are below `directory`."""
 
-    def __init__(self, name, folder, network, image, cleanup):
-        self.name, self.folder, self.network, self.cleanup = name, folder, network, cleanup
+    def __init__(self, name, directory, network, image, cleanup):
+        self.name, self.directory, self.network, self.cleanup = name, directory, network, cleanup
         self.config, self.processes = image.config["config"], {}
         self.address = f"{network.address(name)}:4321"
-        image.extract(folder / "node" / "root")
-        root = folder / "vaultwarden" / "root"
-        for directory in ("usr/bin", "tmp"):
-            (root / directory).mkdir(parents=True)
-        shutil.copy(folder / "node" / "root" / COPY[2], root / COPY[3])
+        image.extract(directory / "node" / "root")
+        root = directory / "vaultwarden" / "root"
+        for path in ("usr/bin", "tmp"):
+            (root / path).mkdir(parents=True)
+        shutil.copy(directory / "node" / "root" / COPY[2], root / COPY[3])
         shutil.copy(COUNTER[-1], root)
         shutil.copy("/usr/bin/python3", root / "usr/bin")
         for link in ("lib", "lib64"):
             (root / link).symlink_to(f"usr/{link}")
-        self.mount = folder / "srv/litefs-py/litefs"
+        self.mount = directory / "srv/litefs-py/litefs"
         self.mount.parent.mkdir(parents=True)
         cleanup.callback(run, "chattr", "-i", self.mount, check=False)
         for point, how in (
             (root, "private"),
-            (folder / "node" / "root", "private"),
+            (directory / "node" / "root", "private"),
             (self.mount.parent, "shared"),
         ):
             run("mount", "--bind", f"--make-{how}", point, point)
@@ -75,13 +75,13 @@ class Host:
         described, volumes = SERVICES[service], []
         for volume in described["volumes"]:
             source, *rest = volume.split(":")
-            (self.folder / source[1:]).mkdir(parents=True, exist_ok=True)
-            volumes.append((self.folder / source[1:], *rest))
+            (self.directory / source[1:]).mkdir(parents=True, exist_ok=True)
+            volumes.append((self.directory / source[1:], *rest))
         environment = [f"{key}={value}" for key, value in described.get("environment", {}).items()]
         name = f"litefs-py-test-{os.urandom(8).hex()}"
         self.cleanup.callback(run, "crun", "delete", "--force", name, check=False)
         return self.network.inside(self.name) + crun_command(
-            self.folder / service,
+            self.directory / service,
             name,
             [*described.get("entrypoint", self.config["Entrypoint"]), *arguments],
             [*self.config["Env"], *environment],
@@ -111,11 +111,11 @@ class Host:
         return wait_for(found, LONG, f"the container {service}")
 
     def log(self, service):
-        return (self.folder / f"{service}.log").read_text()
+        return (self.directory / f"{service}.log").read_text()
 
     def start(self, service, arguments, more_volumes=()):
         command = self.command(service, arguments, more_volumes)
-        self.processes[service] = spawn(*command, log=self.folder / f"{service}.log")
+        self.processes[service] = spawn(*command, log=self.directory / f"{service}.log")
         self.cleanup.callback(self.kill, service)
 
     def start_node(self):

@@ -56,17 +56,17 @@ APPLIANCES = ["qemu-efi", "raw-efi", "installed"]
 def source(tmp_path_factory):
     """The files that a flake sees, which are those that git tracks, and those that the user adds to the template."""
     whole_nixpkgs()
-    folder = tmp_path_factory.mktemp("flake") / "source"
+    directory = tmp_path_factory.mktemp("flake") / "source"
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     for name in filter(None, listed.stdout.split("\0")):
         if (ROOT / name).exists():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, folder / name)
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, directory / name)
     for name in ("n1", "n2", "n3"):
-        (folder / f"nixos/examples/fleet/hardware-{name}.nix").write_text(HARDWARE)
-    (folder / "nixos/examples/fleet/authorized_keys").write_text("ssh-ed25519 AAAA operator\n")
-    return folder
+        (directory / f"nixos/examples/fleet/hardware-{name}.nix").write_text(HARDWARE)
+    (directory / "nixos/examples/fleet/authorized_keys").write_text("ssh-ed25519 AAAA operator\n")
+    return directory
 
 
 def evaluated(source, store, system, attribute):

@@ -28,11 +28,11 @@ def files_of(source):
 
 def named_in(name, code):
     """The files and directories that this Rust code includes, or opens relative to its crate."""
-    folder = (ROOT / name).parent
-    crate = next(path for path in (folder, *folder.parents) if (path / "Cargo.toml").exists())
+    directory = (ROOT / name).parent
+    crate = next(path for path in (directory, *directory.parents) if (path / "Cargo.toml").exists())
     included = re.findall(r'(?:include_(?:str|bytes)!\(\s*(?:concat!\()?|#\[path = )"(.+?)"', code)
     opened = re.findall(r'CARGO_MANIFEST_DIR"\)(?:, |\)\s*\.join\()"/?(.+?)"', code)
-    paths = [folder / path for path in included]
+    paths = [directory / path for path in included]
     # Only the unit tests run.
     paths += [crate / path for path in opened if name.startswith("src/")]
     return {str(path.resolve().relative_to(ROOT)) for path in paths}
@@ -74,11 +74,11 @@ def test_the_program_has_neither_the_manual_nor_a_test_in_python():
     assert [name for name in names if re.match(r"docs/|.*tests/.*\.py|[^/]*\.md", name)] == []
 
 
-def copied(source, folder):
+def copied(source, directory):
     for name in files_of(source):
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(ROOT / name, folder / name)
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(ROOT / name, directory / name)
+    return directory
 
 
 def test_cargo_reads_the_workspace_of_the_program(tmp_path):
@@ -93,8 +93,8 @@ def test_nix_selects_the_same_files(source, tmp_path):
     store = ["--option", "store", tmp_path, "--read-write-mode"]
     done = nix(*store, "--eval", "--json", "--expr", expression)
     assert done.returncode == 0, done.stderr
-    folder = Path(f"{tmp_path}{json.loads(done.stdout)}")
-    selected = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+    directory = Path(f"{tmp_path}{json.loads(done.stdout)}")
+    selected = {str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file()}
     assert selected & set(steps.git_files()) == files_of(source)
 
 

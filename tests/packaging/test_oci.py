@@ -69,11 +69,11 @@ def test_the_same_source_makes_the_same_image(image):
 class Ran:
     """A container of the image, with its root file system, and host directories for /litefs and the persistent data."""
 
-    def __init__(self, image, folder):
-        self.folder, self.root = folder, folder / "root"
+    def __init__(self, image, directory):
+        self.directory, self.root = directory, directory / "root"
         self.unpacked = Unpacked(image)
         self.unpacked.extract(self.root)
-        self.etc, self.data, self.shared = (folder / name for name in ("etc", "data", "shared"))
+        self.etc, self.data, self.shared = (directory / name for name in ("etc", "data", "shared"))
         self.mount = self.shared / "litefs"
         for made in (self.etc, self.data, self.shared):
             made.mkdir()
@@ -92,10 +92,10 @@ class Ran:
         return [*config["Entrypoint"], *(arguments or config["Cmd"])]
 
     def start(self, *arguments):
-        self.process = spawn(*self.command(self.arguments(*arguments)), log=self.folder / "log")
+        self.process = spawn(*self.command(self.arguments(*arguments)), log=self.directory / "log")
 
     def log(self):
-        return (self.folder / "log").read_text()
+        return (self.directory / "log").read_text()
 
     def first(self):
         """Returns the process that is PID 1 in the container."""
@@ -152,7 +152,7 @@ class ByCrun(Ran):
         volumes.append((self.shared, "/srv", "rshared"))
         environment = self.unpacked.config["config"]["Env"]
         return crun_command(
-            self.folder, self.name, arguments, environment, volumes, ["SYS_ADMIN"], ["/dev/fuse"]
+            self.directory, self.name, arguments, environment, volumes, ["SYS_ADMIN"], ["/dev/fuse"]
         )
 
     def clear(self):

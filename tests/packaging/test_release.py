@@ -16,7 +16,7 @@ from containers import Unpacked
 
 from harness import run
 
-FOLDER = release.FOLDER
+DIRECTORY = release.DIRECTORY
 # What readelf calls each architecture.
 ELF_NAMES = {"x86_64": "Advanced Micro Devices X86-64", "aarch64": "AArch64"}
 # The ELF files in each kind of download, by their names.
@@ -37,7 +37,7 @@ def machine(request):
 def unpacked(machine, tmp_path_factory):
     """For each kind of download, the files in it by their names."""
     root = tmp_path_factory.mktemp(machine)
-    files = {kind: FOLDER / name for kind, name in release.files_of(machine).items()}
+    files = {kind: DIRECTORY / name for kind, name in release.files_of(machine).items()}
     with tarfile.open(files["archive"]) as tar:
         tar.extractall(root / "archive", filter="tar")
     run("dpkg-deb", "--extract", files["deb"], root / "deb")
@@ -55,10 +55,10 @@ def unpacked(machine, tmp_path_factory):
 
 
 def test_the_checksums_cover_exactly_the_files():
-    assert FOLDER.is_dir(), f"there is no {FOLDER}: make release"
-    checked = run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=FOLDER, deadline=300)
+    assert DIRECTORY.is_dir(), f"there is no {DIRECTORY}: make release"
+    checked = run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=DIRECTORY, deadline=300)
     listed = {line.removesuffix(": OK") for line in checked.stdout.splitlines()}
-    assert listed == {path.name for path in FOLDER.iterdir()} - {"SHA256SUMS"}
+    assert listed == {path.name for path in DIRECTORY.iterdir()} - {"SHA256SUMS"}
     assert listed == release.expected()
 
 
@@ -74,9 +74,9 @@ def test_each_elf_file_is_static_and_for_its_architecture(machine, unpacked):
 
 def test_the_packages_declare_their_architecture(machine):
     files, architecture = release.files_of(machine), common.ARCHITECTURES[machine]
-    told = run("dpkg-deb", "--field", FOLDER / files["deb"], "Architecture")
+    told = run("dpkg-deb", "--field", DIRECTORY / files["deb"], "Architecture")
     assert told.stdout.strip() == architecture
-    image = Unpacked(FOLDER / files["oci"])
+    image = Unpacked(DIRECTORY / files["oci"])
     assert image.config["architecture"] == architecture
     assert image.index["manifests"][0]["platform"]["architecture"] == architecture
 
@@ -116,13 +116,13 @@ def test_the_licences_cover_each_module_in_litefs(unpacked):
 
 
 def test_the_sdist_can_build_litefs():
-    with tarfile.open(FOLDER / f"litefs_py-{common.version()}.tar.gz") as tar:
+    with tarfile.open(DIRECTORY / f"litefs_py-{common.version()}.tar.gz") as tar:
         names = {name.partition("/")[2] for name in tar.getnames()}
     assert {"build_litefs.py", "crate_licenses.py", "rust/Cargo.lock"} <= names
 
 
 def test_the_disk_image_is_sound():
-    (image,) = FOLDER.glob("*.qcow2")
+    (image,) = DIRECTORY.glob("*.qcow2")
     run("qemu-img", "check", "-f", "qcow2", image, deadline=300)
 
 

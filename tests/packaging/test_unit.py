@@ -65,7 +65,7 @@ def test_the_file_limit_is_enough_for_20000_databases():
 
 
 def test_a_backup_may_set_the_times_of_files_that_show_another_owner(tmp_path):
-    """As on a share that is mounted with `uid=`. A backup to a folder sets the time of each file."""
+    """As on a share that is mounted with `uid=`. A backup to a directory sets the time of each file."""
     need("setpriv", root=True)
     file = tmp_path / "file"
     file.touch()

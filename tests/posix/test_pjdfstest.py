@@ -36,16 +36,16 @@ USERS = ("nobody", "daemon")
 
 @pytest.fixture(params=["shared", "guarded"])
 def public(cluster, request):
-    """A folder that all users can reach. Its `mount` is a folder on a follower's mount, and its `other` is not."""
+    """A directory that all users can reach. Its `mount` is a directory on a follower's mount, and its `other` is not."""
     node, name = cluster.followers()[0], f"pjdfstest-{request.param}"
-    folder, inner = Path(tempfile.mkdtemp()), node.mount / name
-    folder.chmod(0o755)
-    run("mkdir", inner, folder / "mount", folder / "other")
-    run("mount", "--bind", inner, folder / "mount")
+    directory, inner = Path(tempfile.mkdtemp()), node.mount / name
+    directory.chmod(0o755)
+    run("mkdir", inner, directory / "mount", directory / "other")
+    run("mount", "--bind", inner, directory / "mount")
     with running(node, name) if request.param == "guarded" else nullcontext():
-        yield folder
-    run("umount", "--lazy", folder / "mount")
-    run("rm", "-r", folder)
+        yield directory
+    run("umount", "--lazy", directory / "mount")
+    run("rm", "-r", directory)
 
 
 def outcomes(output):

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes tests/fixtures/data-folder-v1 anew: a node's data folder as the first version left it.
+"""Makes tests/fixtures/data-folder-v1 anew: a node's data directory as the first version left it.
 
     cargo build && python3 tests/record/data_folder.py
 
@@ -7,7 +7,7 @@ Needs root and /dev/fuse. One node with a WAL and a rollback database, each with
 later ones only in the log, since the node was killed; the log was purged once, behind a state file,
 and names a staged transaction. No certificates and no configuration: the test brings its own.
 
-Only a new format of what is on disk is a reason to run it, and then into a folder of a new name:
+Only a new format of what is on disk is a reason to run it, and then into a directory of a new name:
 what is there must stay readable.
 """
 
@@ -44,8 +44,8 @@ def rows(node, name, first, last):
 
 
 def main():
-    with tempfile.TemporaryDirectory() as folder:
-        cluster = DevCluster(Path(folder) / "dev", nodes=1, settings=SETTINGS, flat=True)
+    with tempfile.TemporaryDirectory() as directory:
+        cluster = DevCluster(Path(directory) / "dev", nodes=1, settings=SETTINGS, flat=True)
         try:
             (node,) = cluster.start().nodes
             fill(cluster, node)
@@ -61,7 +61,7 @@ def fill(cluster, node):
         rows(node, name, 0, 50)
         for _ in range(3):
             node.sql(name, FILL.replace(":n", "100"))
-    wait_for((node.folder / "data" / "raft" / "state").exists, 30, "a purge of the log")
+    wait_for((node.directory / "data" / "raft" / "state").exists, 30, "a purge of the log")
     # This transaction is staged as a file outside the log.
     node.sql("wal.db", FILL.replace(":n", "350"))
     cluster.restart(node)
@@ -72,7 +72,7 @@ def fill(cluster, node):
     OUT.mkdir(parents=True, exist_ok=True)
     (OUT / "expected.json").write_text(json.dumps(told, indent=0) + "\n")
     with tarfile.open(OUT / "data.tar.xz", "w:xz") as archive:
-        archive.add(node.folder / "data", "data", filter=anonymous)
+        archive.add(node.directory / "data", "data", filter=anonymous)
 
 
 def anonymous(member):

@@ -3,7 +3,7 @@
 
     python3 tests/record/record.py [scenario ...]
 
-Needs strace. Every scenario of scenarios.py runs in a folder of its own; its writes, truncations,
+Needs strace. Every scenario of scenarios.py runs in a directory of its own; its writes, truncations,
 removals and locks go to tests/fixtures/capture/<scenario>.ops. What the database must be after each
 commit is not recorded: the test asks SQLite, on the same files.
 
@@ -97,12 +97,12 @@ def operations(trace):
 
 
 def record(scenario):
-    with tempfile.TemporaryDirectory() as folder:
-        trace = Path(folder) / "trace"
+    with tempfile.TemporaryDirectory() as directory:
+        trace = Path(directory) / "trace"
         subprocess.run(
             ["strace", "-f", "-xx", "-s", "70000", "-e", f"trace={CALLS}", "-e", "signal=none"]
             + ["-o", trace, sys.executable, HERE / "scenarios.py", scenario],
-            cwd=folder,
+            cwd=directory,
             check=True,
         )
         with open(trace) as lines:

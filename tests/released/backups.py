@@ -19,7 +19,7 @@ EXCLUDED = ["large.db", "staged.db"]
 
 
 def share_of(places):
-    return places["n1"].folder.parent / "share"
+    return places["n1"].directory.parent / "share"
 
 
 def begin(places):

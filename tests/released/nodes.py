@@ -1,4 +1,4 @@
-"""The nodes of a release as they are on disk: three machines' configuration, certificates and data folders.
+"""The nodes of a release as they are on disk: three machines' configuration, certificates and data directories.
 
 `fill` makes them by the commands of the manual; what they held then is kept beside them. They are killed, so that
 the last rows are in the log alone.
@@ -15,7 +15,7 @@ from harness import wait_for
 from harness.processes import TIMEOUT_FACTOR
 
 HERE = Path(__file__).resolve().parent
-FOLDERS = ["etc/litefs-py", "var/lib/litefs-py"]
+DIRECTORIES = ["etc/litefs-py", "var/lib/litefs-py"]
 # The log is purged, but is still longer than one segment. The second setting is for the certificates that the
 # cluster issues.
 SETTINGS = ["journal: any", "raft:\n  log_purge_bytes: 24MiB"]
@@ -81,7 +81,7 @@ def sql(place, name, text):
 
 def configure(place):
     """What an operator may have changed in the file that `init` or `join` wrote."""
-    path = place.folder / "etc/litefs-py/config.yml"
+    path = place.directory / "etc/litefs-py/config.yml"
     text = path.read_text()
     for setting in SETTINGS:
         assert f"\n{setting.partition(':')[0]}:" not in text, text
@@ -93,7 +93,7 @@ def found(places):
     """Creates the cluster with only n1."""
     n1 = places["n1"]
     n1.sh("litefs-py init --cluster released --name n1 --address 10.0.0.1:4321")
-    path = n1.folder / "etc/litefs-py/config.yml"
+    path = n1.directory / "etc/litefs-py/config.yml"
     text = path.read_text()
     assert "  tls:\n" in text, text
     path.write_text(text.replace("  tls:\n", VALIDITY, 1))
@@ -194,8 +194,8 @@ def kill(places):
 
 def pack(places, archive):
     """Archives the nodes with their holes, but without the files that only a running process has."""
-    parts = [f"{name}/{folder}" for name in places for folder in FOLDERS]
-    above = places["n1"].folder.parent
+    parts = [f"{name}/{directory}" for name in places for directory in DIRECTORIES]
+    above = places["n1"].directory.parent
     command = ["tar", "--sparse", "--owner=0", "--group=0", "--exclude=lock", "--exclude=spare-*"]
     # A higher level takes minutes for what repeats itself, and gains little.
     command += ["--use-compress-program=xz -3", "-cf", archive, "-C", above]
@@ -203,5 +203,5 @@ def pack(places, archive):
 
 
 def unpack(archive, places):
-    above = places["n1"].folder.parent
+    above = places["n1"].directory.parent
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", above], check=True)

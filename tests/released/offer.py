@@ -223,9 +223,9 @@ def http(program):
 # Metrics
 
 
-def scrape(leader, folder):
+def scrape(leader, directory):
     """`/metrics`, with those that only a node with a backup and a webhook has."""
-    with backing_up([leader], Target.in_folder(folder)), Receiver([leader]):
+    with backing_up([leader], Target.in_directory(directory)), Receiver([leader]):
         back_up(leader)
         run(PROGRAM, "backup", "drill", "--config", leader.config)
 
@@ -251,42 +251,49 @@ def metrics(text):
 # Exit codes
 
 
-def exit_codes(program, node, folder):
+def exit_codes(program, node, directory):
     """Lists the exit codes of failing commands, which the manual promises."""
-    folder.mkdir()
-    wrong, empty, database = folder / "wrong.yml", folder / "empty", folder / "a.db"
+    directory.mkdir()
+    wrong, empty, database = directory / "wrong.yml", directory / "empty", directory / "a.db"
     wrong.write_text("clutser: app\n")
     empty.write_text("no database\n")
     with closing(sqlite3.connect(database)) as made:
         made.execute("CREATE TABLE t(x)")
-    shutil.copy(database, folder / "hot.db")
+    shutil.copy(database, directory / "hot.db")
     # As SQLite leaves it when it is killed: a journal with a header (file format, "The Rollback Journal").
     magic = bytes.fromhex("d9d505f920a163d7")
-    (folder / "hot.db-journal").write_bytes(magic + (1).to_bytes(4, "big") + bytes(500))
-    config = node.folder / "config.yml"
+    (directory / "hot.db-journal").write_bytes(magic + (1).to_bytes(4, "big") + bytes(500))
+    config = node.directory / "config.yml"
     own = ("--config", config)
-    alone = folder / "alone.yml"
-    alone.write_text(config.read_text().replace(str(node.folder), str(folder / "nobody")))
+    alone = directory / "alone.yml"
+    alone.write_text(config.read_text().replace(str(node.directory), str(directory / "nobody")))
     asked = {
         "a command that there is not": ["stauts"],
         "a flag that there is not": ["status", "--jsno"],
         "a configuration that is wrong": ["config", "check", wrong],
         "a node with a configuration that is wrong": ["node", "--config", wrong],
-        "a configuration that is not there": ["config", "check", folder / "none.yml"],
+        "a configuration that is not there": ["config", "check", directory / "none.yml"],
         "a node that does not run": ["status", "--config", alone],
         "a data folder that is in use": ["node", *own],
         "import of what is no database": ["import", empty, "empty.db", *own],
-        "import of what is not there": ["import", folder / "none.db", "none.db", *own],
+        "import of what is not there": ["import", directory / "none.db", "none.db", *own],
         "import to a name that is taken": ["import", database, "released.db", *own],
-        "import of what SQLite would mend first": ["import", folder / "hot.db", "hot.db", *own],
+        "import of what SQLite would mend first": ["import", directory / "hot.db", "hot.db", *own],
         "import that succeeds": ["import", database, "imported.db", *own],
         "export over a file": ["export", "released.db", empty, *own],
-        "export of what is not there": ["export", "none.db", folder / "none.db", *own],
+        "export of what is not there": ["export", "none.db", directory / "none.db", *own],
         "a setting that there is not": ["config", "set", "write.lock_wiat", "1s", *own],
         "a member that there is not": ["member", "remove", "none", *own],
         "a switchover to who is not there": ["switchover", "--to", "none", *own],
         "something set aside that there is not": ["diverged", "drop", "none", *own],
-        "convert of a node that runs": ["convert", "--to", "litefs", "--into", folder / "x", *own],
+        "convert of a node that runs": [
+            "convert",
+            "--to",
+            "litefs",
+            "--into",
+            directory / "x",
+            *own,
+        ],
         "a check that finds nothing": ["check", *own],
     }
     return {what: {"exit code": ended(program, *command)} for what, command in asked.items()}
@@ -305,14 +312,14 @@ def debian(program):
     sys.path.insert(0, str(ROOT / "images" / "packaging"))
     import deb
 
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         # In place of the static program, which takes minutes to build.
-        stand_in = Path(folder) / "litefs-py"
+        stand_in = Path(directory) / "litefs-py"
         stand_in.write_text(f'#!/bin/sh\nexec "{Path(program).resolve()}" "$@"\n')
         stand_in.chmod(0o755)
         deb.packaged_program = lambda: stand_in
         deb.architecture = lambda: "any"
-        root = Path(folder) / "root"
+        root = Path(directory) / "root"
         root.mkdir()
         deb.fill(root, "0")
         files = {f"/{path.relative_to(root)}" for path in root.rglob("*") if path.is_file()}
@@ -349,8 +356,8 @@ def offers(program, cluster):
         "commands": commands(program),
         "settings": settings(program),
         "http": http(program),
-        "metrics": metrics(scrape(leader, cluster.folder / "backup")),
-        "exit-codes": exit_codes(program, leader, cluster.folder / "exit-codes"),
+        "metrics": metrics(scrape(leader, cluster.directory / "backup")),
+        "exit-codes": exit_codes(program, leader, cluster.directory / "exit-codes"),
         "debian": debian(program),
         "nixos": nixos(),
     }

@@ -33,8 +33,8 @@ applications:
 
 def witness_on(place):
     """Its data directory is where a node would have its own."""
-    witness = Witness(place.folder, PROGRAM, f"{place.address}:4322", place.inside)
-    witness.data = place.folder / "var/lib/litefs-py"
+    witness = Witness(place.directory, PROGRAM, f"{place.address}:4322", place.inside)
+    witness.data = place.directory / "var/lib/litefs-py"
     return witness
 
 
@@ -51,7 +51,7 @@ def running(place, command):
 @contextmanager
 def guarded(place):
     """Does what the units of an added application do, because these machines have no systemd."""
-    approval = place.folder / "var/lib/litefs-py-apps/notes/approval.json"
+    approval = place.directory / "var/lib/litefs-py-apps/notes/approval.json"
     with running(place, "litefs-py app serve"):
         wait_for(lambda: approval.exists() and approval.read_text(), 60, "the installation")
         with running(place, "litefs-py app guard notes"):
@@ -70,7 +70,7 @@ def rows(place):
 
 
 def add_application(place):
-    systemctl = place.folder / "bin" / "systemctl"
+    systemctl = place.directory / "bin" / "systemctl"
     systemctl.symlink_to(shutil.which("true"))
     adding = place.begin(ADD)
     with guarded(place):
@@ -81,15 +81,15 @@ def add_application(place):
 
 def record_seed(token, file):
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        (folder / "web").mkdir()
-        (folder / "web/compose.yaml").write_text("services:\n  web: {image: web}\n")
-        (folder / "cluster.yml").write_text(DESCRIPTION.format(token=token))
-        run(PROGRAM, "seed", folder / "cluster.yml", "--output", folder / "seed")
-        shutil.copyfile(folder / "seed/litefs-py.seed", file)
+        directory = Path(name)
+        (directory / "web").mkdir()
+        (directory / "web/compose.yaml").write_text("services:\n  web: {image: web}\n")
+        (directory / "cluster.yml").write_text(DESCRIPTION.format(token=token))
+        run(PROGRAM, "seed", directory / "cluster.yml", "--output", directory / "seed")
+        shutil.copyfile(directory / "seed/litefs-py.seed", file)
 
 
-def record(places, folder):
+def record(places, directory):
     n1, n2, third = places.values()
     nodes.found(places)
     nodes.join(places, "n2")
@@ -102,5 +102,5 @@ def record(places, folder):
         wait_for(lambda: witness_of(n1).get("holder") and n1.is_ready(), 60, "the loan")
         nodes.sql(n1, "wal.db", nodes.MANY.format(ROWS // 2, "n1 alone"))
         n1.stop(signal.SIGKILL)
-        record_seed(witness.token, folder / "litefs-py.seed")
-    nodes.pack(places, folder / "pair.tar.xz")
+        record_seed(witness.token, directory / "litefs-py.seed")
+    nodes.pack(places, directory / "pair.tar.xz")

@@ -28,7 +28,7 @@ from harness import DevCluster, isolation
 from harness.places import three_places
 
 
-def offered(folder):
+def offered(directory):
     """Writes the lists of the interface."""
     with tempfile.TemporaryDirectory() as place:
         cluster = DevCluster(Path(place) / "dev")
@@ -38,13 +38,13 @@ def offered(folder):
             cluster.stop()
             cluster.clear()
     for kind, offer in found.items():
-        write(folder / f"{kind}.json", offer)
+        write(directory / f"{kind}.json", offer)
     python = ROOT / "python"
-    command = [python / ".venv/bin/python", python / "tools/offer.py", folder / "python.json"]
+    command = [python / ".venv/bin/python", python / "tools/offer.py", directory / "python.json"]
     subprocess.run(command, check=True)
 
 
-def left_on_disk(folder):
+def left_on_disk(directory):
     """Saves three nodes and their backups, and the content of each."""
     with tempfile.TemporaryDirectory() as place, three_places(Path(place)) as places:
         nodes.fill(places)
@@ -54,25 +54,25 @@ def left_on_disk(folder):
         told = {name: nodes.told(place) for name, place in places.items()}
         backups.take(places)
         nodes.kill(places)
-        backups.pack(places, folder / "backups.tar.xz")
-        nodes.pack(places, folder / "nodes.tar.xz")
-    (folder / "nodes.json").write_text(json.dumps(told, indent=1) + "\n")
+        backups.pack(places, directory / "backups.tar.xz")
+        nodes.pack(places, directory / "nodes.tar.xz")
+    (directory / "nodes.json").write_text(json.dumps(told, indent=1) + "\n")
     states = {"earlier": earlier, "newest": backups.held(told["n1"])}
-    (folder / "backups.json").write_text(json.dumps(states, indent=1) + "\n")
+    (directory / "backups.json").write_text(json.dumps(states, indent=1) + "\n")
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("version", nargs="?", default=version())
-    folder = RELEASED / parser.parse_args().version
-    if folder.exists():
-        sys.exit(f"{folder} is there")
+    directory = RELEASED / parser.parse_args().version
+    if directory.exists():
+        sys.exit(f"{directory} is there")
     isolation.enter_network_and_mounts()
-    offered(folder)
-    left_on_disk(folder)
+    offered(directory)
+    left_on_disk(directory)
     with tempfile.TemporaryDirectory() as place, three_places(Path(place)) as places:
-        pair.record(places, folder)
-    for path in sorted(folder.iterdir()):
+        pair.record(places, directory)
+    for path in sorted(directory.iterdir()):
         print(f"{path.relative_to(ROOT)}: {path.stat().st_size} bytes")
 
 

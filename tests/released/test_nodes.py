@@ -30,11 +30,13 @@ def places(tmp_path_factory):
 
 def renew_certificate(place):
     """Renews a certificate that has expired, as it does after two years. The CA beside it lasts for ten."""
-    tls = place.folder / "etc/litefs-py/tls"
+    tls = place.directory / "etc/litefs-py/tls"
     lasts = ["openssl", "x509", "-noout", "-checkend", "86400", "-in", tls / "node.crt"]
     if subprocess.run(lasts, capture_output=True).returncode:
-        authority = Authority(place.folder.parent / "n1/etc/litefs-py/tls")
-        made = authority.issue(place.folder / "renewed", f"{place.name}.released.litefs.internal")
+        authority = Authority(place.directory.parent / "n1/etc/litefs-py/tls")
+        made = authority.issue(
+            place.directory / "renewed", f"{place.name}.released.litefs.internal"
+        )
         for name in ("node.crt", "node.key"):
             (tls / name).write_bytes((made / name).read_bytes())
 

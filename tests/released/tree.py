@@ -1,4 +1,4 @@
-"""Prints the folders, files and links below a directory as JSON, with their modes, owners and contents.
+"""Prints the directories, files and links below a directory as JSON, with their modes, owners and contents.
 
 tree.py DIRECTORY
 

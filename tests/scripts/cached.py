@@ -64,9 +64,9 @@ def synchronize(profile: str, kept: Path, crates: set[str], *, is_saving: bool) 
     source, target = (built, kept) if is_saving else (kept, built)
     with locked(kept.with_name("lock")):
         for found in [*source.glob(f"{profile}/deps"), *source.glob(f"*-linux-*/{profile}/deps")]:
-            folder = found.parent.relative_to(source)
-            with locked(built / folder / ".cargo-lock"):
-                copy_units(source / folder, target / folder, crates)
+            directory = found.parent.relative_to(source)
+            with locked(built / directory / ".cargo-lock"):
+                copy_units(source / directory, target / directory, crates)
 
 
 def main() -> int:

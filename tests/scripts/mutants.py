@@ -228,8 +228,8 @@ def copy_tree() -> None:
 def copy_dependencies() -> None:
     """Copies the dependencies that are already built. Test programs have no dot in their names."""
 
-    def own(folder: str, names: list[str]) -> list[str]:
-        pattern = r"(lib)?litefs[-_]py" + r"|[^.]*$" * folder.endswith("deps")
+    def own(directory: str, names: list[str]) -> list[str]:
+        pattern = r"(lib)?litefs[-_]py" + r"|[^.]*$" * directory.endswith("deps")
         return [name for name in names if re.match(pattern, name)]
 
     built, here = ROOT / "target" / "debug", PLACE / "target" / "debug"

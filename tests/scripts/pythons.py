@@ -33,22 +33,22 @@ ENTER = 'mount --bind /proc "$0/proc"; mount --bind /dev "$0/dev"; exec chroot "
 
 def debian(suite):
     """Creates the Debian again if it is incomplete."""
-    folder = KEPT / suite
-    if not folder.exists():
-        print(f"making a Debian ({suite}) in {folder.relative_to(ROOT)}, once", flush=True)
-        new = folder.with_suffix(".new")
+    directory = KEPT / suite
+    if not directory.exists():
+        print(f"making a Debian ({suite}) in {directory.relative_to(ROOT)}, once", flush=True)
+        new = directory.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         KEPT.mkdir(parents=True, exist_ok=True)
         # A mirror may be out of date, which is good enough here.
         command = ["mmdebstrap", "--variant=minbase", f"--include={INCLUDED}"]
         command += ['--aptopt=Acquire::Check-Valid-Until "false"', suite, new]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        new.rename(folder)
-    return folder
+        new.rename(directory)
+    return directory
 
 
-def put_source(folder):
-    source = folder / "work"
+def put_source(directory):
+    source = directory / "work"
     shutil.rmtree(source, ignore_errors=True)
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *SOURCE]
     listed = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True)
@@ -57,12 +57,12 @@ def put_source(folder):
             (source / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, source / name)
     uv = shutil.which("uv") or ROOT / "target/tools/uv/bin/uv"
-    shutil.copy2(uv, folder / "usr/local/bin/uv")
+    shutil.copy2(uv, directory / "usr/local/bin/uv")
     if program := os.environ.get("LITEFS_PY"):
-        shutil.copy2(program, folder / "usr/local/bin/litefs-py")
+        shutil.copy2(program, directory / "usr/local/bin/litefs-py")
     for name in KNOWN + [os.environ.get("PIP_CERT", ""), os.environ.get("SSL_CERT_FILE", "")]:
         if name and Path(name).is_file():
-            target = folder / name.lstrip("/")
+            target = directory / name.lstrip("/")
             target.parent.mkdir(parents=True, exist_ok=True)
             target.unlink(missing_ok=True)
             shutil.copyfile(name, target)
@@ -80,10 +80,10 @@ def counted(command):
 
 
 def in_debian(version):
-    folder = debian(SUITES[version])
-    put_source(folder)
+    directory = debian(SUITES[version])
+    put_source(directory)
     inside = f"cd /work/python && LITEFS_PY=/usr/local/bin/litefs-py {HERE} {version}"
-    return counted(["unshare", "--mount", "sh", "-ec", ENTER, folder, inside])
+    return counted(["unshare", "--mount", "sh", "-ec", ENTER, directory, inside])
 
 
 def main():

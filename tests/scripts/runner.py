@@ -37,7 +37,7 @@ class Step:
     count: Callable[[Path], Counts] = count_one
     environment: dict[str, str] = field(default_factory=dict)
     # Where its commands run.
-    folder: Path = ROOT
+    directory: Path = ROOT
     # The steps that must have passed before it begins.
     needs: tuple[str, ...] = ()
     # How many tests it runs at the same time.
@@ -81,7 +81,7 @@ def run_commands(step: Step, log: Path) -> tuple[bool, float]:
             try:
                 process = subprocess.Popen(
                     [*priority, *command],
-                    cwd=step.folder,
+                    cwd=step.directory,
                     env=environment,
                     stdin=subprocess.DEVNULL,
                     stdout=output,

@@ -78,17 +78,17 @@ link_cache() {
 # Links target/tools/$1 to the cache's directory for its version $2. The other arguments are a command that fills the
 # directory, and gets its path as the last argument. It runs once, even if several checkouts ask at the same time.
 cached() {
-    local name=$1 folder=$CACHE/tools/$1-$2
+    local name=$1 directory=$CACHE/tools/$1-$2
     shift 2
     (
         flock 9
-        [[ -e $folder/.complete ]] && exit
-        say "installing ${folder##*/}"
-        rm -rf "$folder"
-        "$@" "$folder" && touch "$folder/.complete"
-    ) 9>"$folder.lock" || return
+        [[ -e $directory/.complete ]] && exit
+        say "installing ${directory##*/}"
+        rm -rf "$directory"
+        "$@" "$directory" && touch "$directory/.complete"
+    ) 9>"$directory.lock" || return
     [[ -L target/tools/$name ]] || rm -rf "target/tools/$name"
-    ln -sfn "$folder" "target/tools/$name"
+    ln -sfn "$directory" "target/tools/$name"
 }
 
 # The same for a directory whose program bin/$1 also belongs into target/tools/bin.
@@ -234,9 +234,9 @@ python_version() { python3 -c 'import platform; print("python" + platform.python
 
 # Makes an environment of Python in the last argument. The others are for pip.
 pip_into() {
-    local folder=${*: -1}
-    python3 -m venv "$folder" &&
-        "$folder/bin/python" -m pip install --quiet --disable-pip-version-check "${@:1:$#-1}"
+    local directory=${*: -1}
+    python3 -m venv "$directory" &&
+        "$directory/bin/python" -m pip install --quiet --disable-pip-version-check "${@:1:$#-1}"
 }
 
 # An environment of Python in target/tools/$1, with the requirements in the file $2.

@@ -127,7 +127,7 @@ def quick_lint_steps() -> list[Step]:
     return [
         Step("fmt", [["cargo", "fmt", "--all", "--check", "--", "--color", "never"]]),
         Step("ruff", ruff, needs=("tools",)),
-        Step("python lint", python, folder=PYTHON, needs=("tools",)),
+        Step("python lint", python, directory=PYTHON, needs=("tools",)),
     ]
 
 
@@ -217,7 +217,7 @@ def python_step(name: str, *arguments: str, slots: int = 1) -> Step:
     """The tests of python/, with that directory's environment."""
     step = pytest_step(name, *arguments, slots=slots)
     step.commands[0][0] = str(PYTHON_TOOLS / "pytest")
-    return replace(step, folder=PYTHON)
+    return replace(step, directory=PYTHON)
 
 
 def django_step(*options: str) -> Step:
@@ -295,7 +295,7 @@ def verify_steps() -> list[Step]:
     demo = [ISOLATED, sys.executable, "tests/demo/demo.py", "--program", PROGRAM]
     root_units = rust_step("root units", "privileged", *UNIT_TESTS, slots=2)
     # Playwright is among the tools of python/.
-    browser = replace(python_step("browser", "tests/browser"), folder=ROOT)
+    browser = replace(python_step("browser", "tests/browser"), directory=ROOT)
     return [
         # After `make test` there is nothing left to compile for this step.
         build_step("unit build", *UNIT_TESTS),

@@ -10,10 +10,10 @@ CONFIG = '[source.crates-io]\nreplace-with = "here"\n[source.here]\ndirectory = 
 PACKAGE = '[package]\nname = "{}"\nversion = "1.0.0"\nedition = "2021"\n'
 
 
-def write(folder, files):
+def write(directory, files):
     for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
 
 
 def compiled_in(checkout):

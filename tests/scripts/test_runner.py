@@ -40,7 +40,8 @@ def test_a_skip_fails_unless_the_list_has_its_test_and_its_reason(tmp_path, skip
 
 
 @pytest.mark.parametrize(
-    ("printed", "named"), [("FAILED proxy: no answer", "proxy: no answer"), ("broken", "script: broken")]
+    ("printed", "named"),
+    [("FAILED proxy: no answer", "proxy: no answer"), ("broken", "script: broken")],
 )
 def test_the_report_names_each_failure(tmp_path, capsys, printed, named):
     totals(tmp_path, printing(f"{printed}\n2 passed, 1 failed, 0 skipped"))
@@ -95,7 +96,7 @@ def test_only_a_failed_step_keeps_the_files_of_its_tests(tmp_path, monkeypatch, 
             f"    assert {name == 'good'}\n"
         )
         command = [sys.executable, "-m", "pytest", *pytest_options(name, tmp_path), str(test)]
-        plan.append(Step(name, [command], count_junit, folder=tmp_path))
+        plan.append(Step(name, [command], count_junit, directory=tmp_path))
     assert totals(tmp_path, *plan) == ([(0, 1, 0), (1, 0, 0)], 1)
     (kept,) = tmp_path.glob("*/test_it0/node.txt")
     assert kept.read_text() == "bad"

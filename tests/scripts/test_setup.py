@@ -8,16 +8,16 @@ import pytest
 from runner import ROOT
 
 
-def make(target, folder, *programs):
+def make(target, directory, *programs):
     """Runs the target on a machine that has only these programs. They do nothing, except for the real Python."""
     for name in ("bash", "dirname", "make"):
-        (folder / name).symlink_to(shutil.which(name))
+        (directory / name).symlink_to(shutil.which(name))
     for name in programs:
         script = f'exec "{sys.executable}" "$@"' if name == "python3" else 'echo "$0 was called"'
-        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
-        (folder / name).chmod(0o755)
+        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
+        (directory / name).chmod(0o755)
     return subprocess.run(
-        ["make", target], cwd=ROOT, env={"PATH": str(folder)}, capture_output=True, text=True
+        ["make", target], cwd=ROOT, env={"PATH": str(directory)}, capture_output=True, text=True
     )
 
 

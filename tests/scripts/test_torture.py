@@ -61,7 +61,7 @@ def test_an_edit_discards_only_the_results_that_it_can_affect(tmp_path, monkeypa
     }
     for name, value in replaced.items():
         monkeypatch.setitem(run_part.__globals__, name, value)
-    part = Part(Step("", [["sh", "-c", "echo >>runs"]], folder=tmp_path), ("input",), 1)
+    part = Part(Step("", [["sh", "-c", "echo >>runs"]], directory=tmp_path), ("input",), 1)
     (tmp_path / "input").write_text("first")
     run_part("part", part, 1, may_reuse=True)
     (tmp_path / edited).write_text("second")

@@ -78,8 +78,8 @@ def main() -> int:
     parser.add_argument("--all", action="store_true")
     parser.add_argument("--seed", type=int)
     asked = parser.parse_args()
-    for folder in (LOGS, RESULTS):
-        folder.mkdir(parents=True, exist_ok=True)
+    for directory in (LOGS, RESULTS):
+        directory.mkdir(parents=True, exist_ok=True)
     is_sample = not asked.all and not asked.words
     seed = asked.seed or (1 if asked.all else random.randrange(1, 100_000))
     if is_sample and not asked.seed:

@@ -15,8 +15,8 @@ DJANGO = "django>=5.2,<5.3"
 
 
 def main():
-    for folder in (SITE, WHEELS):
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in (SITE, WHEELS):
+        shutil.rmtree(directory, ignore_errors=True)
     program = os.environ["LITEFS_PY_STATIC"]
     for package in ("litefs-py", "litefs-django"):
         build = [

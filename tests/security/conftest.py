@@ -75,4 +75,4 @@ def attack(fenced, writers, measured, request):
 @pytest.fixture(scope="session")
 def authority(fenced):
     """The cluster's own CA."""
-    return Authority(fenced.folder / "ca")
+    return Authority(fenced.directory / "ca")

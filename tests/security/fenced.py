@@ -31,26 +31,26 @@ def prepare():
 
 
 class Fenced(DevCluster):
-    """`litefs-py dev` makes the folder, the certificates and the configuration; then each node is moved to an
+    """`litefs-py dev` makes the directory, the certificates and the configuration; then each node is moved to an
     address that others can reach."""
 
-    def __init__(self, folder):
-        super().__init__(folder)
+    def __init__(self, directory):
+        super().__init__(directory)
         self.network = Network(["n1", "n2", "n3", "out"], f"lfs-{os.getpid()}-")
 
     def start(self, deadline=60):
         super().start(deadline)
         names = [node.name for node in self.nodes]
         assert self.stop() == 0
-        token = self.folder / "token"
+        token = self.directory / "token"
         token.write_text(TOKEN)
         token.chmod(0o600)
         self.network.make()
         ports = {}
-        for entry in json.loads((self.folder / "dev.json").read_text())["nodes"]:
+        for entry in json.loads((self.directory / "dev.json").read_text())["nodes"]:
             ports[entry["name"]] = entry["mesh_port"], entry["api_port"]
         for name in names:
-            node = Machine(self.folder, name, self.program, self.network)
+            node = Machine(self.directory, name, self.program, self.network)
             self.nodes.append(node)
             text = node.config.read_text()
             mesh, api = ports[name]
@@ -65,7 +65,7 @@ class Fenced(DevCluster):
             node.config.write_text(text)
             # The nodes found a new cluster, which knows the new addresses. So they forget the old one.
             shutil.rmtree(node.data)
-            (node.folder / "tls/node.cluster").unlink(missing_ok=True)
+            (node.directory / "tls/node.cluster").unlink(missing_ok=True)
         for node in self.nodes:
             node.spawn(preexec_fn=prepare)
         self.wait_ready(deadline)

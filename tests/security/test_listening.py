@@ -126,8 +126,8 @@ def test_only_its_group_can_use_the_socket(fenced):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
         assert path.stat().st_uid == os.geteuid()
     script = f"import socket; socket.socket(socket.AF_UNIX).connect({str(path)!r})"
-    for folder in path.parents:
-        if folder.stat().st_mode & 0o001 == 0:
+    for directory in path.parents:
+        if directory.stat().st_mode & 0o001 == 0:
             # Other users cannot reach the socket by this path, so its mode is tested from inside its directory.
             break
     else:
@@ -139,5 +139,5 @@ def test_only_its_group_can_use_the_socket(fenced):
 
 
 def test_keys_are_private(fenced):
-    for key in [fenced.folder / "ca/ca.key", *fenced.folder.glob("n*/tls/node.key")]:
+    for key in [fenced.directory / "ca/ca.key", *fenced.directory.glob("n*/tls/node.key")]:
         assert stat.S_IMODE(key.stat().st_mode) & 0o077 == 0, key

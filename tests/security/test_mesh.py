@@ -62,7 +62,7 @@ STRANGERS = [
 
 @pytest.mark.parametrize("who", STRANGERS)
 def test_an_unauthorised_peer_is_rejected(fenced, authority, attack, target, other, tmp_path, who):
-    certificate, purpose = other.folder / "tls", "rpc"
+    certificate, purpose = other.directory / "tls", "rpc"
     hello = mesh.hello(number(other), number(target))
     name = f"{other.name}.dev.litefs.internal"
     if who == "no certificate":
@@ -96,9 +96,9 @@ def test_an_unauthorised_peer_is_rejected(fenced, authority, attack, target, oth
 
 def test_a_member_is_let_in(fenced, target, other):
     """This shows that the other peers are rejected only for what they lack."""
-    ca = fenced.folder / "ca" / "ca.crt"
+    ca = fenced.directory / "ca" / "ca.crt"
     for purpose in mesh.PURPOSES:
-        stream = dial(fenced, target, mesh.context(other.folder / "tls", ca, purpose))
+        stream = dial(fenced, target, mesh.context(other.directory / "tls", ca, purpose))
         stream.sendall(mesh.hello(number(other), number(target)))
         assert mesh.admitted(stream) == 0, purpose
         stream.close()
@@ -129,7 +129,7 @@ def test_a_rejected_peer_is_logged_once(fenced, attack, target):
 def test_a_stalled_handshake_is_disconnected(fenced, attack, target, other):
     """One peer is silent after it connects, one after TLS, and one sends its first bytes one by one."""
     silent = fenced.connect(target, MESH)
-    after_tls = dial(fenced, target, mesh.context(other.folder / "tls"))
+    after_tls = dial(fenced, target, mesh.context(other.directory / "tls"))
     slow = fenced.connect(target, MESH)
     began = time.monotonic()
     for byte in b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03":
@@ -181,7 +181,7 @@ def test_an_oversized_frame_closes_the_connection(fenced, attack, target, other)
     """A peer with a certificate announces 4 GiB, which is the most that four bytes can state, and starts to send.
     This is tried for each purpose of a connection, and is logged once."""
     for purpose in mesh.PURPOSES:
-        stream = dial(fenced, target, mesh.context(other.folder / "tls", purpose=purpose))
+        stream = dial(fenced, target, mesh.context(other.directory / "tls", purpose=purpose))
         stream.sendall(mesh.hello(number(other), number(target)))
         assert mesh.admitted(stream) == 0
         sent = 0
@@ -203,7 +203,7 @@ def test_an_incomplete_frame_times_out_and_uses_little_memory(fenced, attack, ta
     """Many connections announce the largest allowed frame, and send a byte now and then. Memory use follows what has
     arrived, not what was announced."""
     made = {
-        purpose: mesh.context(other.folder / "tls", purpose=purpose) for purpose in mesh.PURPOSES
+        purpose: mesh.context(other.directory / "tls", purpose=purpose) for purpose in mesh.PURPOSES
     }
     streams = []
     for turn in range(60):
@@ -238,7 +238,7 @@ def test_invalid_frames_from_a_member_do_no_harm(fenced, attack, target, other, 
         bytes(range(256)) * 64,
         b"\x01" * 10,
     ):
-        stream = dial(fenced, target, mesh.context(other.folder / "tls", purpose=purpose))
+        stream = dial(fenced, target, mesh.context(other.directory / "tls", purpose=purpose))
         stream.sendall(mesh.hello(number(other), number(target)))
         assert mesh.admitted(stream) == 0
         try:

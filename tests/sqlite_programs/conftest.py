@@ -57,13 +57,13 @@ def end_group(leader):
         pass
 
 
-def run_in(folder, program, *arguments, deadline=120.0, called=None, **environment):
-    """Runs a program in a folder that may be a mount; raises Hung at the deadline (bounded-answer).
+def run_in(directory, program, *arguments, deadline=120.0, called=None, **environment):
+    """Runs a program in a directory that may be a mount; raises Hung at the deadline (bounded-answer).
 
-    `called`: its argv[0]. The folder is entered by a shell, since this process waits for whoever
+    `called`: its argv[0]. The directory is entered by a shell, since this process waits for whoever
     it starts until that was done."""
     script = 'cd "$1" && shift && exec -a "$1" "${@:2}"'
-    command = ["bash", "-c", script, "bash", folder, called or program, program, *arguments]
+    command = ["bash", "-c", script, "bash", directory, called or program, program, *arguments]
     process = subprocess.Popen(
         [str(part) for part in command],
         stdin=subprocess.DEVNULL,
@@ -79,7 +79,7 @@ def run_in(folder, program, *arguments, deadline=120.0, called=None, **environme
         output, _ = process.communicate(timeout=deadline * TIMEOUT_FACTOR)
     except subprocess.TimeoutExpired:
         end_group(process.pid)
-        raise Hung(f"{program} {arguments} in {folder}: no end in {deadline} s") from None
+        raise Hung(f"{program} {arguments} in {directory}: no end in {deadline} s") from None
     finally:
         end_group(process.pid)
     return Done(process.returncode, output)

@@ -19,7 +19,7 @@ from pathlib import Path
 from harness.isolation import installing
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDER = ROOT / "target" / "sqlite-programs"
+DIRECTORY = ROOT / "target" / "sqlite-programs"
 VERSIONS = ["debian", "newest", "old"]
 CLIENT = Path(__file__).with_name("client.c")
 
@@ -77,10 +77,10 @@ class Version:
 
     name: str
     number: str
-    folder: Path
+    directory: Path
 
     def program(self, name: str) -> Path:
-        return self.folder / name
+        return self.directory / name
 
 
 def command(*arguments, cwd=None, what="", timeout_seconds: float | None = 900) -> str:
@@ -95,7 +95,7 @@ def command(*arguments, cwd=None, what="", timeout_seconds: float | None = 900) 
         capture_output=True,
         text=True,
         timeout=timeout_seconds,
-        env={**os.environ, "CARGO_TARGET_DIR": str(FOLDER / "cargo")},
+        env={**os.environ, "CARGO_TARGET_DIR": str(DIRECTORY / "cargo")},
     )
     if done.returncode:
         last = (done.stderr.strip() or done.stdout.strip()).splitlines()[-1:]
@@ -103,28 +103,28 @@ def command(*arguments, cwd=None, what="", timeout_seconds: float | None = 900) 
     return done.stdout
 
 
-def made_once(folder: Path, make) -> Path:
+def made_once(directory: Path, make) -> Path:
     """`make` fills a temporary directory, which gets this name when it is complete."""
-    with installing(folder):
-        if not folder.exists():
-            rough = folder.with_name(folder.name + ".rough")
+    with installing(directory):
+        if not directory.exists():
+            rough = directory.with_name(directory.name + ".rough")
             shutil.rmtree(rough, ignore_errors=True)
             rough.mkdir(parents=True)
             make(rough)
-            rough.rename(folder)
-    return folder
+            rough.rename(directory)
+    return directory
 
 
 @cache
 def debian_source() -> Path:
     """Debian's source package of sqlite3, unpacked and patched, with the amalgamation made."""
-    return made_once(FOLDER / "debian", get_debian_source)
+    return made_once(DIRECTORY / "debian", get_debian_source)
 
 
-def get_debian_source(folder: Path) -> None:
+def get_debian_source(directory: Path) -> None:
     if not Path("/etc/apt").is_dir():
         raise Missing("no apt on this machine: the programs are of Debian's source package")
-    apt = folder / "apt"
+    apt = directory / "apt"
     (apt / "lists" / "partial").mkdir(parents=True)
     options = [
         f"-oDir::Etc::sourcelist={apt}/none",
@@ -141,7 +141,7 @@ def get_debian_source(folder: Path) -> None:
     descriptions = list(apt.glob("*.dsc"))
     if len(descriptions) != 1:
         raise AssertionError(f"apt-get source brought {len(descriptions)} packages")
-    source = folder / "source"
+    source = directory / "source"
     command("dpkg-source", "--no-check", "-x", descriptions[0], source)
     if shutil.which("tclsh") is None:
         raise Missing("there is no tclsh, which SQLite's build makes the amalgamation with")
@@ -150,9 +150,9 @@ def get_debian_source(folder: Path) -> None:
     shutil.rmtree(apt)
 
 
-def write_sources(folder: Path) -> None:
+def write_sources(directory: Path) -> None:
     """The machine's package sources, for source packages; its own configuration stays as it is."""
-    folder.mkdir()
+    directory.mkdir()
     parts = Path("/etc/apt/sources.list.d")
     for file in [Path("/etc/apt/sources.list"), *parts.glob("*.list"), *parts.glob("*.sources")]:
         if not file.exists():
@@ -163,7 +163,7 @@ def write_sources(folder: Path) -> None:
         else:
             text = re.sub(r"^deb(-src)?\s", "deb-src ", text, flags=re.MULTILINE)
         if "debian" in text:
-            (folder / file.name).write_text(text)
+            (directory / file.name).write_text(text)
 
 
 def crate_sqlite(manifest: Path) -> Path:
@@ -172,17 +172,17 @@ def crate_sqlite(manifest: Path) -> Path:
         command("cargo", "metadata", "--format-version=1", f"--manifest-path={manifest}")
     )
     found = [p["manifest_path"] for p in metadata["packages"] if p["name"] == "libsqlite3-sys"]
-    if len(found) != 1 or not (folder := Path(found[0]).parent / "sqlite3").is_dir():
+    if len(found) != 1 or not (directory := Path(found[0]).parent / "sqlite3").is_dir():
         raise AssertionError(f"{manifest} leads to {len(found)} libsqlite3-sys with a SQLite in it")
-    return folder
+    return directory
 
 
 def old_manifest() -> Path:
     """Writes the manifest of a package that exists only for its dependency."""
-    folder = FOLDER / "old-crate"
-    (folder / "src").mkdir(parents=True, exist_ok=True)
-    (folder / "src" / "lib.rs").write_text("")
-    manifest = folder / "Cargo.toml"
+    directory = DIRECTORY / "old-crate"
+    (directory / "src").mkdir(parents=True, exist_ok=True)
+    (directory / "src" / "lib.rs").write_text("")
+    manifest = directory / "Cargo.toml"
     manifest.write_text(
         '[package]\nname = "old-sqlite"\nversion = "0.0.0"\nedition = "2021"\n\n[workspace]\n\n'
         f'[dependencies]\nlibsqlite3-sys = "={OLD_CRATE}"\n'
@@ -191,7 +191,7 @@ def old_manifest() -> Path:
 
 
 def amalgamation(name: str) -> Path:
-    """The folder with sqlite3.c and sqlite3.h."""
+    """The directory with sqlite3.c and sqlite3.h."""
     if name == "debian":
         return debian_source() / "source"
     return crate_sqlite(ROOT / "Cargo.toml" if name == "newest" else old_manifest())
@@ -201,18 +201,18 @@ def amalgamation(name: str) -> Path:
 def version(name: str) -> Version:
     """`debian`, `newest` or `old`, with all programs built."""
     source = debian_source() / "source"
-    with installing(FOLDER / "crates"):
+    with installing(DIRECTORY / "crates"):
         sqlite = amalgamation(name)
     number = re.search(r'define SQLITE_VERSION\s+"([\d.]+)"', (sqlite / "sqlite3.h").read_text())
     if number is None:
         raise AssertionError(f"{sqlite}/sqlite3.h names no version")
 
-    def make(folder: Path) -> None:
-        build(folder, source, sqlite)
+    def make(directory: Path) -> None:
+        build(directory, source, sqlite)
 
     # A change of this script leads to a new build.
     made = f"{name}-{number[1]}-{abs(hash_of(Path(__file__), CLIENT)) % 10**8}"
-    return Version(name, number[1], made_once(FOLDER / made, make))
+    return Version(name, number[1], made_once(DIRECTORY / made, make))
 
 
 def hash_of(*files: Path) -> int:
@@ -221,8 +221,8 @@ def hash_of(*files: Path) -> int:
     return zlib.crc32(b"".join(file.read_bytes() for file in files))
 
 
-def build(folder: Path, source: Path, sqlite: Path) -> None:
-    library = folder / "sqlite3.o"
+def build(directory: Path, source: Path, sqlite: Path) -> None:
+    library = directory / "sqlite3.o"
     # In `make verify` the compiler only gets the processor time that the tests leave, which may be none for a long time.
     run_compiler = partial(command, "cc", *FLAGS, f"-I{sqlite}", timeout_seconds=None)
     run_compiler("-c", sqlite / "sqlite3.c", "-o", library)
@@ -232,21 +232,21 @@ def build(folder: Path, source: Path, sqlite: Path) -> None:
             if old not in text:
                 raise AssertionError(f"{name} does not contain {old!r}")
             text = text.replace(old, new)
-        (folder / Path(name).name).write_text(PRELUDE + text)
+        (directory / Path(name).name).write_text(PRELUDE + text)
     programs = {
-        "mptester": [folder / "mptest.c"],
+        "mptester": [directory / "mptest.c"],
         "speedtest1": [source / "test" / "speedtest1.c"],
         "kvtest": [source / "test" / "kvtest.c"],
-        "threadtest3": [folder / "threadtest3.c", source / "src" / "test_multiplex.c"],
+        "threadtest3": [directory / "threadtest3.c", source / "src" / "test_multiplex.c"],
         "client": [CLIENT],
     }
     includes = [f"-I{source}/src", f"-I{source}/test"]
     for name, files in programs.items():
         libraries = ["-lm", "-lpthread", "-ldl"]
-        run_compiler(*includes, *files, library, "-o", folder / name, *libraries)
+        run_compiler(*includes, *files, library, "-o", directory / name, *libraries)
 
 
 if __name__ == "__main__":
     # `make verify` builds the programs before the tests need them.
     for name in VERSIONS:
-        print(amalgamation(name) if "--download" in sys.argv else version(name).folder)
+        print(amalgamation(name) if "--download" in sys.argv else version(name).directory)

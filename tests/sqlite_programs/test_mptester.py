@@ -44,11 +44,11 @@ LONGER = [
 CASES = tiers([*WAL, *ROLLBACK][1:], WAL + ROLLBACK + LONGER)
 
 
-def scripts(source, folder, name):
+def scripts(source, directory, name):
     """Copies the scripts with an atomic `--finish`, and removes the refused statements from the named one."""
     for file in (source / "mptest").glob("*test"):
-        (folder / file.name).write_text(file.read_text().replace("--finish\n", ATOMIC_FINISH))
-    script = folder / f"{name}.test"
+        (directory / file.name).write_text(file.read_text().replace("--finish\n", ATOMIC_FINISH))
+    script = directory / f"{name}.test"
     text = script.read_text()
     for piece, _why in REFUSED.get(name, ()):
         text, found = re.subn(f"^{re.escape(piece)}", "", text, flags=re.MULTILINE)
@@ -57,18 +57,18 @@ def scripts(source, folder, name):
     return script
 
 
-def mptester(program, folder, db, script, journal, is_long, **options):
+def mptester(program, directory, db, script, journal, is_long, **options):
     # The config scripts want a new database: a second time they fail on the plain file system, too.
     repeat = "3" if is_long and not script.name.startswith("config") else "1"
     done = run_in(
-        folder, program, db, script, "--journalmode", journal, "--repeat", repeat, deadline=300,
+        directory, program, db, script, "--journalmode", journal, "--repeat", repeat, deadline=300,
         **options,
     )  # fmt: skip
     problems = re.findall(r".*:(?:ERROR|FATAL): .*", done.output)
     assert done.code == 0 and " 0 errors " in done.line("Summary:"), problems or done.output[-5000:]
     # The summary waits only 110 ms for the tasks to add their counts (`main` in mptest.c). Each does that before it
     # leaves the table of clients.
-    with Client(folder / db) as client:
+    with Client(directory / db) as client:
         wait_for(lambda: not client.run("SELECT id FROM client"), 60, "the end of the tasks")
         ((errors, tests),) = client.run("SELECT nError, nTest FROM counters")
         client.close()

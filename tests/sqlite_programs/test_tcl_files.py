@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import yaml
 from conftest import or_skip, run_in
-from source import FOLDER, Missing, command, made_once
+from source import DIRECTORY, Missing, command, made_once
 
 from harness import Hung, run
 
 EXCEPTIONS = Path(__file__).with_name("tcl_exceptions.yml")
-LOGS = FOLDER / "tcl-logs"
+LOGS = DIRECTORY / "tcl-logs"
 
 # What SQLite's suite "veryquick" leaves out by pattern (permutations.test).
 FAULT_INJECTION = ["*malloc*", "*ioerr*", "*fault*", "*bigfile*", "*_err*"]
@@ -25,19 +25,19 @@ PLAIN_SECONDS, MOUNT_SECONDS = 30, 300
 
 @pytest.fixture(scope="module")
 def suite(source):
-    """A folder with `testfixture`, and with test files that leave the lock bytes where SQLite has them."""
+    """A directory with `testfixture`, and with test files that leave the lock bytes where SQLite has them."""
 
-    def make(folder):
+    def make(directory):
         if not list(Path("/usr/include").glob("**/tcl.h")):
             raise Missing("there is no tcl.h (Debian: tcl-dev)")
-        command(source / "configure", "-q", "CFLAGS=-O1 -w", cwd=folder)
-        command("make", "-s", "testfixture", cwd=folder)
-        shutil.copytree(source / "test", folder / "test")
-        for script in [*folder.glob("test/*.tcl"), *folder.glob("test/*.test")]:
+        command(source / "configure", "-q", "CFLAGS=-O1 -w", cwd=directory)
+        command("make", "-s", "testfixture", cwd=directory)
+        shutil.copytree(source / "test", directory / "test")
+        for script in [*directory.glob("test/*.tcl"), *directory.glob("test/*.test")]:
             moved = rb"(sqlite3_test_control_pending_byte) 0x[0-9]+"
             script.write_bytes(re.sub(moved, rb"\1 0x40000000", script.read_bytes()))
 
-    return or_skip(lambda: made_once(FOLDER / "tcl", make))
+    return or_skip(lambda: made_once(DIRECTORY / "tcl", make))
 
 
 def very_quick(suite):
@@ -52,15 +52,15 @@ def very_quick(suite):
 
 def cases_passed(suite, name, parent, seconds):
     """None unless the file is clean."""
-    folder = parent / name
-    run("mkdir", folder)
+    directory = parent / name
+    run("mkdir", directory)
     try:
         script = suite / "test" / f"{name}.test"
-        output = run_in(folder, suite / "testfixture", script, deadline=seconds).output
+        output = run_in(directory, suite / "testfixture", script, deadline=seconds).output
     except Hung as error:
         output = str(error)
     (LOGS / name).write_text(output)
-    run("rm", "-rf", folder, check=False)
+    run("rm", "-rf", directory, check=False)
     clean = re.search(r"^0 errors out of (\d+) tests", output, re.M)
     return int(clean[1]) if clean else None
 

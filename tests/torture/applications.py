@@ -90,9 +90,9 @@ class Applications:
         self.over = threading.Event()
         self.thread = None
 
-    def start(self, folder, clients, seed):
-        self.folder, self.seed = folder, seed
-        folder.mkdir(parents=True, exist_ok=True)
+    def start(self, directory, clients, seed):
+        self.directory, self.seed = directory, seed
+        directory.mkdir(parents=True, exist_ok=True)
         self.list = [Application(node, spec) for node, spec in clients]
         self.over.clear()
         for application in self.list:
@@ -104,7 +104,7 @@ class Applications:
         self.wid += 1
         node, name = application.node, database(application.spec)
         workload = application.spec["workload"]
-        history = self.folder / f"{name}.{workload}.{node.name}.{self.wid}.jsonl"
+        history = self.directory / f"{name}.{workload}.{node.name}.{self.wid}.jsonl"
         spec = {
             **application.spec,
             "wid": self.wid,
@@ -116,7 +116,7 @@ class Applications:
             "history": str(history),
         }
         program = PROGRAMS[spec.get("program")]
-        with open(self.folder / "clients.log", "a") as log:
+        with open(self.directory / "clients.log", "a") as log:
             application.process = subprocess.Popen(
                 [sys.executable, str(HERE / program), json.dumps(spec)],
                 stdin=subprocess.DEVNULL,

@@ -51,7 +51,7 @@ def cut_off(world, node):
 @contextmanager
 def stopped_at_gates(world, node, *workloads):
     """The node's writers stand in the middle of an operation until the block ends, or calls what it is given."""
-    gates = [Gate(world.applications.folder, workload, node.name) for workload in workloads]
+    gates = [Gate(world.applications.directory, workload, node.name) for workload in workloads]
 
     def open_gates():
         for gate in gates:
@@ -71,7 +71,7 @@ def wait_for_others(world, node, workload, kind, count):
     since = time.monotonic_ns()
 
     def have_written():
-        done = files.acknowledged(file_judge.load(world.applications.folder, workload))
+        done = files.acknowledged(file_judge.load(world.applications.directory, workload))
         new = [op for op in done if op.node != node.name and op.begin > since]
         return sum(op.op["f"] == kind for op in new) >= count
 
@@ -145,22 +145,22 @@ def machine_lost(world, rng):
     sooner if they show that sooner."""
     wait_ready(world)
     node, count = some_node(world, rng), rng.choice([3, 30])
-    folder, began = world.applications.folder, time.monotonic_ns()
-    visitors = world.applications.come([(node, file_judge.spec(folder, "open"))])
+    directory, began = world.applications.directory, time.monotonic_ns()
+    visitors = world.applications.come([(node, file_judge.spec(directory, "open"))])
 
     def has_written():
-        done = files.acknowledged(file_judge.load(folder, "open"))
+        done = files.acknowledged(file_judge.load(directory, "open"))
         return next((op for op in done if op.begin > began and op.n >= count), None)
 
     wid = expect(has_written, f"a program writes on {node}").wid
     due = time.monotonic_ns()
-    written = [op for op in file_judge.load(folder, "open") if op.wid == wid]
+    written = [op for op in file_judge.load(directory, "open") if op.wid == wid]
 
     def lacks(other):
         return [
             f"{name} on {other}: {anomaly}"
             for name in open_files(wid)
-            for anomaly in files.check_written_back(written, due, read(other, folder, name))
+            for anomaly in files.check_written_back(written, due, read(other, directory, name))
         ]
 
     wait_until(lambda: not lacks(others(world, node)[0]), WRITTEN_BACK * TIMEOUT_FACTOR, 0.2)
@@ -175,9 +175,11 @@ def machine_lost(world, rng):
     world.daemons.release(node)
 
 
-def read(node, folder, name):
+def read(node, directory, name):
     """A file that is not there has no text."""
     try:
-        return run("cat", node.mount / folder.name / name, check=False, encoding="latin-1").stdout
+        return run(
+            "cat", node.mount / directory.name / name, check=False, encoding="latin-1"
+        ).stdout
     except Hung as error:
         raise Failed(str(error)) from None

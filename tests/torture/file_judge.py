@@ -13,49 +13,49 @@ from harness import run
 from harness.processes import wait_until
 
 
-def spec(folder, workload):
-    """The folder on the mount has the name of the folder with the histories."""
-    return {"workload": workload, "program": "files", "db": folder.name}
+def spec(directory, workload):
+    """The directory on the mount has the name of the directory with the histories."""
+    return {"workload": workload, "program": "files", "db": directory.name}
 
 
-def plan(nodes, folder, is_strict):
+def plan(nodes, directory, is_strict):
     """`is_strict` says that all nodes promise newest-wins and lock-protects, which an earlier version does not."""
-    clients = [(node, spec(folder, "files")) for node in nodes]
-    ranges = spec(folder, "ranges") | {"origin": time.monotonic(), "lanes": len(nodes)}
+    clients = [(node, spec(directory, "files")) for node in nodes]
+    ranges = spec(directory, "ranges") | {"origin": time.monotonic(), "lanes": len(nodes)}
     for lane, node in enumerate(nodes if is_strict else ()):
-        clients += [(node, ranges | {"lane": lane}), (node, spec(folder, "flock"))]
+        clients += [(node, ranges | {"lane": lane}), (node, spec(directory, "flock"))]
     return clients
 
 
-def load(folder, workload="*"):
+def load(directory, workload="*"):
     """All operations that the writers of this workload have recorded so far."""
     operations = []
-    for path in folder.glob(f"{folder.name}.{workload}.*.jsonl"):
+    for path in directory.glob(f"{directory.name}.{workload}.*.jsonl"):
         *_, node, wid, _ = path.name.split(".")
         operations += read_history(path, int(wid), node)
     return operations
 
 
-def shown(node, folder):
+def shown(node, directory):
     node.barrier()
-    command = [sys.executable, file_worker.__file__, "show", node.mount / folder.name]
+    command = [sys.executable, file_worker.__file__, "show", node.mount / directory.name]
     done = run(*command, check=False, deadline=120)
     return {"error": done.stderr} if done.returncode else json.loads(done.stdout)
 
 
-def judge(folder, nodes, events, is_strict, seconds):
+def judge(directory, nodes, events, is_strict, seconds):
     """Returns the number of acknowledged operations of each kind, and the anomalies. A node shows a late draft until
     it has published it or put it aside, so the nodes have `seconds` to show the same."""
     seen = {}
 
     def is_same():
-        seen.update({node.name: shown(node, folder) for node in nodes})
+        seen.update({node.name: shown(node, directory) for node in nodes})
         return all(each == seen[nodes[0].name] for each in seen.values())
 
     anomalies = []
     if not wait_until(is_same, seconds, 0.5):
         anomalies.append(Anomaly("not the same everywhere", "the nodes show different files"))
-    operations = load(folder)
+    operations = load(directory)
     files.end_with_machines(operations, events.times("machine-lost"))
     counts = Counter(op.op["f"] for op in files.acknowledged(operations))
     for kind in ["file", "append", *(["range", "count"] if is_strict else [])]:

@@ -1,7 +1,7 @@
 """Applications that write ordinary files, and record which of that was acknowledged. checker/files.py judges it.
 
 file_worker.py SPEC           runs one workload until SIGTERM
-file_worker.py show FOLDER    prints what the files of all workloads hold, as JSON
+file_worker.py show DIRECTORY    prints what the files of all workloads hold, as JSON
 """
 
 import fcntl
@@ -25,7 +25,7 @@ ROOM = 1 << 14
 # The program that counts ends after so many failures in a row, and is started again.
 FAILURES = 3
 COUNTERS = ("counter", "counter-too")
-# A database in the folder, with a row for some of its files. Each row is written after its file.
+# A database in the directory, with a row for some of its files. Each row is written after its file.
 UPLOADS = "uploads.db"
 
 
@@ -54,8 +54,8 @@ def opened(path, flags, **options):
 class Gate:
     """Lets a fault stop a worker in the middle of an operation. It is a file beside the histories."""
 
-    def __init__(self, folder, workload, node):
-        self.closed = folder / f"gate-{workload}-{node}"
+    def __init__(self, directory, workload, node):
+        self.closed = directory / f"gate-{workload}-{node}"
         self.reached = self.closed.with_suffix(".reached")
 
     def close(self):
@@ -78,7 +78,7 @@ class Gate:
 class Worker:
     def __init__(self, spec, history):
         self.spec, self.history = spec, history
-        self.folder = Path(spec["mount"]) / spec["db"]
+        self.directory = Path(spec["mount"]) / spec["db"]
         self.gate = Gate(Path(spec["history"]).parent, spec["workload"], spec["node"])
         self.number = 0
         self.stop = threading.Event()
@@ -105,7 +105,7 @@ class Worker:
         return True
 
     def write_and_close(self, file, flags, name, at=0):
-        with opened(self.folder / file, flags) as descriptor:
+        with opened(self.directory / file, flags) as descriptor:
             os.lseek(descriptor, at * CELL, os.SEEK_SET)
             os.write(descriptor, cell(name).encode())
             self.gate.go_through()
@@ -115,11 +115,11 @@ def files(worker):
     """Makes files under their final names by a rename, and appends to a log that all share."""
 
     def make(name):
-        (worker.folder / f"new-{name}").write_bytes(content(name))
-        os.rename(worker.folder / f"new-{name}", worker.folder / name)
+        (worker.directory / f"new-{name}").write_bytes(content(name))
+        os.rename(worker.directory / f"new-{name}", worker.directory / name)
 
     def add_row(name):
-        uri = f"file:{worker.folder / UPLOADS}?mode=rw"
+        uri = f"file:{worker.directory / UPLOADS}?mode=rw"
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, 0.5, uri=True)) as db, db:
             db.execute("INSERT INTO uploads VALUES (?)", [name])
 
@@ -143,15 +143,15 @@ def counter(worker):
 
     The process stays with one mount. A lock that it had when its mount ended lasts as long as the process, so on the
     next mount it would wait for itself."""
-    folder, failures = None, 0
+    directory, failures = None, 0
 
     def increment():
-        nonlocal folder
-        folder = folder or os.open(worker.folder, os.O_PATH)
+        nonlocal directory
+        directory = directory or os.open(worker.directory, os.O_PATH)
         with ExitStack() as stack:
-            locked = stack.enter_context(opened(COUNTERS[0], os.O_RDWR, dir_fd=folder))
+            locked = stack.enter_context(opened(COUNTERS[0], os.O_RDWR, dir_fd=directory))
             fcntl.flock(locked, fcntl.LOCK_EX)
-            second = stack.enter_context(opened(COUNTERS[1], os.O_RDWR, dir_fd=folder))
+            second = stack.enter_context(opened(COUNTERS[1], os.O_RDWR, dir_fd=directory))
             value = 1 + max(count_in(os.pread(file, CELL, 0)) for file in (second, locked))
             worker.gate.go_through()
             if worker.number % 3:
@@ -175,7 +175,7 @@ def stays_open(worker):
         os.pwrite(written, data, at)
         mapping[at : at + CELL] = data
 
-    paths = [worker.folder / name for name in open_files(worker.spec["wid"])]
+    paths = [worker.directory / name for name in open_files(worker.spec["wid"])]
     try:
         written, mapped = (os.open(path, os.O_RDWR | os.O_CREAT, 0o644) for path in paths)
         os.ftruncate(mapped, ROOM * CELL)
@@ -194,11 +194,15 @@ def open_files(wid):
 WORKLOADS = {"files": files, "ranges": ranges, "flock": counter, "open": stays_open}
 
 
-def show(folder):
+def show(directory):
     def text(name):
-        return (folder / name).read_bytes().decode("latin-1") if (folder / name).exists() else ""
+        return (
+            (directory / name).read_bytes().decode("latin-1") if (directory / name).exists() else ""
+        )
 
-    whole = {path.name: path.read_bytes() == content(path.name) for path in folder.glob("[0-9]*")}
+    whole = {
+        path.name: path.read_bytes() == content(path.name) for path in directory.glob("[0-9]*")
+    }
     count = max(count_in(text(name)) for name in COUNTERS)
     return {"files": whole, "log": text("log"), "ranges": text("ranges"), "counter": count}
 

@@ -78,15 +78,15 @@ def restored(daemons, databases):
     return problems
 
 
-def restored_folder(daemons, name, times):
-    """Problems: at one of these times the backup of a folder has a row without its file, or a file that is not whole."""
+def restored_directory(daemons, name, times):
+    """Problems: at one of these times the backup of a directory has a row without its file, or a file that is not whole."""
     copy, problems, rows = daemons.backup.parent / "restored-folder", [], []
     run(daemons.program, "backup", "now", "--config", daemons.nodes[0].config, deadline=BACKED_UP)
     for at in [*(f"@{seconds:.3f}" for seconds in times), "now"]:
         shutil.rmtree(copy, ignore_errors=True)
         command = [daemons.program, "restore", name, copy, "--at", at, "--json"]
         done = run(*command, "--from", f"file://{daemons.backup}", check=False, deadline=LONGEST)
-        # A fault may have kept the backup from getting the folder until then.
+        # A fault may have kept the backup from getting the directory until then.
         if at != "now" and not (copy / file_worker.UPLOADS).exists() and done.returncode in (0, 66):
             continue
         if done.returncode or json.loads(done.stdout)["index"] is None:

@@ -130,7 +130,7 @@ def witness_lost(roles: Roles) -> Iterator[None]:
 
 @contextmanager
 def copy_through_router(roles: Roles) -> Iterator[None]:
-    source, copy = roles.site.folder / "video", roles.holder.mount / "video"
+    source, copy = roles.site.directory / "video", roles.holder.mount / "video"
     source.write_bytes(os.urandom(40 << 20))
     with slow_router(roles.site.network, NAMES, mbit=20, queue_ms=300):
         run("cp", source, copy, deadline=4 * LONG)

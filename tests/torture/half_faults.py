@@ -160,10 +160,10 @@ def main() -> int:
         parser.error(f"{unfit.pop()!r} needs --witness")
     if reason := isolation.why_not(program):
         sys.exit(reason)
-    folder = Path(tempfile.mkdtemp(prefix="half-faults-"))
-    print(f"the logs are in {folder} until the run has passed", flush=True)
+    directory = Path(tempfile.mkdtemp(prefix="half-faults-"))
+    print(f"the logs are in {directory} until the run has passed", flush=True)
     isolation.enter()
-    site = Site(folder, program, disk_mib=3072, witness=options.witness)
+    site = Site(directory, program, disk_mib=3072, witness=options.witness)
     try:
         with client_network(site.start()):
             outcomes = torture(site, options)
@@ -176,7 +176,7 @@ def main() -> int:
         print(f"{name}: {len(some)} times, at most {longest:.1f} s without a count")
     problems = [bool(one.problem) for some in outcomes.values() for one in some]
     if not any(problems):
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     print(f"{problems.count(False)} passed, {problems.count(True)} failed, 0 skipped")
     return int(any(problems))
 

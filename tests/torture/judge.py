@@ -27,7 +27,7 @@ EXPECTED = (
     "readonly",
     "no barrier",
     "ended",
-    "no such table",  # the bare folder beneath the mount, by a shell that was too early
+    "no such table",  # the bare directory beneath the mount, by a shell that was too early
 )
 # An error that comes within this many seconds has a known outcome (write.commit_timeout, less a margin).
 COMMIT_TIMEOUT = 12
@@ -107,10 +107,10 @@ def refused(op, lives, is_exclusive):
     return said and not lives.outlived(op, margin=NOTICED)
 
 
-def load(folder, name, tally, lives):
+def load(directory, name, tally, lives):
     """All operations on a database, of all its clients; and which workload it was."""
     operations, workload = [], None
-    for path in sorted(folder.glob(f"{name}.*.jsonl")):
+    for path in sorted(directory.glob(f"{name}.*.jsonl")):
         _, workload, node, wid, _ = path.name.rsplit(".", 4)
         for op in read_history(path, int(wid), node):
             if refused(op, lives, is_exclusive=name.startswith("alone-")):
@@ -120,13 +120,13 @@ def load(folder, name, tally, lives):
     return operations, workload
 
 
-def judge(folder, daemons, databases, events):
+def judge(directory, daemons, databases, events):
     """(tally, {database: anomalies})."""
     tally, found = Tally(events.of("long-pause")), {}
     lives = Lives(events.times("start"), events.times("down"), unclosed_lives(events))
     node = daemons.nodes[0]
     for name in databases:
-        operations, workload = load(Path(folder), name, tally, lives)
+        operations, workload = load(Path(directory), name, tally, lives)
         if workload is None:
             continue
         try:

@@ -25,9 +25,9 @@ OVERRULED = "overruled"
 EXPECTED = (*judge.EXPECTED, "PROTOCOL", "locking protocol")
 
 
-def load(folder, name):
+def load(directory, name):
     """All operations on a database, of all its clients."""
-    for path in sorted(Path(folder).glob(f"{name}.*.jsonl")):
+    for path in sorted(Path(directory).glob(f"{name}.*.jsonl")):
         _, _workload, node, wid, _ = path.name.rsplit(".", 4)
         yield from read_history(path, int(wid), node)
 
@@ -66,8 +66,8 @@ class Verdict:
     def bad(self, kind, text, *operations):
         self.anomalies.append(Anomaly(kind, text, list(operations)))
 
-    def judge(self, folder, node, name, kept):
-        operations = list(load(folder, name))
+    def judge(self, directory, node, name, kept):
+        operations = list(load(directory, name))
         try:
             log, twin, counter = rows(node, name)
         except final.Unreadable as error:

@@ -2,7 +2,7 @@
 """Partitions between the machines of a cluster with `engine: litefs`, one after the other, and what came of
 each: how long who was cut off went on writing, and how soon another wrote.
 
-    litefs_partitions.py --folder F          writes F/partitions.json
+    litefs_partitions.py --directory F          writes F/partitions.json
 """
 
 import argparse
@@ -94,9 +94,9 @@ HARMLESS.append("replica-alone")
 
 def acknowledged(run, number):
     """(node, begin, end) of the writes, in the order of their ends."""
-    folder, found = run.folder / f"round-{number}", []
+    directory, found = run.directory / f"round-{number}", []
     for mode in MODES:
-        for op in litefs_judge.load(folder, f"{mode}-{number}.db"):
+        for op in litefs_judge.load(directory, f"{mode}-{number}.db"):
             if op.op["f"] == "write" and op.status == "ok":
                 found.append((op.node, op.begin, op.end))
     return sorted(found, key=lambda each: each[2])
@@ -143,20 +143,20 @@ def scenario(run, name):
 
 def main():
     parser = argparse.ArgumentParser(description="Partitions of a cluster with LiteFS.")
-    parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS)
     options = parser.parse_args()
-    folder = options.folder.resolve()
+    directory = options.directory.resolve()
     if reason := why_not(newest_build()):
         print(f"SKIPPED partitions: {reason}")
         return 0
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     isolation.enter()
-    run = LitefsRun(argparse.Namespace(seed=0, keep=True, seconds=0, nodes=3), folder, SETTINGS)
+    run = LitefsRun(argparse.Namespace(seed=0, keep=True, seconds=0, nodes=3), directory, SETTINGS)
     run.begin()
     found = {name: scenario(run, name) for name in options.scenarios}
     run.end()
-    (folder / "partitions.json").write_text(json.dumps(found, indent=1))
+    (directory / "partitions.json").write_text(json.dumps(found, indent=1))
     print(json.dumps(found, indent=1))
     return 1 if run.report.problems else 0
 

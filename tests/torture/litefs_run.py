@@ -73,14 +73,14 @@ class LitefsRun(Run):
 
     has_events = False
 
-    def __init__(self, options, folder, litefs=None):
-        self.options, self.folder = options, folder
-        self.events = Events(folder / "events.jsonl")
+    def __init__(self, options, directory, litefs=None):
+        self.options, self.directory = options, directory
+        self.events = Events(directory / "events.jsonl")
         self.settings = settings(options.seed)
         if litefs is not None:
             self.settings["litefs"] = litefs
         self.daemons = SupervisedLitefsCluster(
-            folder / "nodes", 3, newest_build(), self.events, self.settings
+            directory / "nodes", 3, newest_build(), self.events, self.settings
         )
         self.applications = Applications(self.events)
         # A client may be killed because it took too long, or because its mapped memory vanished with LiteFS.
@@ -104,22 +104,22 @@ class LitefsRun(Run):
         seed = f"{self.options.seed}:{number}"
         names = [f"{mode}-{number}.db" for mode in MODES]
         self.create(names)
-        folder, begin = self.folder / f"round-{number}", time.monotonic_ns()
+        directory, begin = self.directory / f"round-{number}", time.monotonic_ns()
         clients = [
             (node, {"workload": "rows", "program": "litefs", "db": name})
             for node in self.daemons.nodes
             for name in names
         ]
-        self.applications.start(folder, clients, seed)
+        self.applications.start(directory, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
         whole = torment(world, seed)
         self.stopping |= not whole
         databases = self.heal()
         if missing := set(names) - set(databases):
             self.problem("databases", f"{sorted(missing)} are not there")
-        self.litefs_verdict(folder, names, begin)
+        self.litefs_verdict(directory, names, begin)
 
-    def litefs_verdict(self, folder, names, begin):
+    def litefs_verdict(self, directory, names, begin):
         before = len(self.report.problems)
         self.tenures |= self.daemons.tenures()
         self.report.tenures = len(self.tenures)
@@ -128,9 +128,9 @@ class LitefsRun(Run):
         losing = [(start, end) for kind, start, end in windows if kind not in HARMLESS]
         wiped = [each for each in self.daemons.wiped if each[1] > begin]
         verdict = Verdict(self.tenures, losing, wiped, self.daemons.ends(begin))
-        kept = self.look_aside(folder, names)
+        kept = self.look_aside(directory, names)
         for name in names:
-            verdict.judge(folder, self.daemons.nodes[0], name, kept.get(name, set()))
+            verdict.judge(directory, self.daemons.nodes[0], name, kept.get(name, set()))
         for anomaly in verdict.anomalies[:20]:
             self.problem(anomaly.kind, str(anomaly))
         tally = verdict.tally
@@ -145,7 +145,7 @@ class LitefsRun(Run):
             f"{len(self.report.problems)} problems"
         )
         if len(self.report.problems) == before and not self.options.keep:
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
 
     def create(self, names):
         if not self.daemons.gets_ready(CONVERGENCE):
@@ -166,7 +166,7 @@ class LitefsRun(Run):
         if self.daemons.settled(CONVERGENCE) is None:
             self.problem("not the same everywhere", "after the databases were made")
 
-    def look_aside(self, folder, names):
+    def look_aside(self, directory, names):
         """{database: {(who, n)}} of what was newly set aside, on all nodes; by the program's own commands."""
         kept = {}
         for node in self.daemons.nodes:
@@ -177,11 +177,13 @@ class LitefsRun(Run):
                 self.aside.add(mark)
                 for database in listed["databases"]:
                     if (name := database["name"]) in names:
-                        kept.setdefault(name, set()).update(self.export(folder, node, *mark, name))
+                        kept.setdefault(name, set()).update(
+                            self.export(directory, node, *mark, name)
+                        )
         return kept
 
-    def export(self, folder, node, _, kept, name):
-        out = folder / f"{node}-{kept}.db"
+    def export(self, directory, node, _, kept, name):
+        out = directory / f"{node}-{kept}.db"
         command = [str(self.daemons.program), "diverged", "export", "--config", str(node.config)]
         try:
             run(*command, kept, out)
@@ -208,7 +210,7 @@ def parse():
         "--faults-min", type=int, default=0, help="of a round, however long they take"
     )
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
-    parser.add_argument("--folder", type=Path, help="default: target/torture/litefs-seed-SEED")
+    parser.add_argument("--directory", type=Path, help="default: target/torture/litefs-seed-SEED")
     options = parser.parse_args()
     named = [name for name in options.faults.split(",") if name]
     options.faults = HARMLESS if named == ["planned"] else named or every
@@ -225,14 +227,14 @@ def main():
         print(f"SKIPPED litefs nemesis: {reason}")
         print("0 passed, 0 failed, 1 skipped")
         return 0
-    folder = (options.folder or ROOT / f"target/torture/litefs-seed-{options.seed}").resolve()
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
+    directory = (options.directory or ROOT / f"target/torture/litefs-seed-{options.seed}").resolve()
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
     isolation.enter()
     options.nodes = 3
-    torture = LitefsRun(options, folder)
+    torture = LitefsRun(options, directory)
     print(
-        f"seed {options.seed}, {torture.settings['litefs']}, {options.seconds:.0f} s, in {folder}"
+        f"seed {options.seed}, {torture.settings['litefs']}, {options.seconds:.0f} s, in {directory}"
     )
     signal.signal(signal.SIGTERM, lambda *_: setattr(torture, "stopping", True))
     signal.signal(signal.SIGINT, lambda *_: setattr(torture, "stopping", True))
@@ -243,7 +245,7 @@ def main():
     print(table(report.gaps, report.stalls))
     print(f"lost: {report.lost}; up to {report.span:.1f} s after a fault began")
     problems = len(report.problems)
-    print(f"{report.rounds} rounds, {problems} problems; seed {options.seed}; {folder}")
+    print(f"{report.rounds} rounds, {problems} problems; seed {options.seed}; {directory}")
     failed = len({problem["round"] for problem in report.problems})
     print(f"{max(0, report.rounds - failed)} passed, {failed} failed, 0 skipped")
     return 1 if problems else 0

@@ -153,7 +153,7 @@ def recover_without_holder(site: OperatedSite, uploads: Uploads, rng: Random) ->
 
 @contextmanager
 def backed_up(site: OperatedSite, uploads: Uploads) -> Iterator[Target]:
-    target = Target.in_folder(Path(tempfile.mkdtemp(prefix="backup-", dir=site.folder)))
+    target = Target.in_directory(Path(tempfile.mkdtemp(prefix="backup-", dir=site.directory)))
     with backing_up([uploads.current(one) for one in site.members], target):
         site.ask("backup", "now")
         yield target

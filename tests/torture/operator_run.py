@@ -53,30 +53,30 @@ def main() -> int:
     parser.add_argument("--procedures", nargs="+", choices=PROCEDURES)
     parser.add_argument("--witness", action="store_true", help="two nodes and a witness")
     parser.add_argument("--file-mib", type=int, default=6, help="the size of the largest files")
-    parser.add_argument("--folder", type=Path, help="where the logs of a failed run are kept")
+    parser.add_argument("--directory", type=Path, help="where the logs of a failed run are kept")
     options, program = parser.parse_args(), newest_build()
     options.procedures = options.procedures or list(
         WITH_WITNESS if options.witness else WITH_THREE_NODES
     )
     if reason := isolation.why_not(program):
         sys.exit(reason)
-    folder = Path(tempfile.mkdtemp(prefix="operator-", dir=options.folder))
+    directory = Path(tempfile.mkdtemp(prefix="operator-", dir=options.directory))
     isolation.enter()
-    site = OperatedSite(folder, program, 256 + 128 * options.file_mib, options.witness)
+    site = OperatedSite(directory, program, 256 + 128 * options.file_mib, options.witness)
     try:
         operate(site, options)
     except Exception:
         traceback.print_exc()
         for machine in site.members:
             print(machine.ask_cli("status", check=False).stdout, machine.log()[-3000:], sep="\n")
-        print(f"the logs are in {folder}\n0 passed, 1 failed, 0 skipped")
+        print(f"the logs are in {directory}\n0 passed, 1 failed, 0 skipped")
         return 1
     if site.witness:
         site.witness.stop()
     for machine in site.machines:
         machine.stop()
         machine.clear()
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
     print(f"{options.rounds * len(options.procedures)} passed, 0 failed, 0 skipped")
     return 0
 

@@ -17,9 +17,11 @@ PATIENCE = 120
 
 
 class Server(SiteMachine):
-    def __init__(self, folder: Path, name: str, program: Path, network: Network, mib: int) -> None:
-        super().__init__(folder, name, program, network)
-        self.disk = SmallDisk(self.folder / "disk", mib)
+    def __init__(
+        self, directory: Path, name: str, program: Path, network: Network, mib: int
+    ) -> None:
+        super().__init__(directory, name, program, network)
+        self.disk = SmallDisk(self.directory / "disk", mib)
         self.data = self.disk.data
 
     def limit_link(self, mbit: int) -> None:
@@ -36,20 +38,20 @@ class Server(SiteMachine):
 
     def reinstall(self) -> None:
         self.wipe()
-        shutil.rmtree(self.folder / "tls")
+        shutil.rmtree(self.directory / "tls")
         self.config.unlink()
 
 
 class OperatedSite:
     """Three members, or two and a witness, and a spare machine."""
 
-    def __init__(self, folder: Path, program: Path, disk_mib: int, witness: bool) -> None:
+    def __init__(self, directory: Path, program: Path, disk_mib: int, witness: bool) -> None:
         network = Network(["n1", "n2", "n3", "witness" if witness else "n4"])
         network.make()
-        self.folder, self.network = folder, network
+        self.directory, self.network = directory, network
         names = [name for name in network.names if name != "witness"]
-        self.machines = [Server(folder, name, program, network, disk_mib) for name in names]
-        self.witness = Witness.on(network, "witness", folder, program) if witness else None
+        self.machines = [Server(directory, name, program, network, disk_mib) for name in names]
+        self.witness = Witness.on(network, "witness", directory, program) if witness else None
         self.members: list[Server] = []
 
     def spare(self) -> Server:

@@ -46,7 +46,7 @@ class Uploads:
         if not machine.is_ready():
             return False
         content = self.rng.randbytes(self.rng.randint(self.file_bytes // 2, self.file_bytes))
-        (source := self.site.folder / "upload").write_bytes(content)
+        (source := self.site.directory / "upload").write_bytes(content)
         copy = ["dd", f"if={source}", f"of={machine.mount}/app/{name}", "bs=1M", "conv=fsync"]
         if run(*copy, check=False, deadline=PATIENCE).returncode:
             return False

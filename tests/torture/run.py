@@ -78,13 +78,13 @@ class Run:
     has_files = not EARLIER or knows_files()
     subscribers = ()
 
-    def __init__(self, options, folder):
-        self.options, self.folder = options, folder
-        self.events = Events(folder / "events.jsonl")
+    def __init__(self, options, directory):
+        self.options, self.directory = options, directory
+        self.events = Events(directory / "events.jsonl")
         self.settings = settings(options.seed, options.nodes)
         self.settings["passthrough"] = options.passthrough
         self.settings["files"] = self.has_files = self.has_files and not options.flat
-        nodes = folder / "nodes"
+        nodes = directory / "nodes"
         self.daemons = SupervisedCluster(
             nodes, options.nodes, newest_build(), self.events, self.settings
         )
@@ -119,7 +119,7 @@ class Run:
         self.daemons.start()
         threading.Thread(target=self.watch_memory, daemon=True).start()
         if not self.daemons.gets_ready(CONVERGENCE):
-            raise SystemExit(f"the cluster does not start; see {self.folder}/nodes/*/log")
+            raise SystemExit(f"the cluster does not start; see {self.directory}/nodes/*/log")
         if self.daemons.witness:
             witness_faults.add_witness(self.daemons)
         if self.has_events:
@@ -156,21 +156,21 @@ class Run:
         self.create(names, kinds)
         self.leave_wal(names, random.Random(f"{seed}:journals"))
         names = sorted([*names, STILL])
-        folder = self.folder / f"round-{number}"
+        directory = self.directory / f"round-{number}"
         if self.has_files:
-            run("mkdir", self.daemons.nodes[0].mount / folder.name)
-            clients += file_judge.plan(self.daemons.nodes, folder, not EARLIER)
+            run("mkdir", self.daemons.nodes[0].mount / directory.name)
+            clients += file_judge.plan(self.daemons.nodes, directory, not EARLIER)
         else:
-            self.check_flat_mounts(folder.name)
-        uploads = f"{folder.name}/{file_worker.UPLOADS}"
-        restores_folder = self.has_files and self.settings["backup"]
-        if restores_folder:
+            self.check_flat_mounts(directory.name)
+        uploads = f"{directory.name}/{file_worker.UPLOADS}"
+        restores_directory = self.has_files and self.settings["backup"]
+        if restores_directory:
             final.shell(self.daemons.nodes[0], uploads, "CREATE TABLE uploads(name);", mode="rwc")
-        behind = WriteBehind(self.daemons.nodes, folder) if self.options.write_behind else None
+        behind = WriteBehind(self.daemons.nodes, directory) if self.options.write_behind else None
         if behind and not behind.start(CONVERGENCE):
             self.problem("no progress", "the application with write-behind does not start")
         begin, began = time.monotonic_ns(), time.time()
-        self.applications.start(folder, clients, seed)
+        self.applications.start(directory, clients, seed)
         world = nemesis.World(self.daemons, self.applications, self.events)
         whole = nemesis.torment(
             world,
@@ -191,14 +191,14 @@ class Run:
             self.say(f"with write-behind: {summary}")
             for text in problems:
                 self.problem("no prefix of its history", text)
-        if restores_folder and databases.pop(uploads, None):
-            for text in final.restored_folder(self.daemons, folder.name, times):
+        if restores_directory and databases.pop(uploads, None):
+            for text in final.restored_directory(self.daemons, directory.name, times):
                 self.problem("not what the backup has", text)
-        elif restores_folder:
+        elif restores_directory:
             self.problem("databases", f"{uploads} is gone")
         if set(databases) != set(names):
             self.problem("databases", f"there are {sorted(databases)}, not {names}")
-        self.verdict(folder, databases, begin)
+        self.verdict(directory, databases, begin)
 
     def heal(self, behind=None):
         """Waits after the faults until all nodes serve, the clients have ended, and all nodes are equal. Returns the
@@ -229,11 +229,11 @@ class Run:
                 self.problem("not what the backup has", text)
         return databases
 
-    def verdict(self, folder, databases, begin):
+    def verdict(self, directory, databases, begin):
         before = len(self.report.problems)
         if self.has_files:
-            self.look_at_files(folder)
-        tally, found = judge.judge(folder, self.daemons, databases, self.events)
+            self.look_at_files(directory)
+        tally, found = judge.judge(directory, self.daemons, databases, self.events)
         for name, anomalies in found.items():
             for anomaly in anomalies:
                 self.problem(anomaly.kind, f"{name}: {anomaly}")
@@ -257,7 +257,7 @@ class Run:
             f"{len(self.report.problems)} problems"
         )
         if len(self.report.problems) == before and not self.options.keep:
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
 
     def check_flat_mounts(self, name):
         for node in self.daemons.nodes:
@@ -265,9 +265,11 @@ class Run:
                 (node.mount / name).mkdir()
                 self.problem("not flat", f"the mount of {node.name} takes a directory")
 
-    def look_at_files(self, folder):
+    def look_at_files(self, directory):
         nodes = self.daemons.nodes
-        counts, anomalies = file_judge.judge(folder, nodes, self.events, not EARLIER, CONVERGENCE)
+        counts, anomalies = file_judge.judge(
+            directory, nodes, self.events, not EARLIER, CONVERGENCE
+        )
         for anomaly in anomalies:
             self.problem(anomaly.kind, f"files: {anomaly}")
         self.say(f"acknowledged to the writers of files: {dict(counts)}")
@@ -344,10 +346,10 @@ class Run:
                     self.report.notices.append(f"{node}: {line[:400]}")
 
     def write(self):
-        self.report.write(self.folder / "report.json")
+        self.report.write(self.directory / "report.json")
         told = self.options
         title = f"seed {told.seed}, {told.nodes} nodes, {self.report.faults.total()} faults"
-        (self.folder / "timeline.svg").write_text(timeline.draw(self.report, title))
+        (self.directory / "timeline.svg").write_text(timeline.draw(self.report, title))
 
 
 def parse():
@@ -369,7 +371,7 @@ def parse():
     parser.add_argument("--keep", action="store_true", help="the histories of good rounds too")
     parser.add_argument("--passthrough", choices=("auto", "off"), default="auto")
     parser.add_argument("--no-savepoints", action="store_true", help="see workloads.Orders")
-    parser.add_argument("--folder", type=Path, help="default: target/torture/NODES-SEED")
+    parser.add_argument("--directory", type=Path, help="default: target/torture/NODES-SEED")
     options = parser.parse_args()
     named = [name for name in options.faults.split(",") if name]
     without = [name for name in options.without.split(",") if name]
@@ -398,17 +400,17 @@ def main():
         print("0 passed, 0 failed, 1 skipped")
         return 0
     name = f"{options.nodes}-nodes-seed-{options.seed}"
-    folder = (options.folder or ROOT / "target/torture" / name).resolve()
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    print(f"seed {options.seed}, {options.nodes} nodes, {options.seconds:.0f} s, in {folder}")
+    directory = (options.directory or ROOT / "target/torture" / name).resolve()
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    print(f"seed {options.seed}, {options.nodes} nodes, {options.seconds:.0f} s, in {directory}")
     for what, why in options.left_out.items():
         print(f"left out: {what}: {why}")
     isolation.enter()
     # An earlier version would go on trusting locks that the others have ended.
     if not EARLIER:
         os.environ["LITEFS_PY_DEV_LEASE_MS"] = str(file_faults.LEASE_MS)
-    torture = Run(options, folder)
+    torture = Run(options, directory)
     signal.signal(signal.SIGTERM, lambda *_: setattr(torture, "stopping", True))
     signal.signal(signal.SIGINT, lambda *_: setattr(torture, "stopping", True))
     torture.all()
@@ -417,7 +419,7 @@ def main():
     print(table(torture.report.gaps, torture.report.stalls))
     print(f"longest wait of a client {torture.report.longest[0]:.1f} s")
     problems = len(torture.report.problems)
-    print(f"{torture.report.rounds} rounds, {problems} problems; seed {options.seed}; {folder}")
+    print(f"{torture.report.rounds} rounds, {problems} problems; seed {options.seed}; {directory}")
     failed = len({problem["round"] for problem in torture.report.problems})
     print(f"{max(0, torture.report.rounds - failed)} passed, {failed} failed, 0 skipped")
     return 1 if problems else 0

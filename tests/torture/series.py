@@ -36,11 +36,11 @@ def seeds(text):
     return range(int(first), int(last or first) + 1)
 
 
-def done(folder, wanted):
+def done(directory, wanted):
     """Returns the report of a run that need not be repeated."""
     try:
-        report = json.loads((folder / "report.json").read_text())
-        mark = (folder / "program").read_text()
+        report = json.loads((directory / "report.json").read_text())
+        mark = (directory / "program").read_text()
     except (OSError, json.JSONDecodeError):
         return None
     return report if report["finished"] and mark == wanted else None
@@ -92,16 +92,16 @@ def main():
     reports, broken = [], 0
     for seed in options.seeds:
         name = "litefs" if options.litefs else f"{options.nodes}-nodes"
-        folder = ROOT / "target/torture" / f"{name}-seed-{seed}"
-        if done(folder, wanted) is None:
+        directory = ROOT / "target/torture" / f"{name}-seed-{seed}"
+        if done(directory, wanted) is None:
             arguments = ["--seed", seed, "--seconds", options.seconds]
             script = "litefs_run.py" if options.litefs else "run.py"
             if not options.litefs:
                 arguments += ["--nodes", options.nodes]
             subprocess.run([sys.executable, str(HERE / script), *map(str, arguments)], check=False)
-            folder.mkdir(parents=True, exist_ok=True)
-            (folder / "program").write_text(wanted)
-        report = done(folder, wanted)
+            directory.mkdir(parents=True, exist_ok=True)
+            (directory / "program").write_text(wanted)
+        report = done(directory, wanted)
         if report is None:
             broken += 1
         else:

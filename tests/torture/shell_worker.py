@@ -30,7 +30,7 @@ LONGEST = 60
 
 class Shell:
     def __init__(self, database, timeout):
-        # `.open` does not make the file with this URI (the bare folder beneath a mount that is gone).
+        # `.open` does not make the file with this URI (the bare directory beneath a mount that is gone).
         self.process = subprocess.Popen(
             ["sqlite3", "-batch", "-bail", "-cmd", f".timeout {int(timeout * 1000)}", database],
             stdin=subprocess.PIPE,

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Half an hour of full write load: does anything grow that must not?
 
-    soak.py [--seconds 1800] [--sample 2] [--folder target/torture/soak-TIME]
+    soak.py [--seconds 1800] [--sample 2] [--directory target/torture/soak-TIME]
 
 Three nodes of `litefs-py dev` with a short log, so that it is purged all the time. On each node an
 application writes as fast as it can, and another holds a read transaction for a twentieth of the run and
@@ -9,7 +9,7 @@ then lets go for a moment, so that WALs grow and can shrink again. The rows are 
 does not grow by itself. Beside that connections, members, tokens, transfers, clients, watchers and databases come
 and go, one with each sample (tests/harness/churn.py).
 
-Of each node is sampled: memory, open files, threads, memory maps, rows in `/cluster`, disk use of the data folder,
+Of each node is sampled: memory, open files, threads, memory maps, rows in `/cluster`, disk use of the data directory,
 of the Raft log, of what was set aside and of the WAL, its text log, and requests that wait in the kernel. Written are samples.csv, report.json and soak.svg; printed
 one line for each measure and node, and `N passed, N failed, N skipped`. The verdict compares the last
 third of the run with the middle one (soak_verdict.py). At the end no transaction is missing and all nodes
@@ -113,10 +113,10 @@ def application(*arguments):
 # Samples
 
 
-def disk_use(folder):
+def disk_use(directory):
     """Bytes that the files below take, as du counts them; files may go while it looks."""
     total = 0
-    for path, _, files in os.walk(folder):
+    for path, _, files in os.walk(directory):
         for file in files:
             try:
                 total += os.lstat(os.path.join(path, file)).st_blocks * 512
@@ -140,11 +140,11 @@ def waiting(mount):
 
 def wal_in_use(node):
     """Bytes of frames up to the live end, as the wal-index's header says it (SQLite file format, the
-    WAL-index): the file itself keeps the size that it once had. Read from the data folder, not from
+    WAL-index): the file itself keeps the size that it once had. Read from the data directory, not from
     the mount."""
     total = 0
-    for folder in (node.data / "dbs").iterdir():
-        indexes = sorted(folder.glob("shm-*"), key=lambda path: int(path.name.partition("-")[2]))
+    for directory in (node.data / "dbs").iterdir():
+        indexes = sorted(directory.glob("shm-*"), key=lambda path: int(path.name.partition("-")[2]))
         if indexes:
             head = indexes[-1].read_bytes()[:48]
             if len(head) == 48:
@@ -164,7 +164,7 @@ def sample(node):
         "maps": held["maps"],
         "rows": held["rows in /cluster"],
         "aside": disk_use(node.data / "aside"),
-        "said": (node.folder / "log").stat().st_size,
+        "said": (node.directory / "log").stat().st_size,
         "disk": disk_use(node.data),
         "log": disk_use(node.data / "raft"),
         "wal": wal_in_use(node),
@@ -244,10 +244,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=1800)
     parser.add_argument("--sample", type=float, default=2)
-    parser.add_argument("--folder", type=Path)
+    parser.add_argument("--directory", type=Path)
     parser.add_argument("--program", type=Path, default=os.environ.get("LITEFS_PY"))
     options = parser.parse_args()
-    out = options.folder or ROOT / time.strftime("target/torture/soak-%Y%m%d-%H%M%S")
+    out = options.directory or ROOT / time.strftime("target/torture/soak-%Y%m%d-%H%M%S")
     out.mkdir(parents=True, exist_ok=True)
     cluster = DevCluster(out / "cluster", program=options.program, settings=SETTINGS)
     # SIGTERM stops the cluster too.
@@ -256,7 +256,7 @@ def main():
         samples, told = soak(cluster, options.seconds, options.sample, out)
         problems = check(cluster, told)
         for node in cluster.nodes:
-            shutil.copy(node.folder / "log", out / f"{node.name}.log")
+            shutil.copy(node.directory / "log", out / f"{node.name}.log")
         if code := cluster.stop():
             problems.append(f"litefs-py dev ended with {code}")
         problems += cluster.leftovers()

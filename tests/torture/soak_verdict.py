@@ -33,7 +33,7 @@ MEASURES = [
     Measure("aside", "what was set aside", 0.0, 1 * MIB),
     # The log grows with events, but a line for each request would exceed this by far.
     Measure("said", "text log", 0.0, 1 * MIB),
-    Measure("disk", "disk use of the data folder", 0.20, 16 * MIB),
+    Measure("disk", "disk use of the data directory", 0.20, 16 * MIB),
     Measure("log", "Raft log", 0.25, 8 * MIB),
     Measure("wal", "WAL in use", 0.25, 8 * MIB),
     # The file is never truncated, so its size is only recorded. The verdict uses the part that is in use.

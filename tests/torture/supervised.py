@@ -63,7 +63,7 @@ class SupervisedNode(Machine):
 
     def errors(self) -> list[str]:
         """The distinct errors since the latest start. A repeated one can push the cause of an exit out of `log_end`."""
-        log = (self.folder / "log").read_bytes()[self.log_start_bytes :].decode(errors="replace")
+        log = (self.directory / "log").read_bytes()[self.log_start_bytes :].decode(errors="replace")
         return list(dict.fromkeys(re.findall(r" ERROR (.+)", log)))
 
     def is_exit_allowed(self) -> bool:
@@ -81,18 +81,22 @@ class SupervisedCluster(Cluster):
     `nodes` are the cluster. `guest` is an additional node that runs only while a test lets it join.
     """
 
-    def __init__(self, folder, count, program, events, settings):
+    def __init__(self, directory, count, program, events, settings):
         names = [f"n{number}" for number in range(1, count + 2)]
         self.network = Network([*names, "witness"] if count == 2 else names)
-        *nodes, self.guest = (SupervisedNode(folder, name, program, self.network) for name in names)
-        super().__init__(folder, nodes)
+        *nodes, self.guest = (
+            SupervisedNode(directory, name, program, self.network) for name in names
+        )
+        super().__init__(directory, nodes)
         self.everybody = [*self.nodes, self.guest]
         self.guest.wanted = False
         # Two nodes get a witness, which the test starts and adds.
-        self.witness = Witness.on(self.network, "witness", folder, program) if count == 2 else None
+        self.witness = (
+            Witness.on(self.network, "witness", directory, program) if count == 2 else None
+        )
         self.program, self.events, self.settings = program, events, settings
         self.lock = threading.RLock()
-        self.backup = folder / "backup"
+        self.backup = directory / "backup"
         self.over = threading.Event()
         self.supervisor = threading.Thread(target=self.supervise, daemon=True)
 
@@ -103,12 +107,12 @@ class SupervisedCluster(Cluster):
         run("ip", "link", "set", "lo", "up")
         self.network.make()
         self.backup.mkdir(parents=True, exist_ok=True)
-        authority = Authority.new(self.folder / "ca", f"{CLUSTER}.litefs.internal")
+        authority = Authority.new(self.directory / "ca", f"{CLUSTER}.litefs.internal")
         for number, node in enumerate(self.everybody, 1):
-            for folder in (node.data, node.mount):
-                folder.mkdir(parents=True, exist_ok=True)
+            for directory in (node.data, node.mount):
+                directory.mkdir(parents=True, exist_ok=True)
             if node is not self.guest:
-                authority.issue(node.folder / "tls", f"{node.name}.{CLUSTER}.litefs.internal")
+                authority.issue(node.directory / "tls", f"{node.name}.{CLUSTER}.litefs.internal")
             isolation.mount("tmpfs", node.data, "tmpfs", 0, f"size={self.settings['disk']}")
             configuration = self.configuration(node, number, authority)
             node.config.write_text(json.dumps(configuration, indent=1))
@@ -120,9 +124,9 @@ class SupervisedCluster(Cluster):
             {"id": id, "name": each.name, "address": each.mesh} for id, each in enumerate(here, 1)
         ]
         tls = {"ca": "ca.crt", "cert": "node.crt", "key": "node.key"}
-        tls = {key: str(node.folder / "tls" / name) for key, name in tls.items()}
+        tls = {key: str(node.directory / "tls" / name) for key, name in tls.items()}
         if self.settings["newer"] and node is not self.guest:
-            tls["ca_key"] = str(authority.folder / "ca.key")
+            tls["ca_key"] = str(authority.directory / "ca.key")
         if self.settings["backup"]:
             target = {"url": f"file://{self.backup}"}
             more = {"backup": {"targets": [target], "interval": "200ms"}}
@@ -139,7 +143,7 @@ class SupervisedCluster(Cluster):
                 "path": str(node.mount),
                 "passthrough": self.settings["passthrough"],
                 **({"files": self.settings["files"]} if "files" in self.settings else {}),
-                # The folders of a run are removed when it is over.
+                # The directories of a run are removed when it is over.
                 "immutable": "off",
             },
             "mesh": {"listen": "0.0.0.0:4321", "tls": tls},
@@ -164,9 +168,9 @@ class SupervisedCluster(Cluster):
             node.config.write_text(re.sub(r' *"?files"?: false,?\n', "", node.config.read_text()))
         # The kernel ends the daemon with the namespaces. A signal at the end of the starting thread would come too
         # early.
-        node.store = node.store or Systemd(node.folder / "notify.sock")
+        node.store = node.store or Systemd(node.directory / "notify.sock")
         keeping, options = node.store.inside()
-        log = node.folder / "log"
+        log = node.directory / "log"
         node.log_start_bytes = log.stat().st_size if log.exists() else 0
         node.spawn(inside=keeping, preexec_fn=None, **options)
         node.killed_at = float("inf")

@@ -36,8 +36,8 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, leas
     converges, newest-wins, written-back, lock-protects: what the clients recorded is judged by the checker."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
-    folder = tmp_path / "run"
-    arguments = ["--seed", 1, "--nodes", 3, "--seconds", seconds, "--folder", folder]
+    directory = tmp_path / "run"
+    arguments = ["--seed", 1, "--nodes", 3, "--seconds", seconds, "--directory", directory]
     arguments += [*which, "--first", first, "--faults-min", least]
     process = subprocess.Popen(
         [sys.executable, str(HERE / "run.py"), *map(str, arguments)],
@@ -53,11 +53,11 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, leas
         process.kill()
         process.wait()
     assert process.returncode == 0, said[-20_000:]
-    report = json.loads((folder / "report.json").read_text())
+    report = json.loads((directory / "report.json").read_text())
     assert report["problems"] == []
     assert report["faults_total"] >= least, said
     assert report["transactions"]["acknowledged"] > 500 / TIMEOUT_FACTOR, said
-    assert (folder / "timeline.svg").read_text().startswith("<svg")
+    assert (directory / "timeline.svg").read_text().startswith("<svg")
     assert (report["lost"], report["duplicated"]) == (0, 0)
 
 
@@ -65,7 +65,7 @@ def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
     """Rule 76."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
-    options = ["--procedures", "wipe-in-turn", "--folder", tmp_path]
+    options = ["--procedures", "wipe-in-turn", "--directory", tmp_path]
     done = run(sys.executable, HERE / "operator_run.py", *options, check=False, deadline=BEYOND)
     assert done.returncode == 0, done.stderr + done.stdout
 

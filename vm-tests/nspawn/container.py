@@ -17,24 +17,24 @@ class Container:
     # Its systemd has to answer within this many seconds.
     BOOT = 60
 
-    def __init__(self, name, folder, lower, cable, hosts, group, log):
-        self.name, self.cable, self.folder = name, cable, Path(folder)
+    def __init__(self, name, directory, lower, cable, hosts, group, log):
+        self.name, self.cable, self.directory = name, cable, Path(directory)
         # What its console and its commands say.
         self.log = log
         self.group = CGROUPS / group / name
         self.group.mkdir(parents=True)
-        self.folder.mkdir(parents=True)
+        self.directory.mkdir(parents=True)
         layers = [Path(layer) for layer in lower.split(":")]
         self.has_docker = any((layer / "usr/sbin/dockerd").exists() for layer in layers)
         size = f"size={DISK_WITH_DOCKER if self.has_docker else DISK}"
-        subprocess.run(["mount", "-t", "tmpfs", "-o", size, "none", folder], check=True)
-        self.root, self.data = self.folder / "root", self.folder / "data"
+        subprocess.run(["mount", "-t", "tmpfs", "-o", size, "none", directory], check=True)
+        self.root, self.data = self.directory / "root", self.directory / "data"
         for made in ("upper", "work", "root", "data", "docker", "containerd"):
-            (self.folder / made).mkdir()
+            (self.directory / made).mkdir()
         # The container gets its own device node, because its systemd changes the mode.
-        self.fuse = self.folder / "fuse"
+        self.fuse = self.directory / "fuse"
         os.mknod(self.fuse, 0o20600, os.stat("/dev/fuse").st_rdev)
-        upper = f"upperdir={self.folder / 'upper'},workdir={self.folder / 'work'}"
+        upper = f"upperdir={self.directory / 'upper'},workdir={self.directory / 'work'}"
         # A real disk can rename any directory.
         upper += ",redirect_dir=on"
         options = f"lowerdir={lower},{upper}"
@@ -48,13 +48,13 @@ class Container:
 
     def start(self):
         # All machines of the scenario have this directory, as they would a NAS.
-        share = self.folder.parent / "share"
+        share = self.directory.parent / "share"
         share.mkdir(exist_ok=True)
         options, environment = [f"--bind={share}:/share"], {"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         if self.has_docker:
             # Docker's overlays cannot be on the machine's overlay, and its engine changes the network's settings.
             options += [
-                f"--bind={self.folder / it}:/var/lib/{it}" for it in ("docker", "containerd")
+                f"--bind={self.directory / it}:/var/lib/{it}" for it in ("docker", "containerd")
             ]
             options.append("--system-call-filter=@keyring bpf")
             environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
@@ -122,7 +122,7 @@ class Container:
     def stands_still(self):
         """Whether nothing in the container runs. A program that waits for the mount cannot be frozen during that
         wait, so the kernel never reports the whole container as frozen. But the daemon that would answer is frozen."""
-        groups = [Path(folder) for folder, _, _ in os.walk(self.group)]
+        groups = [Path(directory) for directory, _, _ in os.walk(self.group)]
         pids = [pid for group in groups for pid in (group / "cgroup.procs").read_text().split()]
         states = [state_of(task) for pid in pids for task in Path(f"/proc/{pid}/task").glob("*")]
         return "R" not in states
@@ -169,9 +169,9 @@ class Container:
             self.kill()
         self.log.close()
         remove_tree(self.group)
-        for point in (self.root, self.folder):
+        for point in (self.root, self.directory):
             subprocess.run(["umount", "--lazy", point], check=False)
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
 
 def state_of(task):

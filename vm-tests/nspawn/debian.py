@@ -47,7 +47,7 @@ MASKED = [
 
 def missing(release):
     """Returns the reason why no Debian exists or can be created, or nothing."""
-    if base_folder(release).exists() or os.environ.get("LITEFS_PY_DEBIAN") or maker():
+    if base_directory(release).exists() or os.environ.get("LITEFS_PY_DEBIAN") or maker():
         return None
     return (
         "there is no mmdebstrap or debootstrap to make a Debian with (LITEFS_PY_DEBIAN names one)"
@@ -67,21 +67,21 @@ def contents(release):
     return SUITES[release], INCLUDED + DEBIAN_ONLY
 
 
-def base_folder(release):
+def base_directory(release):
     wanted = f"{contents(release)} {MASKED}"
     return KEPT / f"debian-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}"
 
 
 def base(release):
-    """The folder of a Debian; LITEFS_PY_DEBIAN names another one. The first time takes minutes."""
+    """The directory of a Debian; LITEFS_PY_DEBIAN names another one. The first time takes minutes."""
     if named := os.environ.get("LITEFS_PY_DEBIAN"):
         return Path(named)
-    folder = base_folder(release)
-    if not folder.exists():
+    directory = base_directory(release)
+    if not directory.exists():
         KEPT.mkdir(parents=True, exist_ok=True)
-        where = folder.relative_to(ROOT)
+        where = directory.relative_to(ROOT)
         print(f"making a Debian {release} in {where}, once; some minutes", flush=True)
-        new = folder.with_suffix(".new")
+        new = directory.with_suffix(".new")
         shutil.rmtree(new, ignore_errors=True)
         with open(KEPT / "debian.log", "w") as log:
             suite, packages = contents(release)
@@ -92,20 +92,20 @@ def base(release):
             shutil.rmtree(new, ignore_errors=True)
             raise SystemExit(f"{maker()} could not make a Debian: see {KEPT / 'debian.log'}")
         settle(new)
-        new.rename(folder)
-    return folder
+        new.rename(directory)
+    return directory
 
 
-def settle(folder):
+def settle(directory):
     """Puts the system into the state before a first boot."""
-    (folder / "etc/machine-id").write_text("uninitialized\n")
-    (folder / "etc/hostname").unlink(missing_ok=True)
-    (folder / "var/log/journal").mkdir(parents=True, exist_ok=True)
-    units = folder / "etc/systemd/system"
+    (directory / "etc/machine-id").write_text("uninitialized\n")
+    (directory / "etc/hostname").unlink(missing_ok=True)
+    (directory / "var/log/journal").mkdir(parents=True, exist_ok=True)
+    units = directory / "etc/systemd/system"
     for unit in MASKED:
         (units / unit).unlink(missing_ok=True)
         (units / unit).symlink_to("/dev/null")
-    presets = folder / "etc/systemd/system-preset"
+    presets = directory / "etc/systemd/system-preset"
     presets.mkdir(exist_ok=True)
     # A first boot enables every unit that no preset disables (systemd.preset(5)).
     (presets / "10-scenarios.preset").write_text(
@@ -118,17 +118,17 @@ def settle(folder):
     default.symlink_to("/lib/systemd/system/multi-user.target")
 
 
-def layer_of(package, folder, lower, programs=(), site=None):
-    """Installs the package upon `lower`, and other programs and a folder of Python packages if they are given; what that
-    changed is in the folder that is answered. In /root of the machines: the package, and an earlier one."""
-    upper, work, merged = (folder / name for name in ("upper", "work", "merged"))
+def layer_of(package, directory, lower, programs=(), site=None):
+    """Installs the package upon `lower`, and other programs and a directory of Python packages if they are given; what that
+    changed is in the directory that is answered. In /root of the machines: the package, and an earlier one."""
+    upper, work, merged = (directory / name for name in ("upper", "work", "merged"))
     for made in (upper, work, merged):
         made.mkdir(parents=True)
     options = f"lowerdir={lower},upperdir={upper},workdir={work}"
     subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, merged], check=True)
     try:
         shutil.copyfile(package, merged / "root" / "litefs-py.deb")
-        shutil.copyfile(earlier_than(package, folder), merged / "root" / "litefs-py-earlier.deb")
+        shutil.copyfile(earlier_than(package, directory), merged / "root" / "litefs-py-earlier.deb")
         for name, program in programs:
             shutil.copyfile(program, merged / "usr/bin" / name)
             (merged / "usr/bin" / name).chmod(0o755)
@@ -160,11 +160,11 @@ def use_newest_docker(layer, compose):
     drop_in.write_text("[Service]\nEnvironment=TEST_INTEGRATION_USE_SNAPSHOTTER=1\n")
 
 
-def earlier_than(package, folder):
+def earlier_than(package, directory):
     """Returns the package that LITEFS_PY_EARLIER_PACKAGE names, or else the same package with a lower version."""
     if named := os.environ.get("LITEFS_PY_EARLIER_PACKAGE"):
         return Path(named)
-    unpacked, made = folder / "unpacked", folder / "earlier.deb"
+    unpacked, made = directory / "unpacked", directory / "earlier.deb"
     subprocess.run(["dpkg-deb", "--raw-extract", package, unpacked], check=True)
     control = unpacked / "DEBIAN" / "control"
     lines = control.read_text().splitlines()

@@ -20,7 +20,7 @@ class AssertionTester(unittest.TestCase):
 class Driver:
     """Machines for one scenario, by their names."""
 
-    def __init__(self, names, guests, folder, disks, group, out_dir):
+    def __init__(self, names, guests, directory, disks, group, out_dir):
         """`guests` are those that QEMU runs. `disks`: what containers stand upon, and the guests' image."""
         self.out_dir, self.began = out_dir, time.monotonic()
         out_dir.mkdir(parents=True, exist_ok=True)
@@ -33,7 +33,7 @@ class Driver:
         for number, name in enumerate(names, 1):
             log = open(out_dir / f"{name}.console", "ab")
             log.truncate(0)
-            place = folder / name
+            place = directory / name
             if name in guests:
                 cable = TapCable(name, number)
                 container = Guest(name, number, place, image, cable, hosts, group, log)

@@ -30,7 +30,7 @@ def missing():
 
 
 def set_up(root, name, modules):
-    """The machine of this name, as `modules` has it, in its folder `root`."""
+    """The machine of this name, as `modules` has it, in its directory `root`."""
     module = f'{{ imports = [ (import {modules}).{name} ]; networking.hostName = "{name}"; }}'
     with tempfile.TemporaryDirectory() as scratch:
         told = nix_options.evaluate(os.environ["LITEFS_PY_TEST_NIXPKGS"], module, scratch)

@@ -51,7 +51,7 @@ def run_inside():
 
 def prepare():
     """cgroup2 where systemd looks for it, also on a host that still has the first version beside it; and a
-    folder for names of network namespaces."""
+    directory for names of network namespaces."""
     if not (CGROUPS / "cgroup.controllers").exists():
         subprocess.run(["umount", "--recursive", CGROUPS], check=True)
         subprocess.run(["mount", "-t", "cgroup2", "none", CGROUPS], check=True)
@@ -69,11 +69,11 @@ def remove_group(name):
 
 
 def remove_tree(group):
-    for folder, _, _ in os.walk(group, topdown=False):
+    for directory, _, _ in os.walk(group, topdown=False):
         try:
-            os.rmdir(folder)
+            os.rmdir(directory)
         except OSError as error:
-            print(f"{folder} is left behind: {error}", file=sys.stderr)
+            print(f"{directory} is left behind: {error}", file=sys.stderr)
 
 
 def missing():

@@ -65,14 +65,14 @@ class Guest:
     # This allows for emulation on a busy machine.
     BOOT = 900
 
-    def __init__(self, name, number, folder, image, cable, hosts, group, log):
-        self.name, self.number, self.folder = name, number, Path(folder)
+    def __init__(self, name, number, directory, image, cable, hosts, group, log):
+        self.name, self.number, self.directory = name, number, Path(directory)
         self.cable, self.hosts, self.log = cable, hosts, log
         self.port = 2200 + number
         self.group = CGROUPS / group / name
         self.group.mkdir(parents=True)
-        self.folder.mkdir(parents=True)
-        self.disk, self.key = self.folder / "disk", self.folder / "key"
+        self.directory.mkdir(parents=True)
+        self.disk, self.key = self.directory / "disk", self.directory / "key"
         quiet("qemu-img", "create", "-f", "qcow2", "-b", image, "-F", "qcow2", self.disk, DISK)
         quiet("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
         # The content of /etc/litefs-py/first-boot. With None, the file does not exist.
@@ -137,7 +137,7 @@ ethernets:
 
     def write_seed(self):
         """Writes the cloud-init data that a cloud would provide."""
-        seed = self.folder / "seed"
+        seed = self.directory / "seed"
         seed.unlink(missing_ok=True)
         quiet("mkfs.vfat", "-C", "-n", "CIDATA", seed, "1024", env=with_sbin())
         told = {
@@ -146,8 +146,8 @@ ethernets:
             "network-config": self.network(),
         }
         for name, text in told.items():
-            (self.folder / name).write_text(text)
-            quiet("mcopy", "-i", seed, self.folder / name, f"::{name}")
+            (self.directory / name).write_text(text)
+            quiet("mcopy", "-i", seed, self.directory / name, f"::{name}")
         return seed
 
     def cloud_devices(self) -> list[str]:
@@ -179,7 +179,7 @@ ethernets:
             [
                 "qemu-system-x86_64", "-name", self.name, "-machine", "q35",
                 "-accel", ACCELERATOR, "-cpu", PROCESSOR, "-m", MEMORY, *self.firmware,
-                "-vga", "none", "-display", "none", "-monitor", f"unix:{self.folder / 'monitor'},server,nowait",
+                "-vga", "none", "-display", "none", "-monitor", f"unix:{self.directory / 'monitor'},server,nowait",
                 "-chardev", f"file,id=console,path={self.log.name},append=on", "-serial", "chardev:console",
                 "-drive", f"file={self.disk},if=none,id=system,format=qcow2", "-netdev", cable, *devices,
             ],
@@ -220,7 +220,7 @@ ethernets:
         """Sends a command to QEMU's monitor."""
         with socket.socket(socket.AF_UNIX) as line:
             line.settimeout(10)
-            line.connect(str(self.folder / "monitor"))
+            line.connect(str(self.directory / "monitor"))
             self.prompt(line)
             line.sendall(f"{command}\n".encode())
             return self.prompt(line)

@@ -10,7 +10,7 @@ let entriesShown = ENTRIES_PER_PAGE;
 let listingsAsked = 0;
 
 const parentOf = (path) => path.slice(0, Math.max(0, path.lastIndexOf("/")));
-const isWithin = (path, folder) => !folder || path === folder || path.startsWith(`${folder}/`);
+const isWithin = (path, directory) => !directory || path === directory || path.startsWith(`${directory}/`);
 
 async function readBackup(path) {
   const asked = ++listingsAsked;
@@ -27,7 +27,7 @@ async function readBackup(path) {
   }
 }
 
-function openFolder(path) {
+function openDirectory(path) {
   // The button that was pressed is about to go.
   byId("backup-state").focus();
   if (!listing || !isWithin(path, listing.root)) return readBackup(path);
@@ -35,8 +35,8 @@ function openFolder(path) {
   showBackup();
 }
 
-const folderButton = (text, path) =>
-  element("button", { type: "button", className: "link", onclick: () => openFolder(path) }, element("bdi", {}, text));
+const directoryButton = (text, path) =>
+  element("button", { type: "button", className: "link", onclick: () => openDirectory(path) }, element("bdi", {}, text));
 
 // It restores the state that is shown, even if the time was given as "1 hour ago".
 function restoreButton(path) {
@@ -64,14 +64,14 @@ function entriesOfShownPath() {
 function entryRow({ path, kind, bytes, modified_ms }) {
   const name = path.slice(path.lastIndexOf("/") + 1);
   const facts = [kind === "folder" ? "directory" : kind, size(bytes), ...(modified_ms ? [utc(modified_ms)] : [])];
-  const title = kind === "folder" ? folderButton(`${name}/`, path) : element("bdi", {}, name);
+  const title = kind === "folder" ? directoryButton(`${name}/`, path) : element("bdi", {}, name);
   return element("li", {}, element("div", {}, title, element("small", {}, facts.join(" · "))), restoreButton(path));
 }
 
 function showBackup(note, tone = "quiet") {
   const crumbs = [];
-  for (let path = shownPath; path; path = parentOf(path)) crumbs.unshift("/", folderButton(path.split("/").at(-1), path));
-  byId("backup-crumbs").replaceChildren(folderButton("Everything", ""), ...crumbs);
+  for (let path = shownPath; path; path = parentOf(path)) crumbs.unshift("/", directoryButton(path.split("/").at(-1), path));
+  byId("backup-crumbs").replaceChildren(directoryButton("Everything", ""), ...crumbs);
   byId("backup-path").value = shownPath;
   const entries = listing ? entriesOfShownPath() : [];
   byId("backup-entries").replaceChildren(...entries.slice(0, entriesShown).map(entryRow));

@@ -63,7 +63,8 @@ def check_databases(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
 
 def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
     found: list[CheckMessage] = []
-    options, name = database.get("OPTIONS", {}), str(database.get("NAME", ""))
+    options = database.get("OPTIONS", {})
+    name = str(database.get("NAME", ""))
     where = f"DATABASES[{alias!r}]"
     path = Path(name)
     # DEV has a mount in its own directory. It is not looked up here, because that would start the node.
@@ -191,5 +192,6 @@ def check_node(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
         return [Warning(f"the node does not answer: {error}", hint=hint, id="litefs.W004")]
     if health.ok:
         return []
-    message, hint = f"the node is not ready: {health.reason}", "`litefs-py status` says more."
+    message = f"the node is not ready: {health.reason}"
+    hint = "`litefs-py status` says more."
     return [Warning(message, hint=hint, id="litefs.W005")]

@@ -56,10 +56,10 @@ def admin_mount() -> Mount:
     return Mount(given.mount, f"unix:{_SOCKET}") if os.access(_SOCKET, os.W_OK) else mount()
 
 
-def name_within(folder: Path, path: Path) -> str | None:
+def name_within(directory: Path, path: Path) -> str | None:
     """Returns a database's name, given its full path, or None if it is outside the directory."""
-    is_within = folder in path.parents and ".." not in path.relative_to(folder).parts
-    return path.relative_to(folder).as_posix() if is_within else None
+    is_within = directory in path.parents and ".." not in path.relative_to(directory).parts
+    return path.relative_to(directory).as_posix() if is_within else None
 
 
 def relative_name(name: str) -> str | None:

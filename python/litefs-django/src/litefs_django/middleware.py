@@ -247,7 +247,8 @@ def _as_warning(record: logging.LogRecord) -> bool:
         return True
     attempt = attempt_of(request)
     if attempt.error is not None or attempt.is_refused:
-        record.levelno, record.levelname = logging.WARNING, logging.getLevelName(logging.WARNING)
+        record.levelno = logging.WARNING
+        record.levelname = logging.getLevelName(logging.WARNING)
     return True
 
 

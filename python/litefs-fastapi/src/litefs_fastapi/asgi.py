@@ -37,7 +37,8 @@ class LitefsMiddleware:
     """`app = LitefsMiddleware(app, litefs)`; FastAPI: `litefs.install(app)`."""
 
     def __init__(self, app: App, litefs: Any) -> None:
-        self.app, self.litefs = app, litefs
+        self.app = app
+        self.litefs = litefs
         self.cookies = Cookies(litefs.settings)
         self.rules: forwarding.Rules = litefs.settings.rules
 

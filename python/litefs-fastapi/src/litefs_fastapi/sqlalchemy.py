@@ -114,7 +114,9 @@ class _Hooks:
     def __init__(
         self, engine: Engine, mount: Mount, name: str, synchronous: str, query_only: bool
     ) -> None:
-        self.mount, self.name, self.synchronous = mount, name, synchronous
+        self.mount = mount
+        self.name = name
+        self.synchronous = synchronous
         self.query_only = query_only
         # The mount's device number at the last successful connection, and at the last attempt.
         self.device = self.newest_device = 0
@@ -208,7 +210,8 @@ class _Hooks:
         if not self.query_only or not self.mount.has_one_writer():
             return False
         info = connection.info
-        replica, before = self.mount.is_replica(), info.get("litefs_replica", False)
+        replica = self.mount.is_replica()
+        before = info.get("litefs_replica", False)
         if replica != before:
             connection.exec_driver_sql(f"PRAGMA query_only = {'ON' if replica else 'OFF'}")
             info["litefs_replica"] = replica

@@ -46,7 +46,9 @@ class Transaction:
     """The transaction of one connection. With `firm`, it never releases the write lock early."""
 
     def __init__(self, connection: Any, mode: str, firm: bool = False) -> None:
-        self._connection, self._mode, self._firm = connection, mode, firm
+        self._connection = connection
+        self._mode = mode
+        self._firm = firm
         self._reads = Reads(self._run)
         self._begun = self._wrote = self._over = False
         # The number of running statements. The background thread holds `_turn` while it releases the write lock. With
@@ -78,7 +80,8 @@ class Transaction:
                 self._under_way -= 1
 
     def _execute(self, statement: str, parameters: Any, attempt: Callable[[], T]) -> T:
-        word, reads = first_word(statement), only_reads(statement)
+        word = first_word(statement)
+        reads = only_reads(statement)
         if not self._begun:
             if belongs_outside(statement):
                 return attempt()
@@ -240,7 +243,9 @@ class Held:
     def _forget(self) -> None:
         """Resets the state in a forked child, because the transactions belong to the parent."""
         self._all.clear()
-        self._lock, self._stop, self._thread = threading.Lock(), threading.Event(), None
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
+        self._thread = None
 
     def _watch(self) -> None:
         last = time.monotonic()

@@ -25,14 +25,16 @@ class LitefsWsgiMiddleware:
     """The cookie covers writes before the response begins, but not those of a generator that runs later."""
 
     def __init__(self, app: Callable[..., Iterable[bytes]], litefs: Any) -> None:
-        self.app, self.litefs = app, litefs
+        self.app = app
+        self.litefs = litefs
         self.cookies = Cookies(litefs.settings)
         self.rules: forwarding.Rules = litefs.settings.rules
 
     def __call__(self, environ: dict[str, Any], start_response: Start) -> Iterable[bytes]:
         """Handles one request."""
         mount = self.litefs.mount
-        method, path = environ["REQUEST_METHOD"], self._path(environ)
+        method = environ["REQUEST_METHOD"]
+        path = self._path(environ)
         if self.rules.concern(method, path):
             step = self.rules.before(forwarding.of_environ(environ), mount.primary())
             if step is not None:
@@ -64,7 +66,8 @@ class LitefsWsgiMiddleware:
     ) -> Iterable[bytes] | None:
         """Serves the request. Returns None if it had no effect and should be retried."""
         mount = self.litefs.mount
-        method, path = environ["REQUEST_METHOD"], self._path(environ)
+        method = environ["REQUEST_METHOD"]
+        path = self._path(environ)
         write = again or self.rules.is_write(method, path)
         begun = returned = False
         failure: BaseException | None = None

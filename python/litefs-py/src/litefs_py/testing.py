@@ -48,13 +48,13 @@ def why_not(engine: Engine = "embedded") -> str | None:
     return None
 
 
-def _start(folder: Path, nodes: int, engine: Engine = "embedded") -> Iterator[Cluster]:
+def _start(directory: Path, nodes: int, engine: Engine = "embedded") -> Iterator[Cluster]:
     from litefs_py.adapters.cluster import Cluster
 
     reason = why_not(engine)
     if reason:
         pytest.skip(reason)
-    cluster = Cluster(folder, nodes, engine=engine)
+    cluster = Cluster(directory, nodes, engine=engine)
     try:
         yield cluster.start()
     finally:

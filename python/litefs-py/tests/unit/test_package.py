@@ -48,7 +48,7 @@ def test_the_environment_variable_names_the_program(monkeypatch, tmp_path):
 def test_without_a_program_it_says_what_to_do(monkeypatch, tmp_path):
     monkeypatch.delenv("LITEFS_PY", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr("litefs_py.adapters.binary._folders", lambda: [tmp_path])
+    monkeypatch.setattr("litefs_py.adapters.binary._directories", lambda: [tmp_path])
     with pytest.raises(BinaryNotFound, match="build it with cargo"):
         find_program()
     from litefs_py.__main__ import main
@@ -60,7 +60,7 @@ def test_without_a_program_it_says_what_to_do(monkeypatch, tmp_path):
 def test_litefs_is_found_in_the_wheel_on_path_or_in_the_package(monkeypatch, tmp_path):
     monkeypatch.delenv("LITEFS_PY_TEST_LITEFS", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path / "path"))
-    monkeypatch.setattr(binary, "_folders", lambda: [tmp_path / "venv/bin"])
+    monkeypatch.setattr(binary, "_directories", lambda: [tmp_path / "venv/bin"])
     (tmp_path / "path").mkdir()
     (tmp_path / "path/litefs-py").touch(0o755)
     with pytest.raises(BinaryNotFound, match="there is no LiteFS"):

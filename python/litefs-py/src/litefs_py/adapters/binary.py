@@ -39,10 +39,10 @@ def find_program() -> Path:
         if not _is_program(Path(named)):
             raise BinaryNotFound(f"{VARIABLE} names {named}, which is not an executable file")
         return Path(named)
-    places = _folders()
-    for folder in places:
-        if _is_program(folder / NAME):
-            return folder / NAME
+    places = _directories()
+    for directory in places:
+        if _is_program(directory / NAME):
+            return directory / NAME
     found = shutil.which(NAME)
     if found:
         return Path(found)
@@ -63,7 +63,7 @@ def find_litefs() -> Path:
                 f"{LITEFS_VARIABLE} names {named}, which is not an executable file"
             )
         return Path(named)
-    places = [folder.parent / BUNDLED_LITEFS for folder in _folders()]
+    places = [directory.parent / BUNDLED_LITEFS for directory in _directories()]
     if on_path := shutil.which("litefs"):
         places.append(Path(on_path))
     if program := shutil.which(NAME):
@@ -74,16 +74,16 @@ def find_litefs() -> Path:
     return found
 
 
-def _folders() -> list[Path]:
+def _directories() -> list[Path]:
     """Returns where installers put scripts: in the environment, beside a `pip install --target`, or for the user."""
     user = sysconfig.get_preferred_scheme("user")
-    folders = [
+    directories = [
         Path(sysconfig.get_path("scripts")),
         Path(sys.prefix) / "bin",
         Path(__file__).resolve().parents[2] / "bin",
         Path(sysconfig.get_path("scripts", scheme=user)),
     ]
-    return list(dict.fromkeys(folders))
+    return list(dict.fromkeys(directories))
 
 
 def _is_program(path: Path) -> bool:

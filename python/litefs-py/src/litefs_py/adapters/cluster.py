@@ -102,8 +102,11 @@ class Cluster:
 
         `engine="litefs"` uses the LiteFS that `LITEFS_PY_TEST_LITEFS` names, or the wheel's, or the one on PATH.
         """
-        self.folder, self.engine = Path(folder).resolve(), engine
-        self.count, self.settings, self.timeout = nodes, settings, timeout
+        self.folder = Path(folder).resolve()
+        self.engine = engine
+        self.count = nodes
+        self.settings = settings
+        self.timeout = timeout
         self._program = program
         self._dev: subprocess.Popen[bytes] | None = None
         self.nodes: list[ClusterNode] = []
@@ -235,11 +238,11 @@ class Cluster:
         path = None
         if self.engine == "litefs":
             command += ["--engine", "litefs"]
-            path = self._folder_with_litefs()
+            path = self._directory_with_litefs()
         with self._log.open("ab") as output:
             self._dev = spawn([str(part) for part in command], output, path)
 
-    def _folder_with_litefs(self) -> Path:
+    def _directory_with_litefs(self) -> Path:
         """Returns a directory with a link named `litefs`, which is the name that the nodes look for on PATH."""
         path = self.folder.with_name(f"{self.folder.name}.bin")
         path.mkdir(exist_ok=True)

@@ -107,11 +107,16 @@ class Connection:
     """
 
     # PEP 249 also exposes the exceptions as attributes of the connection.
-    Warning, Error = sqlite3.Warning, sqlite3.Error
-    InterfaceError, DatabaseError = sqlite3.InterfaceError, sqlite3.DatabaseError
-    DataError, OperationalError = sqlite3.DataError, sqlite3.OperationalError
-    IntegrityError, InternalError = sqlite3.IntegrityError, sqlite3.InternalError
-    ProgrammingError, NotSupportedError = sqlite3.ProgrammingError, sqlite3.NotSupportedError
+    Warning = sqlite3.Warning
+    Error = sqlite3.Error
+    InterfaceError = sqlite3.InterfaceError
+    DatabaseError = sqlite3.DatabaseError
+    DataError = sqlite3.DataError
+    OperationalError = sqlite3.OperationalError
+    IntegrityError = sqlite3.IntegrityError
+    InternalError = sqlite3.InternalError
+    ProgrammingError = sqlite3.ProgrammingError
+    NotSupportedError = sqlite3.NotSupportedError
 
     def __init__(
         self,
@@ -122,7 +127,8 @@ class Connection:
         check_same_thread: bool,
         query_only: bool = True,
     ) -> None:
-        self.mount, self.name = mount, name
+        self.mount = mount
+        self.name = name
         self._query_only = query_only
         # Whether to track the node's role, and whether the node was a replica when the last transaction began.
         self._tracks_role = self._replica = False
@@ -133,7 +139,9 @@ class Connection:
         # The registrations to repeat after reopening. A later one with the same key replaces the earlier one.
         self._registered: dict[tuple[Any, ...], Callable[[sqlite3.Connection], object]] = {}
         self._raw: sqlite3.Connection | None = None
-        self._device, self._process, self._changes = 0, 0, 0
+        self._device = 0
+        self._process = 0
+        self._changes = 0
         self._closed = False
         # The reads of a transaction that began without the write lock.
         self._reads: Reads | None = None
@@ -444,9 +452,12 @@ class Connection:
             if better is None:
                 raise
             raise better from error
-        raw.row_factory, raw.text_factory = self._row_factory, self._text_factory
+        raw.row_factory = self._row_factory
+        raw.text_factory = self._text_factory
         raw.isolation_level = self._isolation  # type: ignore[assignment]
-        self._device, self._process, self._changes = device, os.getpid(), raw.total_changes
+        self._device = device
+        self._process = os.getpid()
+        self._changes = raw.total_changes
         return raw
 
     def _drop(self) -> None:
@@ -517,7 +528,8 @@ class Cursor:
         in_transaction = raw.in_transaction or (not alone and changes_rows(statement))
         committing |= self.connection._commits.before(statement, in_transaction, many)
         with self.connection._explained(committing):
-            reads, cursor = self.connection._reads, self._raw
+            reads = self.connection._reads
+            cursor = self._raw
             if reads is not None and raw.in_transaction:
                 reads.run(statement, parameters, lambda: work(cursor))
             else:

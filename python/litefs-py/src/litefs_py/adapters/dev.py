@@ -136,7 +136,8 @@ def _keep(folder: Path, engine: Engine) -> None:
     except LitefsError as error:
         sys.exit(str(error))
     hide_from_git(folder)
-    users, keeper = _Processes(folder, "users"), _Processes(folder, "keeper")
+    users = _Processes(folder, "users")
+    keeper = _Processes(folder, "keeper")
     keeper.add(os.getpid())
     with open(os.devnull, "w") as nowhere:
         for output in (sys.stdout, sys.stderr):

@@ -48,7 +48,8 @@ class Incoming:
     def __init__(self, response: httpx.Response, transport: httpx.HTTPTransport) -> None:
         self.status = response.status_code
         self.headers = inward(response.headers.raw)
-        self._response, self._transport = response, transport
+        self._response = response
+        self._transport = transport
 
     def __iter__(self) -> Iterator[bytes]:
         assert isinstance(self._response.stream, httpx.SyncByteStream)
@@ -69,7 +70,8 @@ class AsyncIncoming:
     def __init__(self, response: httpx.Response, transport: httpx.AsyncHTTPTransport) -> None:
         self.status = response.status_code
         self.headers = inward(response.headers.raw)
-        self._response, self._transport = response, transport
+        self._response = response
+        self._transport = transport
 
     async def __aiter__(self) -> AsyncGenerator[bytes, None]:
         assert isinstance(self._response.stream, httpx.AsyncByteStream)

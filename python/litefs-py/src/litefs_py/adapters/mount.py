@@ -89,18 +89,20 @@ class Mount:
             return str(database)
         if path.parent == Path(".") and path.name not in ("", "..", ":memory:"):
             return path.name
-        if path.name and path.parent != Path(".") and self._is_folder(path.parent):
+        if path.name and path.parent != Path(".") and self._is_directory(path.parent):
             return path.name
-        folder, top = (Path(os.path.realpath(one)) for one in (self.path / path.parent, self.path))
+        directory, top = (
+            Path(os.path.realpath(one)) for one in (self.path / path.parent, self.path)
+        )
         is_url = str(path).partition("/")[0].endswith(":")
-        if top in folder.parents and path.name != ".." and not is_url:
-            return (folder.relative_to(top) / path.name).as_posix()
+        if top in directory.parents and path.name != ".." and not is_url:
+            return (directory.relative_to(top) / path.name).as_posix()
         raise SettingsError(
             f"{database}: not a database on the mount {self.path}, so no other node would have it; "
             f'use a name such as "app.db", or a path inside the mount'
         )
 
-    def _is_folder(self, path: Path) -> bool:
+    def _is_directory(self, path: Path) -> bool:
         """Returns whether the path is the mount, possibly under another name."""
         if os.path.abspath(path) == os.path.abspath(self.path):
             return True

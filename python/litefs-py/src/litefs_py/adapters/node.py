@@ -50,7 +50,8 @@ class Node:
         self.mount = Mount(self.config.mount.path, f"unix:{self.config.api.socket}")
         self.client: Client = self.mount.client
         self.restarts = 0
-        self._program, self._timeout = program, timeout
+        self._program = program
+        self._timeout = timeout
         self._process: subprocess.Popen[bytes] | None = None
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None

@@ -29,12 +29,14 @@ def import_file(
     The file is first copied with SQLite's backup API, including its WAL, so other programs may have it open. Importing
     the same content under the same name resumes an earlier attempt.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        copy = Path(folder) / "copy.db"
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory) / "copy.db"
         _copy(source, copy)
-        size, digest = copy.stat().st_size, _digest(copy)
+        size = copy.stat().st_size
+        digest = _digest(copy)
         begun = client.ask(calls.begin_import(name, size, digest))
-        upload, received = str(begun["upload"]), int(begun["received"])
+        upload = str(begun["upload"])
+        received = int(begun["received"])
         with copy.open("rb") as file:
             while received < size:
                 progress(received, size)

@@ -47,7 +47,9 @@ class NotPrimaryError(LitefsError, sqlite3.OperationalError):
         passed: bool = False,
     ) -> None:
         super().__init__(message)
-        self.primary, self.address, self.passed = primary, address, passed
+        self.primary = primary
+        self.address = address
+        self.passed = passed
 
 
 class AccessDenied(LitefsError, sqlite3.OperationalError):

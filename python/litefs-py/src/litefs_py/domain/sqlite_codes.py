@@ -138,7 +138,8 @@ def _pragma_writes(statement: str) -> bool:
     found = _PRAGMA.match(_after_comments(statement))
     if found is None:
         return False
-    name, value = found[1].lower(), found[2]
+    name = found[1].lower()
+    value = found[2]
     return name in _PRAGMAS_THAT_WRITE or (name in _PRAGMAS_THAT_SET and value is not None)
 
 

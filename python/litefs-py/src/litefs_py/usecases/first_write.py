@@ -113,7 +113,8 @@ class Reads:
     def _digest(self) -> bytes:
         if len(self._statements) > _MAX_STATEMENTS:
             return _TOO_LARGE
-        digest, rows = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        rows = 0
         for statement, parameters in self._statements:
             digest.update(b"\0")
             for row in self._run(statement, parameters):

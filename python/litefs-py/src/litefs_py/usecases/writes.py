@@ -87,7 +87,8 @@ class Commits:
         self.settle()
         word = first_word(statement)
         if not in_transaction:
-            self._has_written, self._began_with_savepoint = False, word == "SAVEPOINT"
+            self._has_written = False
+            self._began_with_savepoint = word == "SAVEPOINT"
         self._has_written |= word != "BEGIN" and not only_reads(statement)
         # Releasing the outermost savepoint is a COMMIT (https://www.sqlite.org/lang_savepoint.html).
         ends = word in ("COMMIT", "END") or (word == "RELEASE" and self._began_with_savepoint)

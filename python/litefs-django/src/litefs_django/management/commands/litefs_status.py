@@ -29,7 +29,8 @@ class Command(BaseCommand):
             return
         try:
             client = conf.mount().client
-            status, databases = client.node_status(), client.databases()
+            status = client.node_status()
+            databases = client.databases()
         except LitefsError as error:
             raise CommandError(str(error)) from error
         here = {name: alias for alias, name in conf.database_names().items()}

@@ -65,8 +65,8 @@ def save(config: Config, path: str | Path) -> None:
 
 def check(config: Config, program: str | Path | None = None) -> None:
     """Runs `litefs-py config check`, which checks more than the types."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "config.yml"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "config.yml"
         save(config, path)
         done = subprocess.run(
             [program or find_program(), "config", "check", "--text-only", path],

@@ -55,7 +55,8 @@ class AsyncClient:
         if not self._endpoints:
             raise ValueError("at least one endpoint is required")
         self._plan = Endpoints(len(self._endpoints))
-        self._timeout, self._tls = timeout, tls
+        self._timeout = timeout
+        self._tls = tls
         self._token = wire.token_of(token, token_file)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = os.getpid()
@@ -234,7 +235,9 @@ class AsyncClient:
         loop = asyncio.get_running_loop()
         if self._loop is not loop or self._process != os.getpid():
             # Connections belong to the loop, and to the process, that made them.
-            self._transports, self._loop, self._process = {}, loop, os.getpid()
+            self._transports = {}
+            self._loop = loop
+            self._process = os.getpid()
         if number not in self._transports:
             self._transports[number] = wire.async_transport(self._endpoints[number], self._tls)
         return self._transports[number]

@@ -58,7 +58,8 @@ def switchover(to: str | None, seconds: float) -> Call[Switchover]:
 
 def check(database: str, seconds: float) -> Call[Checked]:
     """POST /check."""
-    query, body = {"timeout": duration(seconds)}, {"database": database}
+    query = {"timeout": duration(seconds)}
+    body = {"database": database}
     return Call("POST", "/check", decode.check, Reach.ANY_NODE, query, body, extra_timeout=seconds)
 
 
@@ -77,7 +78,8 @@ def steer_application(
     name: str, verb: str, body: dict[str, Any] | None, seconds: float
 ) -> Call[Application]:
     """POST /applications/NAME/move, /stop or /start."""
-    path, query = f"/applications/{quote(name, safe='')}/{verb}", {"timeout": duration(seconds)}
+    path = f"/applications/{quote(name, safe='')}/{verb}"
+    query = {"timeout": duration(seconds)}
     reach = Reach.ANY_NODE_ONCE
     return Call("POST", path, decode.application, reach, query, body, extra_timeout=seconds)
 
@@ -90,7 +92,8 @@ def forget_application(name: str) -> Call[None]:
 
 def drain(member: str, is_drained: bool, seconds: float) -> Call[list[Application]]:
     """POST or DELETE /members/NAME/drain."""
-    path, query = f"/members/{quote(member, safe='')}/drain", {"timeout": duration(seconds)}
+    path = f"/members/{quote(member, safe='')}/drain"
+    query = {"timeout": duration(seconds)}
     method = "POST" if is_drained else "DELETE"
     return Call(
         method, path, decode.applications, Reach.ANY_NODE_ONCE, query, extra_timeout=seconds

@@ -56,7 +56,8 @@ class Client:
         if not self._endpoints:
             raise ValueError("at least one endpoint is required")
         self._plan = Endpoints(len(self._endpoints))
-        self._timeout, self._tls = timeout, tls
+        self._timeout = timeout
+        self._tls = tls
         self._token = wire.token_of(token, token_file)
         self._lock = threading.Lock()
         self._process = os.getpid()
@@ -230,7 +231,8 @@ class Client:
         with self._lock:
             if self._process != os.getpid():
                 # These connections belong to the parent process, so the child must not use them.
-                self._transports, self._process = {}, os.getpid()
+                self._transports = {}
+                self._process = os.getpid()
             if number not in self._transports:
                 self._transports[number] = wire.transport(self._endpoints[number], self._tls)
             return self._transports[number]

@@ -30,7 +30,8 @@ class Subscription:
         types: str | Iterable[str],
         after: int | Position | None,
     ) -> None:
-        self._endpoints, self._token = endpoints, token
+        self._endpoints = endpoints
+        self._token = token
         self._query = tuple(
             (key, value)
             for key, values in (("database", databases), ("type", types))
@@ -91,7 +92,8 @@ class Subscription:
         end = self._unread.rfind(b"\n\n", searched)
         if end < 0:
             return []
-        lines, self._unread = self._unread[:end].split(b"\n"), self._unread[end + 2 :]
+        lines = self._unread[:end].split(b"\n")
+        self._unread = self._unread[end + 2 :]
         events = []
         for line in lines:
             if line.startswith(b"id: "):

@@ -52,16 +52,16 @@ class DatabaseWrapper(base.DatabaseWrapper):
             return None
         if Path(name).parent == Path("."):
             return name
-        return conf.relative_name(name) or conf.name_within(self._folder(), Path(name))
+        return conf.relative_name(name) or conf.name_within(self._directory(), Path(name))
 
     def file_of(self, name: Any) -> Any:
         """Returns the file that a NAME refers to."""
         text = str(name)
         if not text or self.creation.is_in_memory_db(name) or text.startswith("file:"):
             return name
-        return text if os.path.isabs(text) else str(self._folder() / text)
+        return text if os.path.isabs(text) else str(self._directory() / text)
 
-    def _folder(self) -> Path:
+    def _directory(self) -> Path:
         settings = conf.litefs()
         return conf.mount().path if settings.enabled else settings.folder
 
@@ -106,7 +106,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
             make_folder(conf.litefs().folder)
         self.make_directory()
         began = time.time()
-        raw, replica = None, False
+        raw = None
+        replica = False
         try:
             follows = (
                 name is not None and conf.litefs().query_only and conf.mount().has_one_writer()
@@ -115,7 +116,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raw = super().get_new_connection(conn_params)
             raw.opened(name or str(self.settings_dict["NAME"]), device)
             if not self.is_in_memory_db():
-                isolation, raw.isolation_level = raw.isolation_level, None
+                isolation = raw.isolation_level
+                raw.isolation_level = None
                 # Switching to WAL mode is a write.
                 prepare(raw, synchronous=conf.litefs().synchronous, wal=not replica)
                 raw.isolation_level = isolation
@@ -150,7 +152,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             and "litefs.E002" not in settings.SILENCED_SYSTEM_CHECKS
         ):
             raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]: {name} is not on the mount {self._folder()}, so no other node "
+                f"DATABASES[{self.alias!r}]: {name} is not on the mount {self._directory()}, so no other node "
                 f"would have it. Use only the name, {Path(name).name!r}."
             )
 

@@ -48,7 +48,9 @@ class Connection(sqlite3.Connection):
 
     def opened(self, name: str, device: int) -> None:
         """Records the database, the mount and the process of a new connection."""
-        self.name, self.device, self.process = name, device, os.getpid()
+        self.name = name
+        self.device = device
+        self.process = os.getpid()
         self.commits = writes.Commits()
 
     def before(self, statement: str, many: bool = False) -> None:
@@ -74,7 +76,9 @@ class Connection(sqlite3.Connection):
 
     def before_commit(self) -> None:
         """COMMIT is about to run."""
-        self.began, self.committing, self.reads = time.time(), True, None
+        self.began = time.time()
+        self.committing = True
+        self.reads = None
 
     def begin_to_read(self) -> None:
         """A transaction has begun without the write lock."""

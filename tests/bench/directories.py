@@ -21,7 +21,7 @@ from harness.backups import Target, backing_up, configure, status
 
 FILE_WORK = Path(__file__).with_name("file_work.py")
 LARGE_MB = 400
-TAR_FOLDERS, TAR_FILES = 52, 1000
+TAR_DIRECTORIES, TAR_FILES = 52, 1000
 
 # A million files take up to half an hour to create.
 GROWTH_SECONDS = 3600
@@ -63,24 +63,24 @@ def transactions(bench: Bench, cluster: DevCluster) -> list[float]:
     return bench.runs(("writes", database, bench.options.seconds, "FULL"))[0]
 
 
-def make_archive(folder: Path) -> Path:
+def make_archive(directory: Path) -> Path:
     """Its files have the sizes of source code."""
-    chance, top = random.Random(1), folder / "sources"
+    chance, top = random.Random(1), directory / "sources"
     for number in range(TAR_FILES):
-        path = top / str(number % TAR_FOLDERS) / str(number)
+        path = top / str(number % TAR_DIRECTORIES) / str(number)
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(chance.randbytes(int(chance.lognormvariate(7.5, 1))).hex())
-    with tarfile.open(folder / "sources.tar", "w") as archive:
+    with tarfile.open(directory / "sources.tar", "w") as archive:
         archive.add(top, "sources")
     shutil.rmtree(top)
-    return folder / "sources.tar"
+    return directory / "sources.tar"
 
 
 def beside_peers(bench: Bench, cluster: DevCluster) -> None:
-    archive, rates = make_archive(bench.folder), defaultdict(list)
-    (bench.folder / "files").mkdir()
-    with gluster(bench.folder / "gluster") as volume:
-        mounts = {"plain": bench.folder / "files", "ours": cluster.leader().mount}
+    archive, rates = make_archive(bench.directory), defaultdict(list)
+    (bench.directory / "files").mkdir()
+    with gluster(bench.directory / "gluster") as volume:
+        mounts = {"plain": bench.directory / "files", "ours": cluster.leader().mount}
         mounts |= {"GlusterFS": volume} if volume else {}
         for _ in range(bench.options.runs):
             for name, mount in mounts.items():
@@ -118,9 +118,9 @@ def commits_beside_a_large_file(bench: Bench, cluster: DevCluster) -> None:
 
 
 def bytes_written(bench: Bench) -> None:
-    with own_disk(bench.folder, 8e9) as disk:
+    with own_disk(bench.directory, 8e9) as disk:
         try:
-            leader = bench.fresh_cluster(folder=disk.path / "dev").leader()
+            leader = bench.fresh_cluster(directory=disk.path / "dev").leader()
             before = disk.written()
             file_work("large", leader.mount / "large", LARGE_MB)
             until_replicated(leader)
@@ -134,10 +134,10 @@ def bytes_written(bench: Bench) -> None:
 
 def backup_of_a_small_change(bench: Bench, cluster: DevCluster) -> None:
     """One small file changes, and the drill of everything runs, as it does once a day."""
-    leader, target = cluster.leader(), Target.in_folder(bench.folder / "backup")
+    leader, target = cluster.leader(), Target.in_directory(bench.directory / "backup")
 
     def stored_bytes() -> int:
-        return sum(path.stat().st_size for path in target.folder.rglob("*") if path.is_file())
+        return sum(path.stat().st_size for path in target.directory.rglob("*") if path.is_file())
 
     def drill() -> None:
         last = status(leader)["proven_ms"]
@@ -155,7 +155,7 @@ def backup_of_a_small_change(bench: Bench, cluster: DevCluster) -> None:
         what = f"a backup of {stored / 1e9:.1f} GB after one small change"
         bench.note(f"{what}: uploaded", "MB", [(stored_bytes() - stored) / 1e6])
         bench.note(f"{what}: read", "MB", [(counter(cluster.nodes, "rchar") - read) / 1e6])
-    shutil.rmtree(target.folder)
+    shutil.rmtree(target.directory)
 
 
 def anonymous_bytes(node: Node) -> int:
