@@ -34,6 +34,16 @@ def writers_on_all_nodes(bench):
     bench.note(f"statements failed by {what}", "in all", [failed], reach=Reach(most=0))
 
 
+def pause_after(cluster, fault, victim, writer_node):
+    """Returns the seconds without a commit, and the number of failed statements. It heals the cluster afterwards."""
+    with cluster.writing("log.db", writer_node, timeout=20) as [writer]:
+        moment = time.time()
+        fault(victim)
+        wait_for(lambda: writer.after(moment) > 50, 60, "writes after the fault")
+    cluster.heal()
+    return writer.gap(moment), len(writer.failures())
+
+
 def rounds(bench, cluster, of=""):
     for fault, what, reach in (
         (cluster.kill, "SIGKILL of the leader", Reach(most=0.3, worst=0.6)),
@@ -42,13 +52,9 @@ def rounds(bench, cluster, of=""):
         gaps, failed = [], 0
         for _ in range(bench.options.rounds):
             leader, writer_node = cluster.leader(), cluster.followers()[0]
-            with cluster.writing("log.db", writer_node, timeout=20) as [writer]:
-                moment = time.time()
-                fault(leader)
-                wait_for(lambda w=writer, m=moment: w.after(m) > 50, 60, "writes after the fault")
-            gaps.append(writer.gap(moment))
-            failed += len(writer.failures())
-            cluster.heal()
+            gap, failures = pause_after(cluster, fault, leader, writer_node)
+            gaps.append(gap)
+            failed += failures
         bench.note(f"pause after {what}{of}", "s", gaps, reach=reach)
         bench.note(f"statements failed by {what}{of}", "in all", [failed], reach=Reach(most=0))
 

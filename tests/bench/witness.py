@@ -2,15 +2,15 @@
 
 import contextlib
 import re
-import time
 from pathlib import Path
 
 from applications import FAULTS, WITNESS_ROUND_TRIP_MS, megabytes, run_isolated
 from common import DB, Bench, work
 from distance import Relays
+from pauses import pause_after
 from table import Reach
 
-from harness import LOG_SCHEMA, DevCluster, wait_for
+from harness import LOG_SCHEMA, DevCluster
 from harness.witness import Witness, wait_until_vote_is_free
 
 
@@ -66,12 +66,8 @@ def pauses(bench: Bench, pair: DevCluster) -> None:
             for _ in range(bench.options.rounds):
                 nodes = [pair.leader(), *pair.followers()]
                 victim, survivor = nodes if role == "the leader" else reversed(nodes)
-                with pair.writing("log.db", survivor, timeout=20) as [writer]:
-                    moment = time.time()
-                    fault(victim)
-                    wait_for(lambda w=writer, m=moment: w.after(m) > 50, 60, "writes after it")
-                gaps.append(writer.gap(moment))
-                pair.heal()
+                gap, _ = pause_after(pair, fault, victim, survivor)
+                gaps.append(gap)
                 wait_until_vote_is_free(pair.nodes)
             what = f"pause after {signal} of {role}, with that witness"
             bench.note(what, "s", gaps, reach=Reach(worst=2))

@@ -36,11 +36,6 @@ def wait_until_it_may_stop(asked, node):
     asked.ask_cli("member", "can-stop", node.name, "--wipe", "--wait")
 
 
-def lead(node):
-    switch = ["switchover", "--to", node.name]
-    wait_for(lambda: node.is_primary() or not node.ask_cli(*switch, check=False), LONG, node)
-
-
 def use_up_inodes(directory):
     """Returns the files that have them. The directory is on a tmpfs, which can be given fewer."""
     run("mount", "-o", "remount,nr_inodes=500", directory)
@@ -70,7 +65,7 @@ def test_nodes_with_different_data_are_failing(tmp_path):
             partner.start(ready=False)
             n1.start()
             while n1.term() < term:
-                lead(partner if n1.is_primary() else n1)
+                (partner if n1.is_primary() else n1).take_lead()
             assert n1.term() == term
             n1.sql("app.db", *[f"INSERT INTO t VALUES ('{partner.name}')"] * rows)
             partner.barrier()
@@ -81,7 +76,7 @@ def test_nodes_with_different_data_are_failing(tmp_path):
         shutil.rmtree(n1.data)
         (tmp_path / "image").rename(n1.data)
         write_with(n2, 100)
-        lead(n2 if n1.is_primary() else n1)
+        (n2 if n1.is_primary() else n1).take_lead()
         n3.start(ready=False).ends()
         for node in (n1, n2):
             wait_for_problem(node, "and n3 have different data, and n3 has halted")
@@ -166,7 +161,7 @@ def test_no_node_may_stop_while_another_cannot_write(three):
 def test_no_node_may_stop_while_the_others_do_not_reach_each_other(three):
     """Rule 113."""
     n1, n2, n3 = three
-    lead(n1)
+    n1.take_lead()
     n1.network.cut(between([n2.name], [n3.name]))
     try:
         wait_for(lambda: not reaches(n2, n3), LONG, "the cut")
@@ -184,7 +179,7 @@ def reaches(node, other):
 def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
     """Rule 113."""
     n1, n2, n3 = three
-    lead(n1)
+    n1.take_lead()
     target = Target.in_directory(tmp_path / "backup")
     with backing_up([n1, n2], target):
         assert "n3 could not continue the backup" in refusal_to_stop(n1, n1)
@@ -195,7 +190,7 @@ def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
 def test_a_follower_that_cannot_read_the_backup_is_a_risk(three, tmp_path):
     """Rule 113. n3 has another key from the start, and later its key changes."""
     n1, n2, n3 = three
-    lead(n1)
+    n1.take_lead()
     right, wrong = (base64.b64encode(os.urandom(32)) for _ in range(2))
     (key := tmp_path / "key").write_bytes(right)
     (key_of_n3 := tmp_path / "key-of-n3").write_bytes(wrong)

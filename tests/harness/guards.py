@@ -13,6 +13,7 @@ from harness.processes import (
     LONG,
     TIMEOUT_FACTOR,
     children,
+    complete_lines,
     end_process,
     free_port,
     run,
@@ -76,7 +77,7 @@ class Guard:
         return self.log_path.read_text(errors="replace")
 
     def started_epochs(self):
-        *complete, _being_written = self.log().split("\n")
+        complete = complete_lines(self.log_path).splitlines()
         lines = [line for line in complete if line.startswith("started ")]
         return [json.loads(line.partition(" ")[2])["epoch"] for line in lines]
 

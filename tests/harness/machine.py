@@ -47,6 +47,16 @@ class Machine(Node):
         """Runs a command of the program against this node."""
         return self.cli(*arguments, "--config", self.config, check=check)
 
+    def take_lead(self):
+        """Repeats a switchover to this node until it is the leader."""
+
+        def leads():
+            if not self.is_primary():
+                self.ask_cli("switchover", "--to", self.name, check=False)
+            return self.is_primary()
+
+        wait_for(leads, LONG, f"{self} to lead")
+
     def answer(self, *arguments):
         return json.loads(self.ask_cli(*arguments, "--json").stdout)
 

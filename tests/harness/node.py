@@ -7,7 +7,7 @@ from pathlib import Path
 
 from harness.api import UnixConnection, request, try_request
 from harness.applications import BUSY, BUSY_DEADLINE, Client, ReusedClient, content
-from harness.processes import LONG, TIMEOUT_FACTOR, cpu_seconds, is_alive, wait_for
+from harness.processes import LONG, TIMEOUT_FACTOR, complete_lines, cpu_seconds, is_alive, wait_for
 
 
 class Node:
@@ -109,9 +109,7 @@ class Node:
         return is_alive(self.pid)
 
     def log(self):
-        """Returns only complete lines. A reader can see half of a write that crosses a page boundary."""
-        text = (self.directory / "log").read_text(errors="replace")
-        return text[: text.rfind("\n") + 1]
+        return complete_lines(self.directory / "log")
 
     def wait_for_log(self, text):
         """A node may log an event after its effect has become visible."""

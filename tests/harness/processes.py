@@ -90,6 +90,12 @@ def spawn(*command, log, **options):
         )
 
 
+def complete_lines(log):
+    """The text of a log without a line that is being written. A reader can see half of a write that crosses a page boundary."""
+    text = log.read_text(errors="replace")
+    return text[: text.rfind("\n") + 1]
+
+
 def end_process(process, deadline=LONG):
     """Waits until the process has ended, and returns its exit code."""
     try:
