@@ -41,7 +41,7 @@ def test_a_skip_fails_unless_the_list_has_its_test_and_its_reason(tmp_path, skip
 
 @pytest.mark.parametrize(
     ("printed", "named"),
-    [("FAILED proxy: no answer", "proxy: no answer"), ("broken", "script: broken")],
+    [("FAILED proxy: no answer", "proxy: no answer"), ("broken", "script: $ echo")],
 )
 def test_the_report_names_each_failure(tmp_path, capsys, printed, named):
     totals(tmp_path, printing(f"{printed}\n2 passed, 1 failed, 0 skipped"))
