@@ -102,7 +102,8 @@ fn kill(group: &Path) {
 mod tests {
     use super::*;
 
-    /// Rule 81, on plain directories. `vm-tests/applications/compose_trials.py` has the race with a real engine.
+    /// Rule 81: a container that is just being started must not survive the kill. This test uses plain directories, and
+    /// `vm-tests/applications/compose_trials.py` has the race with a real engine.
     #[test]
     fn a_kill_leaves_no_group_for_a_start_that_is_under_way() {
         let group = tempfile::tempdir().unwrap();

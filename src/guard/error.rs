@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
@@ -54,4 +54,10 @@ impl GuardError {
     pub fn system(what: &'static str) -> impl Fn(io::Error) -> Self {
         move |source| Self::System { what, source }
     }
+}
+
+/// The error of an operation on a file.
+pub fn failed(what: &'static str, path: &Path) -> impl Fn(io::Error) -> GuardError {
+    let path = path.to_owned();
+    move |source| GuardError::File { what, path: path.clone(), source }
 }

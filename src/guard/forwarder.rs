@@ -1,8 +1,8 @@
 //! Forwards the connections of clients to the instance, wherever it runs.
 //!
-//! Rule 60: a connection belongs to one epoch, and is closed when that ends. While there is no instance, new
-//! connections wait. Nothing is read from a client before an instance has accepted its connection, so no byte is ever
-//! sent twice.
+//! Rule 60: a connection belongs to one epoch, and is closed when that ends, so that no client waits for a frozen
+//! machine. While there is no instance, new connections wait. Nothing is read from a client before an instance has
+//! accepted its connection, so no byte is ever sent twice.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

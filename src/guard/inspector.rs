@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::blocking;
 use super::compose::images;
 use super::definition::editable;
 use super::error::GuardError;
@@ -65,8 +66,8 @@ pub async fn check_start(
     let Some(data) = settings.data_with_images().filter(|_| !found.is_empty()) else {
         return Ok(found);
     };
-    let checked = spawn_blocking(move || images::check_age(&found, &data).map(|()| found)).await;
-    checked.map_err(|error| GuardError::system("check the images")(error.into()))?
+    blocking::check("check the images", move || images::check_age(&found, &data).map(|()| found))
+        .await
 }
 
 /// Describes a file of the user's project that has changed since the containers got their copy of it. Blocks.
@@ -144,7 +145,7 @@ impl<'a> Inspector<'a> {
         inspection.await.err()
     }
 
-    /// Rule 124.
+    /// Rule 124: fails if the machine lacks something, so that this does not turn out only at a failover.
     async fn inspect(&mut self, instance: &InstanceReport) -> Result<(), GuardError> {
         let payload = self.payload;
         let is_active = matches!(instance, InstanceReport::Running { .. });
@@ -174,19 +175,15 @@ impl<'a> Inspector<'a> {
         let data = self.settings.data();
         let payload = Arc::clone(payload);
         let compare = move || {
-            let (Some((own, last)), Some(observed)) = (payload.software(), &payload.observed)
-            else {
-                return Ok(None);
-            };
+            let Some((own, last)) = payload.software() else { return Ok(None) };
+            let Some(observed) = &payload.observed else { return Ok(None) };
             if is_active {
                 return payload.record_software().map(|()| None);
             }
             own.check_versions(&last, &data)?;
             own.check_settings(&last, observed)
         };
-        let note = spawn_blocking(compare)
-            .await
-            .map_err(|error| GuardError::system("compare the settings")(error.into()))??;
+        let note = blocking::check("compare the settings", compare).await?;
         self.heartbeat
             .note(|findings| findings.notes = note.iter().map(|it| one_line(it)).collect());
         let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);

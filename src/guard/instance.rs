@@ -4,18 +4,17 @@ use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::fs::statfs;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
 use super::definition::transfer;
+use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
-use super::processes::{MARKER_VARIABLE, kill_descendants, kill_marked};
+use super::processes::{MARKER_VARIABLE, kill_marked};
 use super::settings::Settings;
 use super::tool::NOT_INHERITED;
 use super::watchdog::{OWN_PROGRAM, SIGNAL_MAX, TERMINATE};
@@ -41,21 +40,16 @@ pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString)
     ]
 }
 
-/// Whether a path is on a FUSE mount whose daemon answers.
-pub fn is_mounted(path: &Path) -> bool {
-    statfs(path).is_ok_and(|found| i128::from(found.f_type) == i128::from(libc::FUSE_SUPER_MAGIC))
-}
-
 /// Ends what the last guard of an application has left outside its own processes. Blocks.
 pub fn clean_up(application: &str) -> io::Result<()> {
     if let Some(payload) = Payload::installed(application)? {
         payload.kill();
-        payload.unbind();
     }
     Ok(())
 }
 
-/// Rule 56: ends whatever an earlier guard on this machine has left running. Blocks.
+/// Rule 56: ends whatever an earlier guard on this machine has left running, which would otherwise write under the next
+/// grant. Blocks.
 pub fn kill_leftovers(settings: &Settings) {
     kill_marked(&marker(settings));
     // On a shared machine, what is installed under this name belongs to another cluster.
@@ -63,13 +57,6 @@ pub fn kill_leftovers(settings: &Settings) {
         // If the file cannot be read, the new payload is still killed after its installation.
         let _ = clean_up(&settings.name);
     }
-}
-
-/// Returns when no process of the instance is left. Blocks.
-pub fn kill(payload: &Payload) {
-    kill_descendants();
-    payload.kill();
-    payload.unbind();
 }
 
 /// Blocks.

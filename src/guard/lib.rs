@@ -1,5 +1,6 @@
 //! The guard, `litefs-py run`: it runs an application on this machine for as long as the cluster grants that.
 //!
+//! After the checks of [`preflight`], the main loop in [`run`](mod@run) serves one grant after the other.
 //! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
 //! and holds the floating [`address`], while a [`monitor`] checks its [`health`]. The instance runs below a [`watchdog`], a
 //! second process that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever
@@ -15,7 +16,9 @@
 //!
 //! It reaches its node through the trait [`Node`], which `cli` implements.
 
+mod accounts;
 mod address;
+mod blocking;
 mod cgroup;
 mod clock;
 pub mod compose;
@@ -33,8 +36,10 @@ mod node;
 mod observation;
 mod options;
 mod owners;
+mod paths;
 mod payload;
 mod places;
+mod preflight;
 mod processes;
 mod proof;
 mod restarts;
@@ -48,18 +53,21 @@ mod tree;
 mod usual_paths;
 mod watchdog;
 
+pub use address::address_bits;
 pub use error::GuardError;
 pub use health::STEADY_TIME;
-pub use instance::{clean_up, is_mounted};
+pub use instance::clean_up;
 pub use needs::Need;
 pub use node::Node;
 pub use observation::{Observed, list};
 pub use options::{Arity, OptionTexts, Options};
+pub use paths::is_mounted;
 pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};
-pub use run::{check_address, run};
+pub use preflight::check_address;
+pub use run::run;
 pub use settings::{Installed, Settings, Workload};
 pub use systemd::{Unit, Units, is_permitted, systemctl};
-pub use tree::{Extent, remove_all};
+pub use tree::{Extent, remove_all, remove_directory};
 pub use usual_paths::ASIDE_SUFFIX;
 pub use watchdog::run as run_watchdog;

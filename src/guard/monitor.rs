@@ -70,7 +70,10 @@ impl Monitor<'_> {
         };
         let environment = &instance::environment(self.settings, self.epoch);
         let check = Check { health, to, proxy_protocol: options.proxy_protocol, environment };
-        check.run().await.map_or_else(|error| Condition::Down(error.to_string()), |()| condition)
+        match check.run().await {
+            Ok(()) => condition,
+            Err(error) => Condition::Down(error.to_string()),
+        }
     }
 
     async fn until_ready(&self, limit: Duration) -> Result<(), String> {

@@ -1,5 +1,5 @@
-//! Rule 124: a machine is a standby only while it has all that the application needs. The checks are cheap, because the
-//! guard repeats them.
+//! Rule 124: a machine is a standby only while it has all that the application needs, so that a failover does not find
+//! something missing. The checks are cheap, because the guard repeats them.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::accounts::Accounts;
+use super::blocking;
 use super::compose::Docker;
 use super::error::GuardError;
 use super::observation::{Port, ports_of_machine};
-use super::owners::Accounts;
-use super::payload::is_installed;
+use super::tool::is_installed;
 use litefs_py_mesh::http::percent_encode_path;
 
 /// What makes Docker offer the cards of NVIDIA (`daemon/nvidia_linux.go` in moby, and its directories for CDI).
@@ -160,12 +161,9 @@ pub fn merge(needs: &mut Vec<Need>, observed: &[Need]) {
 
 /// Fails with the first need that this machine does not meet and cannot repair.
 pub async fn check(needs: Vec<Need>, docker: Option<&Docker>) -> Result<(), GuardError> {
-    let look =
-        move || needs.into_iter().map(|need| (need.is_met_by_machine(), need)).collect::<Vec<_>>();
-    let looked = tokio::task::spawn_blocking(look).await;
-    for (is_met, need) in
-        looked.map_err(|error| GuardError::system("check this machine")(error.into()))?
-    {
+    let look = move || Ok(needs.into_iter().map(|need| (need.is_met_by_machine(), need)).collect());
+    let looked: Vec<_> = blocking::check("check this machine", look).await?;
+    for (is_met, need) in looked {
         let is_met = match (is_met, docker) {
             (None, Some(docker)) => need.is_met_by_engine(docker).await?,
             (is_met, _) => is_met == Some(true),

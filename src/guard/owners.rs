@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::accounts::Accounts;
 use super::observation::Observed;
 use super::tree::{MOUNT_THREADS, walk};
 use litefs_py_base::durable;
@@ -23,66 +24,6 @@ pub const RECORD_FILE: &str = "owners.json";
 /// Two users whose numbers are exchanged need a third number meanwhile. Neither Debian nor systemd hands these out
 /// (`UIDS-GIDS.md` in systemd's documentation).
 const SPARE_NUMBERS: RangeInclusive<u32> = 60_800..=61_100;
-
-/// systemd gives these to dynamic users, and changes the owners of their files itself.
-const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
-const NOBODY: u32 = 65_534;
-
-/// The users or the groups of this machine (passwd(5), group(5)). Those of a directory service have the same numbers
-/// everywhere, so they are not needed.
-pub struct Accounts(Vec<Account>);
-
-pub struct Account {
-    pub name: String,
-    pub number: u32,
-    pub home: PathBuf,
-}
-
-impl Accounts {
-    pub fn users() -> Self {
-        Self::read("/etc/passwd")
-    }
-
-    pub fn groups() -> Self {
-        Self::read("/etc/group")
-    }
-
-    fn read(file: &str) -> Self {
-        let parse = |line: &str| {
-            let fields: Vec<_> = line.split(':').collect();
-            let home = fields.get(5).copied().unwrap_or_default().into();
-            Some(Account {
-                name: (*fields.first()?).to_owned(),
-                number: fields.get(2)?.parse().ok()?,
-                home,
-            })
-        };
-        Self(
-            String::from_utf8_lossy(&fs::read(file).unwrap_or_default())
-                .lines()
-                .filter_map(parse)
-                .collect(),
-        )
-    }
-
-    pub fn named(&self, name: &str) -> Option<&Account> {
-        self.0.iter().find(|account| account.name == name)
-    }
-
-    /// Returns `None` for a number that means the same on every machine.
-    pub fn numbered(&self, number: u32) -> Option<&Account> {
-        let is_fixed = number == 0 || number == NOBODY || DYNAMIC_NUMBERS.contains(&number);
-        self.0.iter().find(|account| account.number == number).filter(|_| !is_fixed)
-    }
-
-    pub fn names_of(&self, numbers: impl IntoIterator<Item = u32>) -> BTreeSet<String> {
-        numbers.into_iter().filter_map(|number| Some(self.numbered(number)?.name.clone())).collect()
-    }
-
-    fn numbers_of(&self, names: &BTreeSet<String>) -> BTreeMap<String, u32> {
-        names.iter().filter_map(|name| Some((name.clone(), self.named(name)?.number))).collect()
-    }
-}
 
 /// The numbers that the files of each user, or of each group, may have.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -1,16 +1,16 @@
 //! What a guard runs, with all that it has found out about it on this machine.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Access, access};
 use rustix::process::{geteuid, getppid};
 use serde::{Deserialize, Serialize};
 
+use super::blocking;
 use super::compose::habits::update_unit;
 use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::error::GuardError;
@@ -18,13 +18,15 @@ use super::health::{Condition, Inquiry};
 use super::needs::Need;
 use super::observation::Observed;
 use super::owners;
+use super::paths::guard_directory;
 use super::places::{Place, outermost};
-use super::processes::descendants;
+use super::processes::{descendants, kill_descendants};
 use super::settings::{Settings, Workload};
 use super::systemd::software::Software;
 use super::systemd::{Units, create_tmpfiles, derive_places};
+use super::tool::is_installed;
 use super::usual_paths::{self, UsualPaths};
-use litefs_py_base::applications::{GUARDS_DIRECTORY, LOG_UNITS_FILE};
+use litefs_py_base::applications::LOG_UNITS_FILE;
 use litefs_py_base::durable;
 
 /// The watchdog and `litefs-py cleanup` read the payload from this file in the guard's directory.
@@ -56,20 +58,6 @@ pub struct Payload {
     pub plan: Option<Box<(Model, Layout)>>,
 }
 
-pub fn guard_directory(application: &str) -> PathBuf {
-    Path::new(GUARDS_DIRECTORY).join(application)
-}
-
-/// Looks for a program as `execvp(3)` does.
-pub fn is_installed(program: &OsStr) -> bool {
-    let is_executable = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
-    if program.as_encoded_bytes().contains(&b'/') {
-        return is_executable(program.as_ref());
-    }
-    let search = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
-    std::env::split_paths(&search).any(|directory| is_executable(&directory.join(program)))
-}
-
 fn check_command(command: &[OsString]) -> Result<(), GuardError> {
     let program = command.first().cloned().unwrap_or_default();
     let is_docker = ["docker", "docker-compose"].iter().any(|it| Path::new(&program).ends_with(it));
@@ -77,8 +65,10 @@ fn check_command(command: &[OsString]) -> Result<(), GuardError> {
         let why = "a container outlives the command docker, so it would run twice; use --compose";
         return Err(GuardError::Input(why.to_owned()));
     }
-    let missing = || GuardError::NoCommand(program.to_string_lossy().into_owned());
-    is_installed(&program).then_some(()).ok_or_else(missing)
+    if !is_installed(&program) {
+        return Err(GuardError::NoCommand(program.to_string_lossy().into_owned()));
+    }
+    Ok(())
 }
 
 /// The service that this process is the main process of (`systemd.special(7)`, `cgroups(7)`).
@@ -129,7 +119,8 @@ impl Payload {
         let mut places: Vec<_> = choices.replicate.iter().map(|it| choices.place_of(it)).collect();
         let kind = match &settings.workload {
             Workload::Command(command) => {
-                check_command(command).map(|()| Kind::Command(command.clone()))?
+                check_command(command)?;
+                Kind::Command(command.clone())
             }
             Workload::Units { units, is_derived } => {
                 units.all().try_for_each(|unit| unit.check(settings.is_defined))?;
@@ -171,6 +162,11 @@ impl Payload {
         if let Kind::Compose(project) = &self.kind { Some(project) } else { None }
     }
 
+    /// The project, with how it was read. A payload that comes from its file lacks the second.
+    pub(crate) fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
+        self.project().zip(self.plan.as_deref())
+    }
+
     pub fn units(&self) -> Option<&Units> {
         if let Kind::Units(units) = &self.kind { Some(units) } else { None }
     }
@@ -181,7 +177,7 @@ impl Payload {
 
     /// What a project's own files need of each machine.
     pub fn needs_of_files(&self, settings: &Settings) -> Vec<Need> {
-        let Some((project, (model, layout))) = self.project().zip(self.plan.as_deref()) else {
+        let Some((project, (model, layout))) = self.planned_project() else {
             return Vec::new();
         };
         needs_of(
@@ -242,7 +238,8 @@ impl Payload {
         }
     }
 
-    /// Rule 123: sets this machine's own files aside. Nothing may be running on them.
+    /// Rule 123: sets this machine's own files aside, so that nobody takes them for the live data. Nothing may be running
+    /// on them.
     pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
         let Some(installation) = self.installation.clone() else { return Ok(()) };
         let mut places: Vec<_> =
@@ -259,9 +256,7 @@ impl Payload {
             }
             UsualPaths::of(&installation)?.take(&places)
         };
-        let taken =
-            tokio::task::spawn_blocking(take).await.unwrap_or_else(|error| Err(error.into()));
-        taken.map_err(GuardError::system("set this machine's own files aside"))
+        blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
     }
 
     /// Creates the application's directory if it is missing. Blocks.
@@ -309,17 +304,25 @@ impl Payload {
         if self.project().is_some() { &[] } else { &self.places }
     }
 
-    /// Kills all that does not run below the guard, and keeps it from starting again. Blocks.
+    /// Returns when no process of the instance is left, whether it ran below this process or not. Blocks.
+    pub fn kill_with_descendants(&self) {
+        kill_descendants();
+        self.kill();
+    }
+
+    /// Kills all that does not run below the guard, and keeps it from starting again. Then it takes the data away from
+    /// the usual paths. Blocks.
     pub fn kill(&self) {
         match &self.kind {
             Kind::Command(_) => {}
             Kind::Units(units) => units.kill(),
             Kind::Compose(project) => project.kill(),
         }
+        self.unbind();
     }
 
-    /// Takes the data away from the usual paths. No process of the instance may be left. Blocks.
-    pub fn unbind(&self) {
+    /// No process of the instance may be left. Blocks.
+    fn unbind(&self) {
         match &self.installation {
             Some(installation) => {
                 if let Err(error) = UsualPaths::of(installation).and_then(|paths| paths.unbind()) {
@@ -363,12 +366,10 @@ impl Payload {
             Kind::Units(units) => {
                 let units = units.clone();
                 let observed = self.observed.clone();
-                let asked = tokio::task::spawn_blocking(move || {
-                    units.condition(observed.as_ref(), inquiry)
-                })
-                .await;
-                let condition = asked.unwrap_or_else(|error| Err(error.into()));
-                condition.unwrap_or_else(|error| Condition::Unknown(error.to_string()))
+                match blocking::run(move || units.condition(observed.as_ref(), inquiry)).await {
+                    Ok(condition) => condition,
+                    Err(error) => Condition::Unknown(error.to_string()),
+                }
             }
         }
     }

@@ -83,7 +83,8 @@ pub fn terminate_descendants() {
     }
 }
 
-/// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants.
+/// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants, so that no orphan
+/// writes under the next grant.
 pub fn kill_marked(marker: &str) {
     let me = getpid().as_raw_nonzero().get();
     let wanted = format!("{MARKER_VARIABLE}={marker}");

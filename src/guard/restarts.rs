@@ -1,4 +1,5 @@
-//! Rule 61: decides whether an instance that has exited is started again on this machine, and when.
+//! Rule 61: decides whether an instance that has exited is started again on this machine, and when. So an
+//! application that keeps failing here moves, and does not stay down.
 
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ mod tests {
         delays.take(10).map(|delay| delay.as_millis()).collect()
     }
 
-    /// Rule 61.
+    /// Rule 61: an application must neither stay down after one crash, nor keep failing on one machine.
     #[test]
     fn only_quick_crashes_and_failed_starts_end_the_restarts() {
         assert_eq!(delays_ms(None), [250, 500]);

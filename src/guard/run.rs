@@ -10,19 +10,18 @@ use rustix::process::{
 };
 use sd_notify::NotifyState;
 use tokio::sync::{broadcast, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::address::FloatingAddress;
-use super::definition::check_complete;
+use super::blocking;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
-use super::health::first_in_use;
 use super::heartbeat::{Heartbeat, Renewal, one_line};
 use super::inspector::Inspector;
 use super::instance;
 use super::node::Node;
 use super::payload::Payload;
+use super::preflight::{check_unused, floating_address, resolve};
 use super::proof;
 use super::settings::Settings;
 use super::signals::{Meaning, Signals};
@@ -40,13 +39,34 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How many signals can wait to be passed on.
 const SIGNALS_MAX: usize = 16;
 
+/// Offers this machine to the cluster for one application, and runs the application while the machine has the grant.
+///
+/// # Life cycle
+///
+/// 1. [`run`] makes the checks of [`preflight`](super::preflight), opens the ports and creates the guard. From then on,
+///    the [`Heartbeat`] reports to the node, and the [`Forwarder`] accepts clients.
+/// 2. When its first report is accepted, the guard kills what an earlier one has left, and removes the floating address.
+/// 3. It waits until the [`Payload`] can be resolved, and installs it, so that nothing starts it without a grant.
+/// 4. It is a standby while the [`Inspector`] finds no obstacle. For each grant, a [`Supervisor`] runs the instance.
+/// 5. A signal ends it: it stops the instance, releases the grant and returns. If the node refuses it, it returns at
+///    once, and the watchdog kills the instance as the process exits.
+///
+/// # Invariants
+///
+/// - It kills nothing before it is registered, because until then another guard may be running the application here.
+/// - It serves one grant at a time, and only one whose epoch is later than its registration and all that it has served.
+/// - It reports that it is idle only when no process of its last instance is left, because that releases the grant.
+/// - No instance depends on it to end in time: the watchdog has the deadline, and the kernel the address's lifetime.
 struct Guard {
     settings: Arc<Settings>,
     heartbeat: Heartbeat,
     forwarder: Arc<Forwarder>,
     address: Option<FloatingAddress>,
+    /// It turns true when the guard has to exit, and stays so.
     is_stopping: watch::Sender<bool>,
+    /// The signals that are meant for the application.
     signals: broadcast::Sender<Signal>,
+    /// The limit of open files that the application gets.
     open_files: Option<u64>,
 }
 
@@ -70,10 +90,7 @@ pub async fn run(
     let listeners =
         settings.listen.iter().map(|address| forwarder::listen(*address, settings.shares_machine));
     let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
-    let address = settings
-        .address
-        .map(|spec| FloatingAddress::new(spec, settings.interface.as_deref()))
-        .transpose()?;
+    let address = floating_address(&settings)?;
     if let Some(address) = &address {
         listeners.iter().try_for_each(|listener| address.keep_answering(listener))?;
     }
@@ -129,63 +146,6 @@ pub async fn run(
     };
     // If an instance is left, its watchdog kills it as this process exits, and its address expires.
     outcome
-}
-
-async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
-    node.watch(0).await.is_ok_and(|status| status.grants > 0 && status.options == settings.options)
-}
-
-/// Also fails if the application would lose data that it has on this machine. `app add` has copied that of a defined one.
-async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
-    let payload = Payload::resolve(settings).await?;
-    if settings.is_defined {
-        return Ok(payload);
-    }
-    if let Some(project) = payload.project()
-        && project.runs_unguarded().await?
-        && !has_run(settings, node).await
-    {
-        let why = "the project is running; litefs-py app add takes it over with its data";
-        return Err(GuardError::Input(why.to_owned()));
-    }
-    if !payload.places.is_empty() {
-        check_complete(&settings.data())?;
-    }
-    payload.places.iter().try_for_each(|place| place.check_copied(&settings.data()))?;
-    Ok(payload)
-}
-
-/// Fails if something else has the port or the address. Once the application has run, that may be its own instance.
-async fn check_unused(
-    settings: &Settings,
-    node: &dyn Node,
-    address: Option<&FloatingAddress>,
-) -> Result<(), GuardError> {
-    let has_run = async || has_run(settings, node).await;
-    if has_run().await {
-        return Ok(());
-    }
-    if let Some(address) = address
-        && address.answers_elsewhere().await?
-        && !has_run().await
-    {
-        return Err(GuardError::AddressInUse(address.ip()));
-    }
-    match first_in_use(&settings.to).await {
-        Some(to) if !has_run().await => Err(GuardError::TargetInUse(to)),
-        _ => Ok(()),
-    }
-}
-
-/// Fails if a guard could not have the floating address, or if another machine has it.
-pub async fn check_address(settings: &Settings) -> Result<(), GuardError> {
-    let Some(spec) = settings.address else { return Ok(()) };
-    let address = FloatingAddress::new(spec, settings.interface.as_deref())?;
-    if address.answers_elsewhere().await? {
-        Err(GuardError::AddressInUse(address.ip()))
-    } else {
-        Ok(())
-    }
 }
 
 /// Each connection takes two descriptors. Returns the previous limit, which the application gets.
@@ -251,8 +211,7 @@ impl Guard {
         work: impl FnOnce(&Settings) -> io::Result<T> + Send + 'static,
     ) -> Result<T, GuardError> {
         let settings = Arc::clone(&self.settings);
-        let done = spawn_blocking(move || work(&settings)).await;
-        done.unwrap_or_else(|error| Err(error.into())).map_err(GuardError::system(what))
+        blocking::run(move || work(&settings)).await.map_err(GuardError::system(what))
     }
 
     /// Waits until the application can start on this machine. `None`: the guard has to exit.
@@ -260,7 +219,9 @@ impl Guard {
         let mut is_stopping = self.is_stopping.subscribe();
         loop {
             let stopped = is_stopping.wait_for(|is_stopping| *is_stopping);
-            timeout(RESOLVE_RETRY_DELAY, stopped).await.err()?;
+            if timeout(RESOLVE_RETRY_DELAY, stopped).await.is_ok() {
+                return None;
+            }
             match resolve(&self.settings, node).await {
                 Ok(payload) => return Some(payload),
                 Err(error) => self.heartbeat.set_obstacle(Some(&error)),
@@ -307,7 +268,6 @@ impl Guard {
         self.blocking("guard the application", move |settings| {
             installed.install(settings)?;
             installed.kill();
-            installed.unbind();
             Ok(())
         })
         .await?;
@@ -355,9 +315,10 @@ impl Guard {
 
     /// Releases the grant, including one that has arrived just now.
     async fn leave(&self, mut last_epoch: u64) {
-        self.heartbeat
-            .report
-            .send_modify(|report| (report.is_leaving, report.obstacle) = (true, None));
+        self.heartbeat.report.send_modify(|report| {
+            report.is_leaving = true;
+            report.obstacle = None;
+        });
         loop {
             let is_new = |renewal: &Renewal| {
                 renewal.report.is_leaving

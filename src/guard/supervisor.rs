@@ -52,6 +52,21 @@ enum Outcome {
     Replaced(String),
 }
 
+/// Runs the application on this machine for one grant, which `epoch` names.
+///
+/// # Life cycle
+///
+/// 1. It waits until the node has prepared the directory, and until the applications of `--with` run.
+/// 2. It starts an [`Instance`], which a [`Monitor`] watches. One that exits is started again while [`Restarts`] allows it.
+/// 3. It comes to an [`End`]. Unless the grant is lost, the instance first gets time to stop by itself.
+/// 4. It kills what is left, and removes the floating address.
+///
+/// # Invariants
+///
+/// - There is one instance at most: all processes of one have ended before the next starts.
+/// - The watchdog's deadline is the end of the last renewal of this epoch, unless the user has given `--keep-running`.
+///   The address lives no longer than that renewal in either case.
+/// - New clients are forwarded to the instance only while it is ready.
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
     pub payload: Arc<Payload>,
@@ -117,7 +132,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Rule 56: waits until the node shows everything that earlier instances have committed.
+    /// Rule 56: waits until the node shows everything that earlier instances have committed, so that the next one reads no
+    /// old data.
     async fn prepare(&self) -> Result<(), End> {
         let is_prepared = |renewal: &Renewal| renewal.answer.obstacle.is_none();
         let prepared = timeout(PREPARE_TIMEOUT, self.heartbeat.until(is_prepared));
@@ -128,8 +144,10 @@ impl Supervisor<'_> {
         self.set_ready(false);
         self.while_granted(None, self.until_partners_run()).await?;
         // Otherwise the clients would be sent to whatever listens there.
-        let in_use = first_in_use(&self.settings.to).await;
-        in_use.map_or(Ok(()), |to| Err(End::Failed(GuardError::TargetInUse(to).to_string())))
+        match first_in_use(&self.settings.to).await {
+            Some(to) => Err(End::Failed(GuardError::TargetInUse(to).to_string())),
+            None => Ok(()),
+        }
     }
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready.
@@ -145,8 +163,9 @@ impl Supervisor<'_> {
         });
         let made = self.while_granted(None, making).await?;
         let failed = |what: &str, error: std::io::Error| End::Failed(format!("{what}: {error}"));
-        made.unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| failed("its directory cannot be created", error))?;
+        if let Err(error) = made.unwrap_or_else(|error| Err(error.into())) {
+            return Err(failed("its directory cannot be created", error));
+        }
         tracing::info!(epoch = self.epoch, "starting the application");
         let instance = Instance::start(
             &self.settings,
@@ -180,7 +199,10 @@ impl Supervisor<'_> {
             }
         };
         let outcome = self.while_granted(Some(&instance), Box::pin(watched)).await;
-        self.heartbeat.note(|findings| (findings.steady_epoch, findings.trouble) = (None, None));
+        self.heartbeat.note(|findings| {
+            findings.steady_epoch = None;
+            findings.trouble = None;
+        });
         let ready_for = ready_since.map(|at: Instant| at.elapsed());
         let end = match outcome {
             Ok(Outcome::Exited) => return Ok((instance.outcome().await, ready_for)),
@@ -220,7 +242,8 @@ impl Supervisor<'_> {
         tokio::join!(restart_readers, watch).1
     }
 
-    /// Rule 121: waits until the applications of `--with` run on this machine, unless they are not going to.
+    /// Rule 121: waits until the applications of `--with` run on this machine, unless they are not going to. This
+    /// one could not reach them on another machine.
     async fn until_partners_run(&self) {
         for name in &self.settings.with {
             let began = Instant::now();
@@ -272,7 +295,7 @@ impl Supervisor<'_> {
     async fn kill(&self) {
         self.forwarder.route.send_modify(|route| route.local = None);
         let payload = Arc::clone(&self.payload);
-        let mut killed = spawn_blocking(move || instance::kill(&payload));
+        let mut killed = spawn_blocking(move || payload.kill_with_descendants());
         if timeout(KILL_TIMEOUT, &mut killed).await.is_err() {
             tracing::warn!(
                 epoch = self.epoch,
@@ -314,10 +337,11 @@ impl Supervisor<'_> {
     }
 
     fn pass_on_renewal(&self, instance: Option<&Instance>) -> Result<(), End> {
-        let (Some(instance), Some(until)) = (instance, self.granted_until()) else { return Ok(()) };
+        let Some(instance) = instance else { return Ok(()) };
+        let Some(until) = self.granted_until() else { return Ok(()) };
         instance.run_until(self.deadline());
-        let held =
-            self.address.map_or(Ok(()), |address| address.hold(until.saturating_sub(since_boot())));
+        let Some(address) = self.address else { return Ok(()) };
+        let held = address.hold(until.saturating_sub(since_boot()));
         held.map_err(|error| End::Failed(error.to_string()))
     }
 

@@ -1,7 +1,11 @@
-//! Runs other programs, such as `docker` and `systemctl`, and reports their failures in one line.
+//! Finds and runs other programs, such as `docker` and `systemctl`, and reports their failures in one line.
 
+use std::ffi::OsStr;
 use std::io;
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
+
+use rustix::fs::{Access, access};
 
 /// What systemd tells the guard is not meant for its children (`sd_notify(3)`).
 pub const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
@@ -41,8 +45,26 @@ pub fn judge(command: &Command, output: io::Result<Output>) -> io::Result<String
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
+    // systemctl and docker end with a pointer to their logs or their help, which only its wording tells from the error.
     let is_advice = |line: &str| line.starts_with("See ") || line.starts_with("Run '");
     let last = said.lines().map(str::trim).rfind(|line| !line.is_empty() && !is_advice(line));
     let ended = || format!("{program} ended with {}", output.status);
     Err(io::Error::other(last.map_or_else(ended, str::to_owned)))
+}
+
+/// Looks for a program as `execvp(3)` does.
+pub fn is_installed(program: &OsStr) -> bool {
+    let is_executable = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
+    if program.as_encoded_bytes().contains(&b'/') {
+        return is_executable(program.as_ref());
+    }
+    let search = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    std::env::split_paths(&search).any(|directory| is_executable(&directory.join(program)))
+}
+
+/// One word for a shell.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }

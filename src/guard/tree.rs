@@ -1,9 +1,10 @@
-//! Lists the files at and below a path. All calls block.
+//! Lists and removes the files at and below a path. All calls block.
 
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::error::{GuardError, failed};
 use litefs_py_base::parallel::in_parallel;
 
 /// A change on the mount waits for a quorum, and changes that wait at the same time share one commit.
@@ -82,4 +83,18 @@ pub fn remove_all(top: &Path) -> io::Result<()> {
         unless_removed(fs::remove_file(top.join(within)))
     })?;
     fs::remove_dir_all(top)
+}
+
+/// Removes a directory with all that is in it, if it exists. Unlike [`remove_all`], it uses no threads, and fails for a
+/// file.
+pub fn remove_directory(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Like [`remove_directory`], with an error that names the path.
+pub fn remove_tree(path: &Path) -> Result<(), GuardError> {
+    remove_directory(path).map_err(failed("remove", path))
 }

@@ -21,10 +21,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::blocking;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::Project;
 use super::health::Condition;
-use super::instance;
 use super::payload::{Kind, Payload};
 use super::processes::terminate_descendants;
 use super::signals::Signals;
@@ -75,7 +75,7 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
     // The guard may be gone.
     let _ = guard.write_all(how.as_bytes()).await;
     let _ = guard.shutdown().await;
-    instance::kill(payload);
+    payload.kill_with_descendants();
     Ok(())
 }
 
@@ -108,11 +108,10 @@ async fn obey(
 }
 
 fn send_signal(pid: u32, order: u64) {
-    let signal = i32::try_from(order).ok().and_then(Signal::from_named_raw);
-    if let (Some(pid), Some(signal)) = (Pid::from_raw(pid.cast_signed()), signal) {
-        // It fails if the process has just ended.
-        let _ = kill_process(pid, signal);
-    }
+    let Some(pid) = Pid::from_raw(pid.cast_signed()) else { return };
+    let Some(signal) = i32::try_from(order).ok().and_then(Signal::from_named_raw) else { return };
+    // It fails if the process has just ended.
+    let _ = kill_process(pid, signal);
 }
 
 /// Returns how the main process ended. After [`TERMINATE`], it waits for all processes, because the main one may be a
@@ -161,7 +160,7 @@ async fn on_units<T: Send + 'static>(
     work: fn(&Units) -> io::Result<T>,
 ) -> io::Result<T> {
     let units = units.clone();
-    tokio::task::spawn_blocking(move || work(&units)).await?
+    blocking::run(move || work(&units)).await
 }
 
 async fn run_units(units: &Units, mut orders: mpsc::UnboundedReceiver<u64>) -> io::Result<String> {
@@ -194,9 +193,10 @@ async fn until_crash(units: &Units) -> io::Result<String> {
         if state.has_crashed || state.restarts > restarts {
             return Ok(format!("{} has crashed", units.main.0));
         }
-        if let (true, Condition::Down(why)) = (std::mem::take(&mut is_first), &state.condition) {
+        if is_first && let Condition::Down(why) = &state.condition {
             return Ok(why.clone());
         }
+        is_first = false;
         restarts = state.restarts;
         let process = format!("/proc/{}", state.pid);
         let asked = Instant::now();

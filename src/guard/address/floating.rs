@@ -1,4 +1,5 @@
-//! Rule 59: the address lives no longer than the grant, so the kernel removes it even if the guard is killed.
+//! Rule 59: the address lives no longer than the grant, so the kernel removes it even if the guard is killed, and
+//! no two machines answer for it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -33,7 +34,8 @@ pub struct AddressSpec {
 #[error("write an address of your network, such as 192.168.1.50/24 or fd00::50/64")]
 pub struct BadAddress;
 
-fn bits(ip: IpAddr) -> (u128, u8) {
+/// The address as a number, and its width.
+pub fn address_bits(ip: IpAddr) -> (u128, u8) {
     match ip {
         IpAddr::V4(ip) => (ip.to_bits().into(), 32),
         IpAddr::V6(ip) => (ip.to_bits(), 128),
@@ -41,8 +43,8 @@ fn bits(ip: IpAddr) -> (u128, u8) {
 }
 
 fn is_in_network(ip: IpAddr, own: Address) -> bool {
-    let (ours, len) = bits(ip);
-    let (theirs, own_len) = bits(own.ip);
+    let (ours, len) = address_bits(ip);
+    let (theirs, own_len) = address_bits(own.ip);
     len == own_len && (ours ^ theirs).unbounded_shr(len.saturating_sub(own.prefix_len).into()) == 0
 }
 
@@ -62,7 +64,7 @@ impl FromStr for AddressSpec {
         let ip: IpAddr = ip.parse().map_err(|_| BadAddress)?;
         let prefix_len = prefix_len.map(str::parse).transpose().map_err(|_| BadAddress)?;
         let is_special = ip.is_unspecified() || ip.is_multicast() || ip.is_loopback();
-        let has_bad_prefix = prefix_len.is_some_and(|len| !(1..=bits(ip).1).contains(&len));
+        let has_bad_prefix = prefix_len.is_some_and(|len| !(1..=address_bits(ip).1).contains(&len));
         if is_special || has_bad_prefix { Err(BadAddress) } else { Ok(Self { ip, prefix_len }) }
     }
 }
@@ -94,8 +96,12 @@ impl FloatingAddress {
     ) -> Result<Self, GuardError> {
         let failed = |source| GuardError::Address { address: ip, source };
         let socket = open_socket(ip).map_err(failed)?;
-        let named = interface.map(|name| rustix::net::netdevice::name_to_index(&socket, name));
-        let named = named.transpose().map_err(|_| GuardError::NoInterface(ip))?;
+        let named = match interface.map(|name| rustix::net::netdevice::name_to_index(&socket, name))
+        {
+            Some(Ok(index)) => Some(index),
+            Some(Err(_)) => return Err(GuardError::NoInterface(ip)),
+            None => None,
+        };
         let all = netlink::addresses().map_err(failed)?;
         if all.iter().any(|(own, is_permanent)| own.ip == ip && *is_permanent) {
             return Err(GuardError::AddressInUse(ip));
@@ -103,7 +109,7 @@ impl FloatingAddress {
         let own = own_address(&all, ip, named);
         let interface =
             named.or(own.map(|own| own.interface)).ok_or(GuardError::NoInterface(ip))?;
-        let prefix_len = prefix_len.or(own.map(|own| own.prefix_len)).unwrap_or(bits(ip).1);
+        let prefix_len = prefix_len.or(own.map(|own| own.prefix_len)).unwrap_or(address_bits(ip).1);
         let address = Address { interface, ip, prefix_len };
         // This needs CAP_NET_ADMIN, and does no harm.
         address.forget_neighbour().map_err(failed)?;
@@ -151,8 +157,8 @@ impl FloatingAddress {
         allow_any_source(listener.as_fd()).map_err(|error| self.failed(error))
     }
 
-    /// Whether another machine has the address. A datagram to it makes the kernel ask the network.
-    pub async fn answers_elsewhere(&self) -> Result<bool, GuardError> {
+    /// Fails if another machine has the address. A datagram to it makes the kernel ask the network.
+    pub async fn check_free(&self) -> Result<(), GuardError> {
         let any = if self.ip().is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -162,7 +168,11 @@ impl FloatingAddress {
         let _ = UdpSocket::bind((any, 0))
             .and_then(|socket| socket.send_to(&[], (self.ip(), DISCARD_PORT)));
         tokio::time::sleep(PROBE_TIME).await;
-        netlink::is_reachable_neighbour(self.ip).map_err(|error| self.failed(error))
+        match netlink::is_reachable_neighbour(self.ip) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(GuardError::AddressInUse(self.ip)),
+            Err(error) => Err(self.failed(error)),
+        }
     }
 
     /// Keeps the address on this machine for at most `time`. It is added again each time, because systemd-networkd

@@ -4,4 +4,4 @@ mod announce;
 mod floating;
 mod netlink;
 
-pub use floating::{AddressSpec, FloatingAddress};
+pub use floating::{AddressSpec, FloatingAddress, address_bits};

@@ -352,8 +352,14 @@ impl Service {
             || self.devices.iter().any(is_named)
     }
 
+    /// Whether its later containers get the host name of the present one. A program that controls Docker finds its own
+    /// container by that name, so it needs the new one.
+    pub fn keeps_hostname(&self) -> bool {
+        self.has_random_hostname() && self.replicas() == 1 && !self.has_docker_socket()
+    }
+
     /// Whether Docker would give it a new host name with each new container.
-    pub fn has_random_hostname(&self) -> bool {
+    fn has_random_hostname(&self) -> bool {
         let has_own_network =
             self.network_mode.as_deref().is_none_or(|mode| mode != "host" && !mode.contains(':'));
         self.hostname.is_none() && self.uts.is_none() && has_own_network

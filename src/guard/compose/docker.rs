@@ -116,10 +116,13 @@ impl Docker {
 
     /// Returns `None` if the engine has no such object.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, GuardError> {
-        let body = self.ask(Method::GET, path, &Value::Null).await?;
-        body.map(|body| serde_json::from_slice(&body)).transpose().map_err(|error| {
-            GuardError::Obstacle(format!("cannot read an answer of Docker: {error}"))
-        })
+        let Some(body) = self.ask(Method::GET, path, &Value::Null).await? else { return Ok(None) };
+        match serde_json::from_slice(&body) {
+            Ok(answer) => Ok(Some(answer)),
+            Err(error) => {
+                Err(GuardError::Obstacle(format!("cannot read an answer of Docker: {error}")))
+            }
+        }
     }
 
     pub async fn post(&self, path: &str, body: &Value) -> Result<(), GuardError> {

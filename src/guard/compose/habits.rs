@@ -1,18 +1,19 @@
 //! Rule 125: watches the containers that somebody else makes for an observed project on its active machine, with
-//! `docker compose up` or an updater. Newer images become the cluster's, and older ones are refused.
+//! `docker compose up` or an updater. Newer images become the cluster's, and older ones are refused, because they may
+//! damage data that a newer one has migrated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::containers::Container;
 use super::images::{self, Image, Images};
 use super::project::Project;
 use super::started::Started;
+use crate::blocking;
 use crate::error::GuardError;
 use crate::settings::Settings;
 use crate::tool;
@@ -66,8 +67,8 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
             Some(service) => Ok(Some(service.clone())),
             None => images::record(&other_images, &data).map(|()| None),
         };
-        let older = spawn_blocking(record).await.unwrap_or_else(|error| Err(error.into()));
-        if let Some(service) = older.map_err(GuardError::system("record the images"))? {
+        let older = blocking::run(record).await.map_err(GuardError::system("record the images"))?;
+        if let Some(service) = older {
             for container in foreign.iter().filter(|one| one.serves(&service)) {
                 project.docker.delete(&format!("/containers/{}?force=1", container.id)).await?;
             }

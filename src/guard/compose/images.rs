@@ -122,12 +122,11 @@ fn recorded(data: &Path) -> Images {
 /// Rule 125: a tag such as `latest` can differ between machines, and an older version may damage data that a newer one has
 /// migrated. Blocks.
 pub fn check_age(images: &Images, data: &Path) -> Result<(), GuardError> {
-    first_older(images, data).map_or(Ok(()), |service| {
-        Err(GuardError::Obstacle(format!(
-            "its image of {service} is older than the last one that ran; get the newer one, or remove {} to go back",
-            data.join(RECORD_FILE).display()
-        )))
-    })
+    let Some(service) = first_older(images, data) else { return Ok(()) };
+    Err(GuardError::Obstacle(format!(
+        "its image of {service} is older than the last one that ran; get the newer one, or remove {} to go back",
+        data.join(RECORD_FILE).display()
+    )))
 }
 
 /// The first service whose image is older than the one that has run last. Blocks.

@@ -327,11 +327,11 @@ impl Planner<'_> {
         };
         let is_unknown = |name: &&PathBuf| name.is_relative() && !self.layout.local.contains(*name);
         let mut unused = self.choices.replicate.iter().filter(|choice| !is_used(choice));
-        unused.next().or(self.choices.local.iter().find(is_unknown)).map_or(Ok(()), |unused| {
-            Err(GuardError::Input(format!(
-                "no service has the volume {}; write a directory with a slash, as in ./data",
-                unused.display()
-            )))
-        })
+        let unknown = self.choices.local.iter().find(is_unknown);
+        let Some(unused) = unused.next().or(unknown) else { return Ok(()) };
+        Err(GuardError::Input(format!(
+            "no service has the volume {}; write a directory with a slash, as in ./data",
+            unused.display()
+        )))
     }
 }

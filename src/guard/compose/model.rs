@@ -110,7 +110,8 @@ pub fn override_link(file: &Path) -> Option<PathBuf> {
     is_free.then(|| file.with_file_name(OVERRIDE_NAMES[1]))
 }
 
-/// Compose warns: `The \"NAME\" variable is not set. Defaulting to a blank string.`
+/// Compose warns: `The \"NAME\" variable is not set. Defaulting to a blank string.` It reports that in no other way,
+/// so the text is parsed here.
 fn unset_variables(warnings: &str) -> BTreeSet<String> {
     let name = |line: &str| {
         let before = line.split_once(" variable is not set")?.0;
@@ -166,7 +167,9 @@ impl Model {
                 let mut version = Invocation::default().command();
                 version.arg("version");
                 let missing = "--compose needs Docker with the plugin Compose, version 2 or later";
-                tool::output_async(version).await.map_err(|_| GuardError::Input(missing.into()))?;
+                if tool::output_async(version).await.is_err() {
+                    return Err(GuardError::Input(missing.into()));
+                }
                 return Err(invalid(&error));
             }
         };

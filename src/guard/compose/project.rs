@@ -20,7 +20,7 @@ use super::model::{Invocation, Model, OVERRIDES, override_link};
 use super::started::Started;
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
-use crate::payload::guard_directory;
+use crate::paths::guard_directory;
 use crate::places::Place;
 use crate::settings::Settings;
 use crate::tool::{self, docker};
@@ -153,7 +153,8 @@ impl Project {
         let options = found.options.unwrap_or_default();
         match (options.get("o"), options.get("device")) {
             (Some(flags), Some(device)) if flags.split(',').any(|flag| flag == "bind") => {
-                (place.original, place.volume) = (Some(device.into()), None);
+                place.original = Some(device.into());
+                place.volume = None;
             }
             (None, _) if found.driver == "local" => place.original = Some(found.mountpoint),
             _ => {
@@ -259,7 +260,8 @@ impl Project {
         fs::write(self.permit(), "")
     }
 
-    /// Rule 81. Blocks.
+    /// Rule 81: takes the permit away first, so that no container starts after the kill and runs beside its successor.
+    /// Blocks.
     pub fn kill(&self) {
         // It may be missing.
         let _ = fs::remove_file(self.permit());

@@ -255,10 +255,7 @@ impl Started {
             let Some(container) = self.container_of(name) else { continue };
             let kept = file.services.entry(name.clone()).or_default();
             kept.image = replaced_images.contains(name).then(|| container.image.clone());
-            let is_named = service.has_random_hostname()
-                && service.replicas() == 1
-                && !service.has_docker_socket();
-            kept.hostname = is_named.then(|| container.config.hostname.clone());
+            kept.hostname = service.keeps_hostname().then(|| container.config.hostname.clone());
             for moved in layout.moved.iter().filter(|one| one.service == *name) {
                 let Origin::Anonymous { target, .. } = &moved.origin else { continue };
                 let Some(volume) = container.mount_at(target).and_then(|mount| mount.name.as_ref())

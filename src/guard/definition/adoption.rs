@@ -14,14 +14,15 @@ use super::mirror::{Progress, copy_all};
 use super::observer::Observation;
 use super::original::Original;
 use super::transfer::{self, Transfer, begun_on, check_complete, check_unwritten};
-use super::{Capture, Definition, Installation, Store, failed};
+use super::{Capture, Definition, Installation, Store};
+use crate::accounts::Accounts;
 use crate::compose::shows;
-use crate::error::GuardError;
+use crate::error::{GuardError, failed};
 use crate::gaps::is_database;
 use crate::health::first_in_use;
 use crate::needs::{self, Need};
 use crate::observation::FileId;
-use crate::owners::{self, Accounts};
+use crate::owners;
 use crate::payload::Payload;
 use crate::places::Place;
 use crate::settings::{Settings, Workload};
@@ -125,11 +126,9 @@ impl Adoption {
         };
         adoption.survey(last.map_or(&[], |last| &last.places)).await?;
         adoption.plan_workload(last, wishes).await?;
-        needs::check(
-            adoption.needs().into_iter().filter(|need| adoption.is_checked(need)).collect(),
-            adoption.payload.docker(),
-        )
-        .await?;
+        let mut checked = adoption.needs();
+        checked.retain(|need| adoption.is_checked(need));
+        needs::check(checked, adoption.payload.docker()).await?;
         adoption.check_room()?;
         Ok(adoption)
     }
@@ -223,8 +222,7 @@ impl Adoption {
             self.seen.observed.ports.clear();
             self.seen.observed.needs.retain(|need| !need.is_used_by_instance());
         }
-        if let (Some(project), Some(plan)) = (self.payload.project(), self.payload.plan.as_deref())
-        {
+        if let Some((project, plan)) = self.payload.planned_project() {
             let is_as_started = self.is_new || wishes.is_as_started;
             if is_as_started {
                 self.seen.started.check(&project.docker, &plan.0, &plan.1).await?;
@@ -407,10 +405,9 @@ impl Adoption {
 
     /// What the application of a definition that has been [described](Self::describe) takes on each machine.
     pub fn claims(&self, definition: &Definition) -> Claims {
-        Claims::of(
-            definition,
-            self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory())),
-        )
+        let project =
+            self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory()));
+        definition.claims_with(project)
     }
 
     /// Writes the archives of a project to the mount, and completes its definition.

@@ -6,17 +6,17 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::installation::Installation;
-use super::{Definition, Store, failed};
+use super::project_copy::{PinnedImage, ProjectCopy};
+use super::{Definition, Store};
 use crate::compose::config::{Config, Text};
 use crate::compose::images::{self, Image, Images};
 use crate::compose::{Docker, Invocation, Layout, Model, Started, override_link, reader};
-use crate::error::GuardError;
+use crate::error::{GuardError, failed};
 use crate::observation::Port;
-use crate::payload::guard_directory;
+use crate::paths::guard_directory;
 use crate::places::Choices;
 use crate::tool;
 use crate::tree::Extent;
@@ -33,30 +33,6 @@ const SOURCES_BYTES_MAX: u64 = 64 << 20;
 
 /// The other files at the top of the project are kept up to this size, so that it can be edited on each machine.
 const OWN_FILE_BYTES_MAX: u64 = 1 << 20;
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ProjectCopy {
-    /// The user's Compose files, on the machine where the definition was made.
-    pub files: Vec<PathBuf>,
-    /// The id of a tar file with the project's small files.
-    pub(super) archive: String,
-    /// The Compose file that the guards run.
-    pub(super) model: Value,
-    pub(super) images: Vec<PinnedImage>,
-    /// How Compose reads the user's project. Version 0.3 gave it nothing but the files.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub invocation: Option<Invocation>,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct PinnedImage {
-    /// The name in the user's file.
-    pub name: String,
-    /// A name that never means another image.
-    pub reference: String,
-    /// The id of its archive, if no registry has it.
-    pub archive: Option<String>,
-}
 
 /// An image, and how the other machines get it.
 struct Chosen {
@@ -148,10 +124,9 @@ fn check_layers(archive: &Path, name: &str) -> Result<(), GuardError> {
     let tar =
         |words: &[&str]| tool::output(tool::command("tar").arg("--file").arg(archive).args(words));
     let names = tar(&["--list"]).map_err(failed("read", archive))?;
-    let manifest: Value = serde_json::from_str(
-        &tar(&["--extract", "--to-stdout", "manifest.json"]).unwrap_or_default(),
-    )
-    .unwrap_or_default();
+    // An archive without a readable manifest is refused below.
+    let manifest = tar(&["--extract", "--to-stdout", "manifest.json"]).unwrap_or_default();
+    let manifest: Value = serde_json::from_str(&manifest).unwrap_or_default();
     let is_there = |layer: &Value| names.lines().any(|name| layer == name);
     if is_there(&manifest[0]["Config"])
         && manifest[0]["Layers"].as_array().into_iter().flatten().all(is_there)
@@ -173,7 +148,9 @@ fn store_output(store: &Store, mut command: Command) -> Result<String, GuardErro
     let stored = store.put(&mut output);
     drop(output);
     let ended = tool::judge(&command, child.wait_with_output());
-    stored.and_then(|id| ended.map(|_| id).map_err(failed))
+    let id = stored?;
+    ended.map_err(failed)?;
+    Ok(id)
 }
 
 impl Capture {
@@ -376,19 +353,18 @@ impl Capture {
         path.starts_with(self.model.directory()) && !self.local.iter().any(|it| it == path)
     }
 
-    /// Rule 125.
+    /// Rule 125: refuses an image that is older than the last one that ran, because it may damage migrated data.
     pub(super) fn check_age(&self, data: &Path) -> Result<(), GuardError> {
         let config = &self.model.config;
         let image_of = |service: &String| {
             Some((service.clone(), self.images.get(&config.image(service))?.image.clone()))
         };
         let all: Images = config.services.keys().filter_map(image_of).collect();
-        images::first_older(&all, data).map_or(Ok(()), |service| {
-            Err(GuardError::Input(format!(
-                "the image {} is older than the one that {service} has run, and may damage its data; get a newer one, or give --force",
-                config.image(service)
-            )))
-        })
+        let Some(service) = images::first_older(&all, data) else { return Ok(()) };
+        Err(GuardError::Input(format!(
+            "the image {} is older than the one that {service} has run, and may damage its data; get a newer one, or give --force",
+            config.image(service)
+        )))
     }
 
     /// A port that the user no longer publishes may be gone on purpose.
@@ -413,9 +389,9 @@ impl Capture {
         let name = "check.json";
         let text =
             serde_json::to_vec(&self.relocated(self.model.directory(), &[])).unwrap_or_default();
-        let written = fs::create_dir_all(&directory)
-            .and_then(|()| durable::write_with_mode(&directory, name, 0o600, &text));
-        written.map_err(failed("write to", &directory))?;
+        let cannot_write = failed("write to", &directory);
+        fs::create_dir_all(&directory).map_err(&cannot_write)?;
+        durable::write_with_mode(&directory, name, 0o600, &text).map_err(cannot_write)?;
         let read = Model::read(&Invocation::of(vec![directory.join(name)], Vec::new())).await;
         // The directory stays if a guard has its files there.
         let _ = fs::remove_file(directory.join(name)).and_then(|()| fs::remove_dir(&directory));

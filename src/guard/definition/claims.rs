@@ -4,10 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::Definition;
 use crate::compose::PROJECT_DIRECTORY;
 use crate::compose::config::{Config, Published};
-use crate::observation::{Port, Protocol};
+use crate::observation::{Observed, Port, Protocol};
 use crate::options::Options;
 use crate::places::HOST_DIRECTORY;
 
@@ -80,9 +79,14 @@ impl Claims {
         }
     }
 
-    /// `project` is the definition's own, or the one that it is about to get, with the user's directory.
-    pub(super) fn of(definition: &Definition, project: Option<(&Config, &Path)>) -> Self {
-        let mut claims = Self::of_options(&definition.options);
+    /// The claims of a definition with these parts. `project` comes with the user's directory.
+    pub(super) fn of(
+        options: &Options,
+        observed: Option<&Observed>,
+        places: &[PathBuf],
+        project: Option<(&Config, &Path)>,
+    ) -> Self {
+        let mut claims = Self::of_options(options);
         if let Some((config, _)) = project {
             claims.add_project(config);
         }
@@ -91,13 +95,10 @@ impl Claims {
             let its = project.and_then(|(config, _)| config.services.get(service));
             its.is_none_or(|it| it.network_mode.as_deref() == Some("host"))
         };
-        let observed = definition
-            .observed
-            .iter()
-            .flat_map(|it| &it.ports)
-            .filter(|(service, _)| is_on_host(service));
+        let observed =
+            observed.iter().flat_map(|it| &it.ports).filter(|(service, _)| is_on_host(service));
         claims.all.extend(observed.flat_map(|(_, ports)| ports).copied().map(Claim::Port));
-        for place in &definition.places {
+        for place in places {
             let of_host = place
                 .strip_prefix(HOST_DIRECTORY)
                 .ok()

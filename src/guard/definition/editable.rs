@@ -8,7 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use super::mirror::copy_attributes;
-use crate::options::resolve;
+use crate::paths::resolve;
 use crate::tree::{unless_removed, walk};
 
 fn is_same(one: &Path, other: &Path) -> bool {

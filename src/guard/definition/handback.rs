@@ -4,20 +4,18 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::capture::ProjectCopy;
 use super::mirror::{Progress, copy_all};
-use super::{Definition, Installation, Store, failed, remove_tree};
+use super::{Definition, Installation, ProjectCopy, Store};
 use crate::compose::config::{Config, Text, Volume};
 use crate::compose::{Invocation, Layout, Model, PROJECT_DIRECTORY, override_link};
-use crate::error::GuardError;
+use crate::error::{GuardError, failed};
 use crate::owners;
 use crate::payload::Payload;
 use crate::places::Place;
 use crate::settings::Settings;
-use crate::systemd::Units;
-use crate::tool;
-use crate::tree::{join, remove_all};
-use crate::usual_paths::{UsualPaths, free_name_beside};
+use crate::tool::{self, shell_word};
+use crate::tree::{join, remove_all, remove_tree};
+use crate::usual_paths::{self, free_name_beside};
 
 /// While the copy is incomplete, the directory has this file, and a repetition may empty it.
 const MARKER: &str = "litefs-py-app-remove-is-incomplete";
@@ -29,13 +27,6 @@ pub struct Handback {
     settings: Settings,
     payload: Payload,
     directory: PathBuf,
-}
-
-/// One word for a shell.
-pub fn shell_word(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 /// Removes the binds from an override that the model has anyway, so that the user's own file stays in charge of them.
@@ -111,8 +102,7 @@ impl Handback {
         }
         copy_all(&self.settings.name, &data, &self.directory, progress)?;
         if let Some(installation) = &self.payload.installation {
-            let released = UsualPaths::of(installation).and_then(|mut paths| paths.release(false));
-            released.map_err(GuardError::system("give the usual paths back"))?;
+            usual_paths::give_back(installation, false)?;
         }
         for (place, original) in self.replaced() {
             let copy = self.directory.join(&place.directory);
@@ -127,12 +117,16 @@ impl Handback {
             if copy.exists() {
                 copy_all(&place.label, &copy, original, progress)?;
                 let units = self.payload.units().filter(|_| self.payload.with_owners().is_none());
-                let given = units.iter().try_for_each(|units| units.give(original, original));
-                given.map_err(failed("change the owner of", original))?;
+                if let Some(units) = units {
+                    units
+                        .give(original, original)
+                        .map_err(failed("change the owner of", original))?;
+                }
             }
         }
-        let command = self.payload.units().map(Units::enabling_command).transpose();
-        command.map_err(GuardError::system("ask systemd"))
+        let Some(units) = self.payload.units() else { return Ok(None) };
+        let command = units.enabling_command().map_err(GuardError::system("ask systemd"))?;
+        Ok(Some(command))
     }
 
     fn copy_project(
@@ -143,7 +137,7 @@ impl Handback {
         progress: Progress<'_>,
     ) -> Result<String, GuardError> {
         let directory = &self.directory;
-        project.unpack(store, directory)?;
+        store.unpack(project, directory)?;
         let target_of = |place: &Place| match place.directory.strip_prefix(PROJECT_DIRECTORY) {
             Ok(within) => join(directory, within),
             Err(_) => directory.join(VOLUMES_DIRECTORY).join(&place.directory),

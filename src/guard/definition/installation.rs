@@ -6,18 +6,15 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-
-use super::capture::{PinnedImage, ProjectCopy};
-use super::{Definition, Store, editable, failed, remove_tree};
-use crate::compose::config::Config;
+use super::project_copy::PinnedImage;
+use super::{Definition, Store, editable};
 use crate::compose::{PROJECT_DIRECTORY, Project};
-use crate::error::GuardError;
-use crate::payload::guard_directory;
+use crate::error::{GuardError, failed};
+use crate::paths::guard_directory;
 use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use crate::tool::{self, docker};
-use crate::tree::walk;
-use crate::usual_paths::UsualPaths;
+use crate::tree::{remove_tree, walk};
+use crate::usual_paths::{self, UsualPaths};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::durable;
 
@@ -40,33 +37,6 @@ pub struct Installation {
 
 fn units_of(definition: &Definition) -> Option<Units> {
     Units::new(definition.options.unit.clone())
-}
-
-impl ProjectCopy {
-    pub fn model(&self) -> &serde_json::Value {
-        &self.model
-    }
-
-    pub(super) fn config(&self) -> serde_json::Result<Config> {
-        Config::deserialize(&self.model)
-    }
-
-    /// The user's own directory.
-    pub fn directory(&self) -> &Path {
-        self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
-    }
-
-    pub(super) fn name(&self) -> &str {
-        self.model["name"].as_str().unwrap_or_default()
-    }
-
-    pub(super) fn unpack(&self, store: &Store, directory: &Path) -> Result<(), GuardError> {
-        fs::create_dir_all(directory).map_err(failed("create", directory))?;
-        let mut tar = tool::command("tar");
-        tar.args(["--extract", "--file=-", "--numeric-owner", "--directory"]).arg(directory);
-        tar.stdin(store.open(&self.archive, directory)?);
-        tool::output(&mut tar).map(drop).map_err(failed("unpack the project in", directory))
-    }
 }
 
 impl Installation {
@@ -103,18 +73,22 @@ impl Installation {
             .unwrap_or_default()
     }
 
-    /// Rule 123: makes the usual paths fail, unless the application is running here.
+    fn store_conflicts(&self, conflicts: &BTreeSet<PathBuf>) -> io::Result<()> {
+        fs::write(self.directory.join(CONFLICTS_FILE), serde_json::to_vec(conflicts)?)
+    }
+
+    /// Rule 123: makes the usual paths fail, unless the application is running here, so that no backup saves old files.
     pub fn cover(&self) -> Result<(), GuardError> {
-        UsualPaths::of(&self.directory)
-            .and_then(|paths| paths.cover())
-            .map_err(failed("cover the paths of", self.name.as_ref()))
+        let cannot_cover = failed("cover the paths of", self.name.as_ref());
+        let paths = UsualPaths::of(&self.directory).map_err(&cannot_cover)?;
+        paths.cover().map_err(cannot_cover)
     }
 
     /// Uncovers the paths of a service, because its package's scripts expect them.
     pub fn lift_covers(&self) {
-        if let (Ok(paths), Ok(Some(_))) =
-            (UsualPaths::of(&self.directory), self.definition().map(|it| units_of(&it)))
-        {
+        let Ok(paths) = UsualPaths::of(&self.directory) else { return };
+        let Ok(definition) = self.definition() else { return };
+        if units_of(&definition).is_some() {
             paths.lift_covers();
         }
     }
@@ -140,7 +114,7 @@ impl Installation {
         let new = self.directory.join("project.new");
         remove_tree(&new)?;
         let Some(project) = &definition.project else { return remove_tree(&copy) };
-        project.unpack(store, &new)?;
+        store.unpack(project, &new)?;
         let is_replicated =
             definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
         if definition.observed.is_some() && !is_replicated {
@@ -153,10 +127,7 @@ impl Installation {
                 );
                 [PathBuf::from(".")].into()
             });
-            let stored = serde_json::to_vec(&conflicts).map_err(io::Error::from);
-            stored
-                .and_then(|bytes| fs::write(self.directory.join(CONFLICTS_FILE), bytes))
-                .map_err(failed("write to", &self.directory))?;
+            self.store_conflicts(&conflicts).map_err(failed("write to", &self.directory))?;
         }
         remove_tree(&copy)?;
         let install = || {
@@ -208,9 +179,7 @@ impl Installation {
                 .map_err(GuardError::system("remove the application"))?;
         }
         if new.as_ref().is_none_or(|new| new.observed.is_none()) {
-            let released =
-                UsualPaths::of(&self.directory).and_then(|mut paths| paths.release(true));
-            released.map_err(GuardError::system("give the usual paths back"))?;
+            usual_paths::give_back(&self.directory, true)?;
         }
         let Some(new) = new else {
             if self.has_service {

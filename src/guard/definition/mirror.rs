@@ -1,4 +1,5 @@
-//! Rule 126: copies a directory or a file while it is in use, and later copies only what has changed.
+//! Rule 126: copies a directory or a file while it is in use, and later copies only what has changed, without missing
+//! a write.
 //!
 //! A file's times do not show every change. Two writes can fall into one tick of the clock, and a write through a mapping
 //! changes no time once its page is dirty. So a file is skipped only if it was *settled* at the last pass: nobody could
@@ -17,10 +18,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 
-use super::failed;
-use crate::error::GuardError;
+use crate::error::{GuardError, failed};
 use crate::gaps::is_database;
 use crate::observation::{FileId, written_files};
+use crate::paths::is_mounted;
 use crate::tree::{Extent, MOUNT_THREADS, join, remove_all, unless_removed, walk};
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_base::procfs::pids;
@@ -140,7 +141,7 @@ impl Mirror {
         let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let written: HashSet<_> =
             pids().flat_map(written_files).filter_map(|(link, _)| FileId::at(&link)).collect();
-        let is_on_mount = crate::instance::is_mounted(&self.from);
+        let is_on_mount = is_mounted(&self.from);
         let mut first_names = HashMap::new();
         let mut present = BTreeMap::new();
         for (within, found) in
@@ -347,7 +348,9 @@ pub fn copy_all(
 ) -> Result<(), GuardError> {
     to.parent().iter().try_for_each(fs::create_dir_all).map_err(failed("create", to))?;
     Mirror::new(label, from, to).pass(progress)?;
-    File::open(to).and_then(|copy| Ok(rustix::fs::syncfs(copy)?)).map_err(failed("sync", to))
+    let cannot_sync = failed("sync", to);
+    let copy = File::open(to).map_err(&cannot_sync)?;
+    rustix::fs::syncfs(copy).map_err(|error| cannot_sync(error.into()))
 }
 
 #[cfg(test)]
@@ -398,7 +401,7 @@ mod tests {
         }
     }
 
-    /// Rule 126. A write through a mapping leaves the times alone in the same way.
+    /// Rule 126: otherwise the copy lacks a write that has changed no time, as one through a mapping does.
     #[test]
     fn only_a_settled_file_is_skipped_for_its_times() {
         let top = tempfile::tempdir().unwrap();

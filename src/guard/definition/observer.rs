@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use crate::accounts::Accounts;
 use crate::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
 };
 use crate::error::GuardError;
 use crate::needs::Need;
 use crate::observation::{Observed, Process, list, listening_ports};
-use crate::owners::Accounts;
 use crate::payload::Payload;
 use crate::places::{Place, belongs_to_the_machine};
 use crate::settings::{Settings, Workload};
@@ -92,8 +92,7 @@ impl Observation {
         if let Some(units) = payload.units() {
             self.observe_units(units, settings, &payload.places);
         }
-        if let (Some(project), Some((model, layout))) = (payload.project(), payload.plan.as_deref())
-        {
+        if let Some((project, (model, layout))) = payload.planned_project() {
             self.observed.needs = observe_needs(&project.docker, model, layout).await?;
             self.observe_services(model, &settings.name);
             self.observe_neighbours(project, model, layout).await?;
@@ -204,11 +203,7 @@ impl Observation {
         let earlier = std::mem::take(&mut observed.hostnames);
         for (name, service) in &model.config.services {
             let container = self.started.container_of(name);
-            // A program that controls Docker finds its own container by that name.
-            if service.has_random_hostname()
-                && service.replicas() == 1
-                && !service.has_docker_socket()
-            {
+            if service.keeps_hostname() {
                 let present = container.map(|one| one.config.hostname.clone());
                 let made_up = || {
                     hex(&<sha2::Sha256 as sha2::Digest>::digest(format!("{application}/{name}"))

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
+use crate::accounts::Accounts;
 use crate::compose::images::Image;
 use crate::compose::{Docker, Invocation, Started};
 use crate::error::GuardError;
 use crate::observation::Process;
-use crate::payload::{Payload, guard_directory};
+use crate::paths::guard_directory;
+use crate::payload::Payload;
 use crate::systemd::{Units, systemctl};
 use crate::tool;
 use litefs_py_base::durable;
@@ -35,7 +37,7 @@ pub(super) enum Original {
 fn main_uid(units: &Units) -> Option<u32> {
     let uid = Process::of(units.main_state().ok()?.pid)?.uid;
     // systemd may give a dynamic user another number.
-    crate::owners::Accounts::users().numbered(uid).map(|_| uid)
+    Accounts::users().numbered(uid).map(|_| uid)
 }
 
 impl Original {
@@ -51,8 +53,7 @@ impl Original {
                 uid: main_uid(units),
             });
         }
-        let (Some(project), Some((model, layout))) = (payload.project(), payload.plan.as_deref())
-        else {
+        let Some((project, (model, layout))) = payload.planned_project() else {
             return Ok(Self::Command);
         };
         let mut replaced_images = BTreeSet::new();
@@ -119,7 +120,8 @@ impl Original {
                 again.files.push(directory.join(file));
                 let up = ["up", "--detach", "--pull=never", "--no-build", "--force-recreate"];
                 let outcome = tool::output(again.command().args(up).args(services));
-                std::fs::remove_dir_all(directory).and(outcome.map(drop))
+                std::fs::remove_dir_all(directory)?;
+                outcome.map(drop)
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The definitions of one application on the mount, with their archives. Each file is named after its hash.
 //!
 //! Rule 80: the mount is not trusted. A file is used only after its copy has matched the hash that an approval names.
+//! Otherwise whoever can write there would run code as root on all machines.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -11,8 +12,10 @@ use std::time::SystemTime;
 
 use sha2::{Digest, Sha256};
 
-use super::{Definition, failed, remove_tree};
-use crate::error::GuardError;
+use super::{Definition, ProjectCopy};
+use crate::error::{GuardError, failed};
+use crate::tool;
+use crate::tree::remove_tree;
 use litefs_py_base::report::size;
 use litefs_py_base::{hex, unhex};
 
@@ -94,11 +97,14 @@ impl Store {
             return Err(GuardError::Input(format!("{id:?} is not the id of a definition")));
         }
         let path = self.directory.join(id);
-        let found = File::open(&path).and_then(|file| copy(&mut file.take(bytes_max), to));
-        let changed =
-            || io::Error::other("its content has been changed; restore it from the backup");
-        let verified = found.and_then(|found| (found == id).then_some(()).ok_or_else(changed));
-        verified.map_err(failed("read", &path))
+        let cannot_read = failed("read", &path);
+        let file = File::open(&path).map_err(&cannot_read)?;
+        let found = copy(&mut file.take(bytes_max), to).map_err(&cannot_read)?;
+        if found != id {
+            let why = "its content has been changed; restore it from the backup";
+            return Err(cannot_read(io::Error::other(why)));
+        }
+        Ok(())
     }
 
     /// Returns a verified copy that has no name. It is made in the local directory `beside`.
@@ -109,6 +115,15 @@ impl Store {
         self.get(id, u64::MAX, &mut file)?;
         file.rewind().map_err(failed("read", &path))?;
         Ok(file)
+    }
+
+    /// Writes the files of a project to a local directory.
+    pub(super) fn unpack(&self, project: &ProjectCopy, directory: &Path) -> Result<(), GuardError> {
+        fs::create_dir_all(directory).map_err(failed("create", directory))?;
+        let mut tar = tool::command("tar");
+        tar.args(["--extract", "--file=-", "--numeric-owner", "--directory"]).arg(directory);
+        tar.stdin(self.open(&project.archive, directory)?);
+        tool::output(&mut tar).map(drop).map_err(failed("unpack the project in", directory))
     }
 
     /// Fails for a definition that is too large.
@@ -177,7 +192,7 @@ mod tests {
         Definition::new("n1", Options::default(), vec![program.to_owned()])
     }
 
-    /// Rule 80.
+    /// Rule 80: otherwise whoever can write to the mount runs code as root on all machines.
     #[test]
     fn a_definition_that_was_changed_on_the_mount_is_refused() {
         let mount = tempfile::tempdir().unwrap();

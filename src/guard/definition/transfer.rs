@@ -10,9 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::failed;
 use super::mirror::{Mirror, Progress};
-use crate::error::GuardError;
+use crate::error::{GuardError, failed};
 use crate::observation::{FileId, find_user_of};
 use crate::places::Place;
 use crate::tree::{remove_all, unless_removed};
@@ -41,13 +40,12 @@ pub(super) fn begun_on(data: &Path) -> Option<String> {
 
 /// Fails if this directory has a copy that no approval has followed. The original may have run since.
 pub fn check_complete(data: &Path) -> Result<(), GuardError> {
-    begun_on(data).map_or(Ok(()), |node| {
-        Err(GuardError::Input(format!(
-            "{} has an unfinished copy; repeat litefs-py app add on {}, or remove that directory",
-            data.display(),
-            node.escape_debug()
-        )))
-    })
+    let Some(node) = begun_on(data) else { return Ok(()) };
+    Err(GuardError::Input(format!(
+        "{} has an unfinished copy; repeat litefs-py app add on {}, or remove that directory",
+        data.display(),
+        node.escape_debug()
+    )))
 }
 
 /// Removes the marker, before the first start of the application on the mount.
@@ -58,9 +56,8 @@ pub(crate) fn finish(data: &Path) -> io::Result<()> {
 /// A copy of files that are being written could be damaged, and the writer would go on with the original.
 pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
     let writer = find_user_of(except, |file, is_written| is_written && files.contains(&file));
-    writer.map_or(Ok(()), |writer| {
-        Err(GuardError::Input(format!("{writer} for writing; stop it first")))
-    })
+    let Some(writer) = writer else { return Ok(()) };
+    Err(GuardError::Input(format!("{writer} for writing; stop it first")))
 }
 
 /// Repeats the passes of these mirrors until little is left.
@@ -94,9 +91,9 @@ impl Transfer {
         let partial = data.join(PARTIAL_DIRECTORY);
         let mut mirrors = Vec::new();
         if !places.is_empty() {
-            remove_all(&partial)
-                .and_then(|()| fs::create_dir(&partial))
-                .map_err(failed("create", &partial))?;
+            let cannot_create = failed("create", &partial);
+            remove_all(&partial).map_err(&cannot_create)?;
+            fs::create_dir(&partial).map_err(cannot_create)?;
         }
         for (number, place) in places.iter().enumerate() {
             let Some(original) = &place.original else { continue };
@@ -127,10 +124,11 @@ impl Transfer {
             &[],
         )?;
         for (mirror, target) in &self.mirrors {
-            let moved = target.parent().iter().try_for_each(fs::create_dir_all);
-            moved
-                .and_then(|()| fs::rename(mirror.copy(), target))
-                .map_err(failed("create", target))?;
+            let cannot_create = failed("create", target);
+            if let Some(parent) = target.parent() {
+                fs::create_dir_all(parent).map_err(&cannot_create)?;
+            }
+            fs::rename(mirror.copy(), target).map_err(cannot_create)?;
         }
         let partial = self.data.join(PARTIAL_DIRECTORY);
         remove_all(&partial).map_err(failed("remove", &partial))

@@ -5,10 +5,9 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::failed;
 use super::mirror::{Mirror, Progress, copy_all};
 use super::transfer::catch_up;
-use crate::error::GuardError;
+use crate::error::{GuardError, failed};
 use crate::tree::{Extent, remove_all};
 
 /// The copy is made only if this much stays free beside it, because the node needs the disk too.
@@ -41,10 +40,11 @@ pub fn keep_failed(data: &Path) -> Result<PathBuf, GuardError> {
 impl UndoCopy {
     /// Copies most of it while the application still runs.
     pub fn begin(data: &Path, copy: &Path, progress: Progress<'_>) -> Result<Self, GuardError> {
-        let private = |parent: &&Path| DirBuilder::new().recursive(true).mode(0o700).create(parent);
-        remove_all(copy)
-            .and_then(|()| copy.parent().iter().try_for_each(private))
-            .map_err(failed("create", copy))?;
+        let cannot_create = failed("create", copy);
+        remove_all(copy).map_err(&cannot_create)?;
+        if let Some(parent) = copy.parent() {
+            DirBuilder::new().recursive(true).mode(0o700).create(parent).map_err(cannot_create)?;
+        }
         let mut undo = Self {
             data: data.to_owned(),
             mirror: Mirror::new("a copy for undoing the update", data, copy),

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::address::AddressSpec;
 use super::error::GuardError;
 use super::systemd::Unit;
-pub(crate) use to_settings::resolve;
 use values::{Endpoint, Value, many, one, switch};
 
 /// The stored form of [`Options`]: the texts of each option that was given, by its long name. A switch has none.

@@ -2,14 +2,14 @@
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Options;
 use crate::compose::Invocation;
 use crate::error::GuardError;
 use crate::health::{Health, HealthUrl, Probe};
-use crate::instance::is_mounted;
+use crate::paths::{is_mounted, resolve};
 use crate::places::{Choices, normalize};
 use crate::settings::{Settings, Workload};
 use crate::systemd::Units;
@@ -24,36 +24,29 @@ const LEASE: Duration = Duration::from_secs(4);
 const START_TIMEOUT: Duration = Duration::from_mins(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Resolves symbolic links as far as the path exists.
-pub(crate) fn resolve(path: &Path) -> Option<PathBuf> {
-    let path = std::path::absolute(path).ok()?;
-    let (existing, real) =
-        path.ancestors().find_map(|part| Some((part, part.canonicalize().ok()?)))?;
-    let rest = path.strip_prefix(existing).ok()?;
-    let is_plain = rest.components().all(|part| matches!(part, Component::Normal(_)));
-    is_plain.then(|| real.components().chain(rest.components()).collect())
-}
-
 /// The mount, and the application's directory relative to it.
 fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError> {
     let refuse = |why: String| GuardError::Usage(format!("--data {}: {why}", data.display()));
-    let mount = resolve(&config.mount.path).filter(|mount| is_mounted(mount));
     let shown = config.mount.path.display();
-    let mount = mount.ok_or_else(|| {
-        refuse(format!("{shown} is not mounted here; run this on the node's own machine"))
-    })?;
+    let Some(mount) = resolve(&config.mount.path).filter(|mount| is_mounted(mount)) else {
+        return Err(refuse(format!(
+            "{shown} is not mounted here; run this on the node's own machine"
+        )));
+    };
     let real = resolve(data).unwrap_or_default();
-    let directory = real.strip_prefix(&mount).ok().filter(|within| *within != Path::new(""));
-    let directory =
-        directory.ok_or_else(|| refuse(format!("choose a directory below the mount, {shown}")))?;
+    let directory = match real.strip_prefix(&mount) {
+        Ok(within) if within != Path::new("") => within,
+        _ => return Err(refuse(format!("choose a directory below the mount, {shown}"))),
+    };
     if real.ancestors().any(|part| part.exists() && !part.is_dir()) {
         return Err(refuse(
             "this is not a directory; give the directory that holds the application's files".into(),
         ));
     }
-    let directory =
-        directory.to_str().ok_or_else(|| refuse("the name is not UTF-8; choose another".into()))?;
-    Ok((mount.clone(), directory.to_owned()))
+    let Some(directory) = directory.to_str() else {
+        return Err(refuse("the name is not UTF-8; choose another".into()));
+    };
+    Ok((mount, directory.to_owned()))
 }
 
 impl Options {
@@ -146,7 +139,10 @@ impl Options {
                 "--health-interval and --health-timeout have to be longer than 0s",
             ),
         ];
-        rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, why)| Err(why))
+        match rules.into_iter().find(|(is_broken, _)| *is_broken) {
+            Some((_, why)) => Err(why),
+            None => Ok(()),
+        }
     }
 
     fn workload(&self, command: &[OsString]) -> Result<Workload, &'static str> {

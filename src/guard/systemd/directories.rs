@@ -3,60 +3,24 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::unit::Properties;
+use super::properties::{Properties, path_in, words};
 use super::units::{Units, numbers_of};
 use crate::error::GuardError;
 use crate::places::{Choices, Place, belongs_to_the_machine, normalize, undecided};
 use crate::tool;
-use crate::usual_paths::PRIVATE_STATE;
 
 const PROPERTIES: &str =
     "StateDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
 
-/// Splits a list as `systemctl show` prints it. It quotes a word that has spaces.
-fn words(list: &str) -> Vec<String> {
-    let mut all = vec![String::new()];
-    let mut is_quoted = false;
-    let mut rest = list.chars();
-    while let Some(next) = rest.next() {
-        match next {
-            '"' => is_quoted = !is_quoted,
-            ' ' if !is_quoted => all.push(String::new()),
-            other => all.last_mut().into_iter().for_each(|word| {
-                word.extend(if other == '\\' { rest.next() } else { Some(other) });
-            }),
-        }
-    }
-    all.retain(|word| !word.is_empty());
-    all
-}
-
-/// The first path of an entry such as `-/srv/a:/a:rbind`.
-fn path_in(entry: &str) -> &Path {
-    entry.trim_start_matches(['-', '+', '!']).split(':').next().unwrap_or_default().as_ref()
-}
-
-pub(super) fn state_directories(shown: &Properties) -> Vec<PathBuf> {
-    let base = if shown.get("DynamicUser") == "yes" { PRIVATE_STATE } else { "/var/lib" };
-    words(shown.get("StateDirectory"))
-        .iter()
-        .map(|one| Path::new(base).join(path_in(one)))
-        .collect()
-}
-
-pub(super) fn working_directory(shown: &Properties) -> &Path {
-    path_in(shown.get("WorkingDirectory"))
-}
-
 /// The directories that hold a service's state, and the others that it may write.
 fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
     let named = words(shown.get("StateDirectory"));
-    let mut state = state_directories(shown);
+    let mut state = shown.state_directories();
     // With a dynamic user, this is a link to the private directory.
     let is_state = |path: &Path| {
         named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(path_in(one))))
     };
-    let working = working_directory(shown);
+    let working = shown.working_directory();
     let is_home = working.parent() == Some(Path::new("/home"));
     let is_data = !is_state(working) && !is_home && !belongs_to_the_machine(working);
     if working.is_absolute() && is_data && is_its_own(working) {

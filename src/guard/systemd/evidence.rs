@@ -5,9 +5,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::accounts::Accounts;
 use crate::gaps::is_database;
 use crate::observation::Process;
-use crate::owners::Accounts;
 use crate::places::{Choices, belongs_to_the_machine, is_of_the_system};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 

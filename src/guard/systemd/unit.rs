@@ -1,6 +1,5 @@
 //! One unit, and the drop-in that keeps it from starting without the grant.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::time::Duration;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
+use super::properties::Properties;
 use crate::cgroup;
 use crate::clock::since_boot;
 use crate::error::GuardError;
@@ -35,16 +35,6 @@ const BOOT_TARGETS: [&str; 11] = [
     "paths.target",
     "litefs-py.target",
 ];
-
-/// Some properties of a unit (`org.freedesktop.systemd1(5)`).
-pub struct Properties(pub(super) BTreeMap<String, String>);
-
-impl Properties {
-    /// It is empty if the unit has no such property.
-    pub fn get(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", String::as_str)
-    }
-}
 
 /// The name of a unit, with its suffix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,9 +78,10 @@ impl Unit {
         let (stem, kind) = split.unwrap_or((text, "service"));
         let is_valid = !stem.is_empty()
             && stem.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte));
-        is_valid
-            .then(|| Self(format!("{stem}.{kind}")))
-            .ok_or("write the name of a service, such as gitea.service")
+        if !is_valid {
+            return Err("write the name of a service, such as gitea.service");
+        }
+        Ok(Self(format!("{stem}.{kind}")))
     }
 
     fn permit_path(&self) -> PathBuf {
@@ -112,12 +103,9 @@ impl Unit {
     }
 
     pub fn processes(&self) -> Vec<u32> {
-        let shown = self.show("ControlGroup");
-        let group =
-            shown.ok().and_then(|it| Some(it.get("ControlGroup").strip_prefix('/')?.to_owned()));
-        group
-            .map(|group| cgroup::processes(&Path::new(cgroup::ROOT).join(group)))
-            .unwrap_or_default()
+        let Ok(shown) = self.show("ControlGroup") else { return Vec::new() };
+        let Some(group) = shown.get("ControlGroup").strip_prefix('/') else { return Vec::new() };
+        cgroup::processes(&Path::new(cgroup::ROOT).join(group))
     }
 
     pub fn is_service(&self) -> bool {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::directories::{state_directories, working_directory};
-use super::unit::{DROP_IN, Properties, Unit, systemctl, write_unit_file};
+use super::properties::Properties;
+use super::unit::{DROP_IN, Unit, systemctl, write_unit_file};
 use crate::health::{Condition, Inquiry, Stage};
 use crate::observation::{Observed, listening_ports};
 use crate::owners::renumber;
@@ -85,7 +85,7 @@ impl Units {
         if !hook.parent().is_some_and(Path::is_dir) {
             return Ok(());
         }
-        let program = crate::definition::shell_word(&own_program()?);
+        let program = tool::shell_word(&own_program()?);
         let line = |option: &str, flag: &str| {
             format!("{option}=true && {program} app cover{flag} 2>/dev/null || true\n")
         };
@@ -268,10 +268,10 @@ impl Units {
         let shown =
             services.map(|unit| unit.show("User,DynamicUser,StateDirectory,WorkingDirectory"));
         let shown = shown.collect::<io::Result<Vec<_>>>()?;
-        if shown.iter().flat_map(state_directories).any(|state| state == path) {
+        if shown.iter().flat_map(Properties::state_directories).any(|state| state == path) {
             return Ok(None);
         }
-        let works_there = |one: &&Properties| working_directory(one).starts_with(path);
+        let works_there = |one: &&Properties| one.working_directory().starts_with(path);
         let owner = shown.iter().find(works_there).or(shown.first());
         let owner =
             owner.filter(|one| !one.get("User").is_empty() && one.get("DynamicUser") != "yes");

@@ -1,4 +1,5 @@
-//! Rule 123: an application's usual paths show its live data while its instance runs here, and fail otherwise.
+//! Rule 123: an application's usual paths show its live data while its instance runs here, and fail otherwise. So no
+//! backup saves old files and reports success.
 //!
 //! The data is bound there on the host, so a service keeps its whole sandbox, and other programs see it too. For an
 //! observed application, the machine's own files are first *set aside*, and a *cover* is mounted beneath the bind.
@@ -17,7 +18,8 @@ use std::path::{Path, PathBuf};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 use serde::{Deserialize, Serialize};
 
-use super::options::resolve;
+use super::error::GuardError;
+use super::paths::resolve;
 use super::places::Place;
 use super::tree::{join, unless_removed};
 use litefs_py_base::durable;
@@ -137,6 +139,13 @@ pub fn unbind(place: &Place) {
     }
 }
 
+/// Gives all paths of an installation back to the machine, with its own files if `puts_back`.
+pub fn give_back(installation: &Path, puts_back: bool) -> Result<(), GuardError> {
+    let failed = GuardError::system("give the usual paths back");
+    let mut paths = UsualPaths::of(installation).map_err(&failed)?;
+    paths.release(puts_back).map_err(failed)
+}
+
 fn has_content(path: &Path) -> bool {
     match fs::read_dir(path) {
         Ok(mut entries) => entries.next().is_some(),
@@ -186,11 +195,13 @@ impl Taken {
                 {
                     self.aside = None;
                 }
-                renamed => renamed.and_then(|()| durable::sync_parent(aside))?,
+                Err(error) => return Err(error),
+                Ok(()) => durable::sync_parent(aside)?,
             }
         }
-        if let (None, Some(original)) =
-            (&self.volume, self.aside.as_ref().and_then(|it| it.metadata().ok()))
+        if self.volume.is_none()
+            && let Some(aside) = &self.aside
+            && let Ok(original) = aside.metadata()
         {
             // A package's scripts look at it while the cover is lifted.
             create_mount_point(&self.path, self.is_file)?;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Rule 123.
+/// Rule 123: otherwise a backup saves the files from before `app add`, and reports success.
 #[test]
 fn a_backup_fails_instead_of_saving_the_original_until_that_is_put_back() {
     let top = tempfile::tempdir().unwrap();
