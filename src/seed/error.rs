@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::seed::SEED_BYTES_MAX;
+use crate::files::SEED_BYTES_MAX;
 use litefs_py_base::report::size;
 
 #[derive(Debug, thiserror::Error)]

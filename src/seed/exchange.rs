@@ -136,7 +136,9 @@ pub enum Step<'a> {
     Wait(String),
 }
 
-/// Rule 83: what a blank machine does. `others` has the state of every other machine of the seed.
+/// What a blank machine does. `others` has the state of every other machine of the seed.
+///
+/// Rule 83: it founds the cluster only if all of them are blank, or it might found a second one while the members are down.
 pub fn next_step<'a>(own: &Machine, founder: &Machine, others: &States<'a>) -> Step<'a> {
     let members = others.iter().filter(|(_, state)| *state == Ok(State::Member));
     let members: Vec<_> = members.map(|(machine, _)| *machine).collect();

@@ -2,10 +2,11 @@
 //!
 //! The user's [`description`] of the cluster becomes a [`Seed`], which has the files of each Compose [`project`]. The
 //! [`media`] carry it to the machines. There, each one finds and sets up its own [`machine`], and learns through the
-//! [`exchange`] whether to found the cluster or to join it.
+//! [`exchange`] whether to found the cluster or to join it. An [`application`] is added after the [`unpacking`] of its project.
 //!
 //! What it promises:
-//! - **one-history**: a machine founds the cluster only if all the others have just said that they are blank (Rule 83).
+//! - **one-history**: a machine founds the cluster only if all the others have just said that they are blank, so there
+//!   is never a second one (Rule 83).
 //! - **authenticated-access**: only machines with the same seed take part, and only until it expires.
 #![forbid(unsafe_code)]
 
@@ -14,6 +15,7 @@ mod compose;
 pub mod description;
 mod error;
 pub mod exchange;
+mod files;
 mod iso;
 pub mod machine;
 pub mod media;
@@ -21,6 +23,7 @@ mod project;
 mod seed;
 #[cfg(test)]
 mod tests;
+mod unpacking;
 mod warnings;
 
 pub use application::Application;

@@ -83,7 +83,8 @@ pub fn authorize_keys(seed: &Seed, root: &Path) -> Result<(), SeedError> {
 /// Writes the host name and, for a machine with `mac`, its network. Returns whether systemd-networkd has to reload.
 pub fn configure(seed: &Seed, machine: &Machine, root: &Path) -> Result<bool, SeedError> {
     write(&root.join("etc"), "hostname", &format!("{}\n", machine.name))?;
-    let (Some(mac), Some(prefix)) = (&machine.mac, machine.prefix) else { return Ok(false) };
+    let Some(mac) = &machine.mac else { return Ok(false) };
+    let Some(prefix) = machine.prefix else { return Ok(false) };
     let mut text = format!(
         "# From the seed of litefs-py.\n[Match]\nMACAddress={mac}\nType=ether\n\n[Network]\nAddress={}/{prefix}\n",
         machine.host
@@ -104,7 +105,8 @@ fn write(directory: &Path, name: &str, text: &str) -> Result<(), SeedError> {
     if fs::read_to_string(directory.join(name)).is_ok_and(|present| present == text) {
         return Ok(());
     }
-    fs::create_dir_all(directory)
-        .and_then(|()| durable::write_with_mode(directory, name, 0o644, text.as_bytes()))
-        .map_err(failed("write", &directory.join(name)))
+    let path = directory.join(name);
+    let unwritable = failed("write", &path);
+    fs::create_dir_all(directory).map_err(&unwritable)?;
+    durable::write_with_mode(directory, name, 0o644, text.as_bytes()).map_err(unwritable)
 }

@@ -8,13 +8,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::error::{SeedError, failed};
+pub use crate::files::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
 use crate::iso;
 use crate::seed::Seed;
 use litefs_py_base::durable;
-
-pub const SEED_FILE: &str = "litefs-py.seed";
-pub const USER_DATA_FILE: &str = "user-data";
-pub const IMAGE_FILE: &str = "seed.iso";
 
 /// Where litefs-py-seed.service expects the seed.
 pub const SEED_PATH: &str = "/etc/litefs-py/seed";
@@ -71,10 +68,9 @@ pub fn write(seed: &Seed, directory: &Path) -> Result<(), SeedError> {
         .mode(0o700)
         .create(directory)
         .map_err(failed("create", directory))?;
-    [(SEED_FILE, encoded), (USER_DATA_FILE, user_data), (IMAGE_FILE, &image)].iter().try_for_each(
-        |(name, bytes)| {
-            durable::write_with_mode(directory, name, 0o600, bytes)
-                .map_err(failed("write", &directory.join(name)))
-        },
-    )
+    for (name, bytes) in [(SEED_FILE, encoded), (USER_DATA_FILE, user_data), (IMAGE_FILE, &image)] {
+        durable::write_with_mode(directory, name, 0o600, bytes)
+            .map_err(failed("write", &directory.join(name)))?;
+    }
+    Ok(())
 }

@@ -11,8 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::error::{SeedError, failed};
-use crate::media::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
+use crate::files::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
 use litefs_py_base::report::size;
+use litefs_py_guard::remove_directory;
 
 /// The limit for all projects together. cloud-init holds several copies of its user data in memory.
 pub const PROJECTS_BYTES_MAX: u64 = 8 << 20;
@@ -43,6 +44,21 @@ struct Entry {
     owner: (u32, u32),
     /// A directory has none.
     content: Option<Content>,
+}
+
+impl Entry {
+    fn write(&self, path: &Path) -> io::Result<()> {
+        match &self.content {
+            Some(Content(bytes)) => {
+                fs::write(path, bytes)?;
+                fs::File::open(path)?.sync_all()?;
+            }
+            None => DirBuilder::new().recursive(true).mode(0o700).create(path)?,
+        }
+        let (uid, gid) = self.owner;
+        chown(path, Some(uid), Some(gid))?;
+        fs::set_permissions(path, Permissions::from_mode(self.mode))
+    }
 }
 
 /// By the paths within the project. A directory sorts before what it contains.
@@ -115,23 +131,11 @@ impl Project {
 
     /// Replaces the directory `root`. Only its owner can enter a parent that this creates.
     pub fn write(&self, root: &Path) -> Result<(), SeedError> {
-        match fs::remove_dir_all(root) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(failed("remove", root)(error))
-            }
-            _ => Ok(()),
-        }?;
-        self.0.iter().try_for_each(|(within, Entry { mode, owner, content })| {
+        remove_directory(root).map_err(failed("remove", root))?;
+        for (within, entry) in &self.0 {
             let path: PathBuf = root.join(within).components().collect();
-            match content {
-                Some(Content(bytes)) => {
-                    fs::write(&path, bytes).and_then(|()| fs::File::open(&path)?.sync_all())
-                }
-                None => DirBuilder::new().recursive(true).mode(0o700).create(&path),
-            }
-            .and_then(|()| chown(&path, Some(owner.0), Some(owner.1)))
-            .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(*mode)))
-            .map_err(failed("write", &path))
-        })
+            entry.write(&path).map_err(failed("write", &path))?;
+        }
+        Ok(())
     }
 }

@@ -10,17 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::application::Application;
 use crate::error::{SeedError, damaged, failed};
+use crate::files::SEED_BYTES_MAX;
 use crate::project::Content;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{self, Config};
 use litefs_py_base::{date, durable, text};
+use litefs_py_guard::address_bits;
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 
 /// Format 2 has a witness. A seed without one keeps format 1, which earlier versions read.
 pub const FORMAT: u32 = 2;
-
-/// The limit for the file. It is above what the largest projects take in Base64.
-pub const SEED_BYTES_MAX: u64 = 32 << 20;
 
 /// Where the files that the backup's settings name are put.
 pub const SECRETS_DIRECTORY: &str = "/etc/litefs-py";
@@ -82,20 +81,14 @@ pub(crate) fn in_order_of_starting(
     }
 }
 
-/// The address as a number, and its width.
-pub(crate) fn address_bits(ip: IpAddr) -> (u128, u8) {
-    match ip {
-        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
-        IpAddr::V6(ip) => (ip.to_bits(), 128),
-    }
-}
-
 impl Machine {
     /// Only the network of a machine with `mac` is known.
     pub(crate) fn is_outside_network(&self, address: IpAddr) -> bool {
-        let (Ok(ip), Some(prefix), Some(_)) = (self.host.parse(), self.prefix, &self.mac) else {
+        if self.mac.is_none() {
             return false;
-        };
+        }
+        let Ok(ip) = self.host.parse() else { return false };
+        let Some(prefix) = self.prefix else { return false };
         let (own, width) = address_bits(ip);
         let (other, other_width) = address_bits(address);
         width != other_width || (own ^ other) >> (width - prefix) != 0
@@ -173,10 +166,12 @@ impl Seed {
     /// Writes the files that the settings name.
     pub fn write_secrets(&self) -> Result<(), SeedError> {
         let directory = Path::new(SECRETS_DIRECTORY);
-        self.secrets.iter().try_for_each(|(name, Content(bytes))| {
-            fs::create_dir_all(directory)
-                .and_then(|()| durable::write_with_mode(directory, name, 0o600, bytes))
-                .map_err(failed("write", &directory.join(name)))
-        })
+        for (name, Content(bytes)) in &self.secrets {
+            let path = directory.join(name);
+            let unwritable = failed("write", &path);
+            fs::create_dir_all(directory).map_err(&unwritable)?;
+            durable::write_with_mode(directory, name, 0o600, bytes).map_err(unwritable)?;
+        }
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::exchange::{self, Host, State, Step};
-use crate::seed::SEED_BYTES_MAX;
+use crate::files::SEED_BYTES_MAX;
 use crate::{Machine, Seed, SeedError, description, machine, warnings};
 use litefs_py_mesh::SharedIdentity;
 
@@ -352,7 +352,7 @@ fn a_blank_machine_gets_its_keys_its_name_and_its_network() {
     }
 }
 
-/// Rule 83.
+/// Rule 83: otherwise a reinstalled machine founds a second cluster while the members are down.
 #[test]
 fn only_the_first_machine_founds_and_only_if_all_others_are_blank() {
     let Seed { machines, .. } = with("").unwrap();

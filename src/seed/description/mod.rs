@@ -1,5 +1,7 @@
 //! Reads the file in which the user describes a cluster, and makes a seed of it. Each mistake is reported with its line.
 
+mod application;
+mod location;
 mod settings;
 mod values;
 
@@ -13,9 +15,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_saphyr::Spanned;
 
-use crate::application::{Application, Described, place_of};
+use crate::application::Application;
+use crate::error::failed;
 use crate::project::{Content, PROJECTS_BYTES_MAX};
 use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
+use application::Described;
 use litefs_py_backup::Target;
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::clock::unix_seconds;
@@ -25,6 +29,7 @@ use litefs_py_base::config::{
 use litefs_py_guard::definition::Claims;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
+use location::{LineAndColumn, location_of};
 use settings::{Settings, placeholder};
 use values::{check_gateway, default_profile, host, mac_address, ssh_key, validity};
 
@@ -33,7 +38,6 @@ const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
 /// Checks an application's options, which only the command line knows. The error names them as `--option`.
 pub type CheckApplication<'a> = &'a dyn Fn(&str, &Application, &Config) -> Result<(), String>;
 
-type Place = (u64, u64);
 type List<T> = Option<Vec<Spanned<T>>>;
 
 #[derive(Deserialize)]
@@ -77,7 +81,10 @@ pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed
     };
     let seed = reader.seed(description, check);
     reader.problems.sort_by_key(|problem| problem.at);
-    seed.filter(|_| reader.problems.is_empty()).ok_or(ConfigError(reader.problems))
+    match seed {
+        Some(seed) if reader.problems.is_empty() => Ok(seed),
+        _ => Err(ConfigError(reader.problems)),
+    }
 }
 
 /// The parser says only that it expects a list or a section, which does not show how to write the machines.
@@ -100,6 +107,33 @@ fn locate(base: &Path, given: &Path) -> PathBuf {
     in_home.unwrap_or_else(|| base.join(given)).components().collect()
 }
 
+/// Fails if the machines could not add this target to `config`, or could not use it.
+fn check_target(target: &BackupTarget, config: &Config) -> Result<(), String> {
+    let mut with_target = config.clone();
+    with_target.backup.targets.push(BackupTarget::at(&target.url));
+    with_target.check().map_err(|error| error.to_string())?;
+    if target.url.starts_with("s3://") && target.credentials.is_none() {
+        return Err(
+            "a bucket needs credentials: name a file in the format of ~/.aws/credentials".into()
+        );
+    }
+    if let Some(path) = target.key_file.as_ref().filter(|path| !path.exists()) {
+        return Err(format!(
+            "there is no {0}; create it with: head -c 32 /dev/urandom | base64 > {0}",
+            path.display()
+        ));
+    }
+    Target::open(target).map_err(|error| error.to_string())?;
+    Ok(())
+}
+
+/// The first of these options that an error of [`CheckApplication`] names. That check answers only with the sentence for
+/// the command line, so this is the one place that reads it. The result chooses nothing but the line that is shown.
+fn first_named<'a>(why: &str, mut options: impl Iterator<Item = &'a String>) -> Option<&'a String> {
+    let named = || why.split([' ', '\'', '=', ',', ':']).filter_map(|word| word.strip_prefix("--"));
+    options.find(|option| named().any(|name| name == *option))
+}
+
 struct Reader {
     /// What the description's paths are relative to.
     base: PathBuf,
@@ -108,19 +142,34 @@ struct Reader {
 }
 
 impl Reader {
-    fn report(&mut self, at: Option<Place>, why: impl Display) {
+    fn report(&mut self, at: Option<LineAndColumn>, why: impl Display) {
         self.problems.push(Problem { at, message: why.to_string() });
     }
 
-    fn check<T>(&mut self, at: Place, result: Result<T, impl Display>) -> Option<T> {
-        result.map_err(|why| self.report(Some(at), why)).ok()
+    fn check<T>(&mut self, at: LineAndColumn, result: Result<T, impl Display>) -> Option<T> {
+        self.accept(Some(at), result)
+    }
+
+    /// Returns `None` after it has reported the error.
+    fn accept<T>(
+        &mut self,
+        at: Option<LineAndColumn>,
+        result: Result<T, impl Display>,
+    ) -> Option<T> {
+        match result {
+            Ok(value) => Some(value),
+            Err(why) => {
+                self.report(at, why);
+                None
+            }
+        }
     }
 
     fn seed(&mut self, described: Description, check: CheckApplication<'_>) -> Option<Seed> {
         let cluster = described.cluster.value.clone();
-        self.check(place_of(&described.cluster), check_member(&cluster, "host:1"));
+        self.check(location_of(&described.cluster), check_member(&cluster, "host:1"));
         let validity =
-            described.expires.and_then(|it| self.check(place_of(&it), validity(&it.value)));
+            described.expires.and_then(|it| self.check(location_of(&it), validity(&it.value)));
         let validity = validity.unwrap_or(VALIDITY_DEFAULT);
         let mut config = self.settings(described.settings);
         let secrets = described.backup.map(|backup| self.backup(backup, &mut config));
@@ -128,7 +177,7 @@ impl Reader {
         let mut taken: Vec<_> =
             machines.iter().map(|one| (one.host.clone(), one.name.clone())).collect();
         if let Some(gateway) = &described.gateway {
-            self.check(place_of(gateway), check_gateway(gateway.value, &machines));
+            self.check(location_of(gateway), check_gateway(gateway.value, &machines));
             taken.push((gateway.value.to_string(), "the gateway".to_owned()));
         }
         let network = described.gateway.iter().chain(described.dns.iter().flatten()).next();
@@ -136,13 +185,13 @@ impl Reader {
             network.filter(|_| described.machines.value.iter().all(|it| it.mac.is_none()))
         {
             self.report(
-                Some(place_of(first)),
+                Some(location_of(first)),
                 "gateway and dns are only for machines with mac; the others keep their network",
             );
         }
         let ssh_keys = described.ssh_keys.iter().flatten();
         let ssh_keys =
-            ssh_keys.filter_map(|key| self.check(place_of(key), ssh_key(&key.value))).collect();
+            ssh_keys.filter_map(|key| self.check(location_of(key), ssh_key(&key.value))).collect();
         let applications = self.applications(
             described.applications.unwrap_or_default(),
             (&machines, taken),
@@ -150,9 +199,9 @@ impl Reader {
             check,
         );
         let witness = described.witness.map(|witness| self.witness(witness, &config));
-        let settings = config::show_changed(&config).map_err(|why| self.report(None, why)).ok();
+        let settings = self.accept(None, config::show_changed(&config));
         let expires_seconds = unix_seconds() + validity.as_secs();
-        let identity = SharedIdentity::create(validity).map_err(|why| self.report(None, why)).ok();
+        let identity = self.accept(None, SharedIdentity::create(validity));
         Some(Seed {
             format: if witness.is_some() { FORMAT } else { 1 },
             cluster,
@@ -175,12 +224,12 @@ impl Reader {
         config: &Config,
     ) -> Witness {
         if config.engine != EngineKind::Embedded {
-            self.report(Some(place_of(&address)), "a witness needs the embedded engine");
+            self.report(Some(location_of(&address)), "a witness needs the embedded engine");
         }
         if check_address(&format!("{}:{PORT_DEFAULT}", address.value)).is_err() {
-            self.check(place_of(&address), check_address(&address.value));
+            self.check(location_of(&address), check_address(&address.value));
         }
-        self.check(place_of(&token), token.value.parse::<Token>());
+        self.check(location_of(&token), token.value.parse::<Token>());
         Witness { address: address.value, token: token.value }
     }
 
@@ -189,11 +238,11 @@ impl Reader {
             match given.value.0.check() {
                 Ok(()) if given.value.0.mesh.listen.ip().is_unspecified() => return given.value.0,
                 Ok(()) => self.report(
-                    Some(place_of(&given)),
+                    Some(location_of(&given)),
                     "mesh.listen is for all machines, so its address has to be 0.0.0.0 or [::]",
                 ),
                 Err(ConfigError(all)) => {
-                    let at = Some(place_of(&given));
+                    let at = Some(location_of(&given));
                     self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));
                 }
             }
@@ -207,41 +256,26 @@ impl Reader {
         given: Spanned<BackupTarget>,
         config: &mut Config,
     ) -> BTreeMap<String, Content> {
-        let at = place_of(&given);
+        let at = location_of(&given);
         let mut target = given.value;
         let mut secrets = BTreeMap::new();
         for path in [&mut target.credentials, &mut target.key_file].into_iter().flatten() {
             *path = locate(&self.base, path);
             self.excluded.extend(path.canonicalize());
         }
-        let mut with_target = config.clone();
-        with_target.backup.targets.push(BackupTarget::at(&target.url));
-        let usable = with_target.check().map_err(|error| error.to_string()).and_then(|()| {
-            if target.url.starts_with("s3://") && target.credentials.is_none() {
-                return Err(
-                    "a bucket needs credentials: name a file in the format of ~/.aws/credentials"
-                        .into(),
-                );
-            }
-            if let Some(path) = target.key_file.as_ref().filter(|path| !path.exists()) {
-                return Err(format!(
-                    "there is no {0}; create it with: head -c 32 /dev/urandom | base64 > {0}",
-                    path.display()
-                ));
-            }
-            Target::open(&target).map_err(|error| error.to_string())
-        });
-        if self.check(at, usable).is_none() {
+        if let Err(why) = check_target(&target, config) {
+            self.report(Some(at), why);
             return secrets;
         }
         for (name, path) in
             [("backup-credentials", &mut target.credentials), ("backup-key", &mut target.key_file)]
         {
             let Some(path) = path else { continue };
-            let bytes = std::fs::read(&path).map_err(crate::error::failed("read", path));
-            let bytes = bytes
-                .map(|bytes| if name == "backup-key" { bytes } else { default_profile(&bytes) });
-            secrets.extend(self.check(at, bytes).map(|bytes| (name.to_owned(), Content(bytes))));
+            let read = std::fs::read(&path).map_err(failed("read", path));
+            if let Some(bytes) = self.check(at, read) {
+                let kept = if name == "backup-key" { bytes } else { default_profile(&bytes) };
+                secrets.insert(name.to_owned(), Content(kept));
+            }
             *path = Path::new(SECRETS_DIRECTORY).join(name);
         }
         config.backup.targets.push(target);
@@ -250,25 +284,25 @@ impl Reader {
 
     fn machines(&mut self, all: &Spanned<Vec<DescribedMachine>>, port: u16) -> Vec<Machine> {
         if all.value.len() < 2 {
-            // Rule 83 needs another machine to ask.
+            // Rule 83: a machine that has no other to ask would found a second cluster when it is reinstalled.
             self.report(
-                Some(place_of(all)),
+                Some(location_of(all)),
                 "list at least two machines, and three or a witness to survive the loss of one",
             );
         }
         let mut machines: Vec<Machine> = Vec::new();
         for DescribedMachine { name, address, mac } in &all.value {
-            self.check(place_of(name), check_member(&name.value, "host:1"));
+            self.check(location_of(name), check_member(&name.value, "host:1"));
             let (host, prefix) =
-                self.check(place_of(address), host(&address.value)).unwrap_or_default();
+                self.check(location_of(address), host(&address.value)).unwrap_or_default();
             let card =
-                mac.as_ref().and_then(|mac| self.check(place_of(mac), mac_address(&mac.value)));
+                mac.as_ref().and_then(|mac| self.check(location_of(mac), mac_address(&mac.value)));
             if card.is_some() && prefix.is_none() && !host.is_empty() {
                 let why = "with mac, give an IP address and the length of its prefix, such as 192.168.1.11/24";
-                self.report(Some(place_of(address)), why);
+                self.report(Some(location_of(address)), why);
             } else if mac.is_none() && prefix.is_some() {
                 let why = "add mac if the seed has to set this address; otherwise write it without a prefix";
-                self.report(Some(place_of(address)), why);
+                self.report(Some(location_of(address)), why);
             }
             for other in &machines {
                 let repeats = [
@@ -278,7 +312,7 @@ impl Reader {
                 ];
                 for value in repeats.into_iter().flatten() {
                     self.report(
-                        Some(place_of(value)),
+                        Some(location_of(value)),
                         format!("{:?} belongs to an earlier machine", value.value),
                     );
                 }
@@ -299,22 +333,19 @@ impl Reader {
         let mut applications: BTreeMap<String, Application> = BTreeMap::new();
         let mut room_bytes = PROJECTS_BYTES_MAX;
         let wholes: BTreeMap<_, _> =
-            all.iter().map(|(name, described)| (name.clone(), place_of(described))).collect();
+            all.iter().map(|(name, described)| (name.clone(), location_of(described))).collect();
         for (name, described) in all {
-            let whole = place_of(&described);
-            let Described { mut application, places, mistakes } = described.value;
-            for (place, why) in mistakes {
-                self.report(Some(place), why);
+            let whole = location_of(&described);
+            let Described { mut application, locations, mistakes } = described.value;
+            for (location, why) in mistakes {
+                self.report(Some(location), why);
             }
-            let at = |key: &str| places.get(key).copied().unwrap_or(whole);
+            let at = |key: &str| locations.get(key).copied().unwrap_or(whole);
             if config.engine != EngineKind::Embedded || config.mount.files == Some(false) {
                 self.report(Some(whole), "applications need the embedded engine and mount.files");
             }
             if let Err(why) = check(&name, &application, config) {
-                let names = |key: &&String| {
-                    why.split([' ', '\'', '=', ',', ':']).any(|it| it == format!("--{key}"))
-                };
-                let key = places.keys().find(names).filter(|_| is_valid_name(&name));
+                let key = first_named(&why, locations.keys()).filter(|_| is_valid_name(&name));
                 self.report(Some(key.map_or(whole, |key| at(key))), &why);
             }
             if let Some(other) =

@@ -6,9 +6,10 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::seed::{Machine, address_bits};
+use crate::seed::Machine;
 use litefs_py_base::config::{self, Reach, parse_duration};
 use litefs_py_base::text;
+use litefs_py_guard::address_bits;
 
 const VALIDITY_MAX: Duration = Duration::from_hours(366 * 24);
 
@@ -56,9 +57,8 @@ pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
 pub fn check_gateway(gateway: IpAddr, machines: &[Machine]) -> Result<(), String> {
     let is_link_local = matches!(gateway, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let outside = machines.iter().find(|it| !is_link_local && it.is_outside_network(gateway));
-    outside.map_or(Ok(()), |machine| {
-        Err(format!("{gateway} is not in the network of {}", machine.name))
-    })
+    let Some(machine) = outside else { return Ok(()) };
+    Err(format!("{gateway} is not in the network of {}", machine.name))
 }
 
 /// Also takes the form that Windows prints, with hyphens.
