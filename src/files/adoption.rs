@@ -22,7 +22,7 @@ impl Files {
         self.blocking(move |files| {
             let mut bytes = 0;
             for (_, block) in
-                files.tree.read(|tables| tables.blocks_in(0..BlockId::MAX, i64::MAX))?
+                files.tree.read(|tables| tables.blocks().with_ids(0..BlockId::MAX, i64::MAX))?
             {
                 if files.tree.blocks.store.adopt(&aside, &block)? {
                     bytes += block.bytes;

@@ -89,10 +89,13 @@ impl Files {
         let mut links = names_of(&entry);
         let mut stored = entry.size;
         if entry.is_folder() && !entry.is_removed() {
-            let count = || self.tree.read(|tables| Ok(tables.links_of_folder(entry.id)));
+            let count = || self.tree.read(|tables| Ok(tables.entries().links_of_folder(entry.id)));
             links = self.link_counts.of(&entry, count)?;
         } else if entry.is_file() && entry.size >= PIECE_BYTES {
-            stored = stored_bytes(entry.size, &self.tree.read(|tables| tables.pieces(entry.id))?);
+            stored = stored_bytes(
+                entry.size,
+                &self.tree.read(|tables| tables.entries().pieces(entry.id))?,
+            );
         }
         if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS {
             entry.permissions = self.folder_defaults();
@@ -134,14 +137,14 @@ impl Files {
             return Ok(());
         }
         let set = move |files: &Self, tables: &Tables<'_>| {
-            let Some(old) = tables.entry(instance.file)? else { return Ok(()) };
+            let Some(old) = tables.entries().get(instance.file)? else { return Ok(()) };
             files.tree.check_grant_of(tables, old.id)?;
             let mut entry = old.clone();
             if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && new.sets_permissions() {
                 // The root directory belongs to no application, so this is never a part of a record.
                 entry.permissions = files.folder_defaults();
                 entry.stamp = HAS_OWN_PERMISSIONS;
-                tables.update(&mut entry)?;
+                tables.entries().update(&mut entry)?;
             }
             new.apply_to(&mut entry);
             if entry == old {
@@ -168,7 +171,7 @@ impl Files {
                 entry.stamp = database.committed_ms().unwrap_or_default();
             }
             new.apply_to(&mut entry);
-            if entry == old { Ok(()) } else { tables.update(&mut entry) }
+            if entry == old { Ok(()) } else { tables.entries().update(&mut entry) }
         };
         self.change(Kind::Small, set).await
     }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::instance::Instance;
+use super::revision::Revision;
 use super::tables::{Entry, FileId};
-use super::tree::Revision;
 use litefs_py_commit::KERNEL_DELAY;
 
 /// It is long enough for the walks of a few paths, and for `ls -l` to use a part of a listing.

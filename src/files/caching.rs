@@ -9,8 +9,8 @@ use super::hiding::COMPANIONS;
 use super::instance::Instance;
 use super::kernel::Notifier;
 use super::open_files::OpenFiles;
+use super::revision::Revision;
 use super::tables::{Entry, FileId, ROOT, Subject};
-use super::tree::Revision;
 use super::tree::Tree;
 use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
 
@@ -166,7 +166,7 @@ impl KernelCache {
         let mut until = self.entries.outdated_until();
         if !cached.is_empty() {
             let newest: Vec<Option<Entry>> = self.tree.read(|tables| {
-                cached.iter().map(|(instance, _)| tables.entry(instance.file)).collect()
+                cached.iter().map(|(instance, _)| tables.entries().get(instance.file)).collect()
             })?;
             for ((instance, cached), newest) in cached.into_iter().zip(newest) {
                 if newest.as_ref() != Some(&cached.entry) {

@@ -14,7 +14,8 @@ use super::tables::{Entry, FileId, Tables};
 use litefs_py_base::applications::is_within;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
-    Ok(tables.named(file)?.is_some() && is_within(&tables.path(file)?, directory.as_bytes()))
+    Ok(tables.entries().named(file)?.is_some()
+        && is_within(&tables.entries().path(file)?, directory.as_bytes()))
 }
 
 impl Files {
@@ -78,9 +79,9 @@ impl Files {
     pub async fn begin_epoch(&self, directory: &str) -> Result<()> {
         let directory = directory.to_owned();
         let begin = move |tables: &Tables<'_>| {
-            for file in tables.locked_files()? {
+            for file in tables.locks().locked_files()? {
                 if lies_in(tables, file, &directory)? {
-                    tables.unlock_file(file)?;
+                    tables.locks().unlock_file(file)?;
                 }
             }
             tables.next_number().map(drop)

@@ -59,7 +59,8 @@ impl Fetcher {
         mut visit: impl FnMut(&[(i64, Block)]) -> Result<()>,
     ) -> Result<()> {
         loop {
-            let rows = self.tree.read(|tables| tables.published_after(cursor, ROWS_AT_ONCE))?;
+            let rows =
+                self.tree.read(|tables| tables.blocks().published_after(cursor, ROWS_AT_ONCE))?;
             let Some((last, _)) = rows.last().filter(|_| !self.tree.is_stopped()) else {
                 return Ok(());
             };
@@ -90,7 +91,11 @@ impl Fetcher {
         let mut again = Vec::new();
         let failed = self.fetched.lock().failed.clone();
         for id in &failed | &store.damaged().into_iter().collect() {
-            match self.tree.read(|tables| tables.block(id))?.filter(|block| !store.has(block)) {
+            match self
+                .tree
+                .read(|tables| tables.blocks().get(id))?
+                .filter(|block| !store.has(block))
+            {
                 None => {
                     self.fetched.lock().forget(id);
                     store.forget_damage(id);
@@ -168,7 +173,7 @@ impl Fetcher {
             }
             // The other nodes may have removed it, and this node has not applied that yet.
             block_on(self.tree.catch_up());
-            if self.tree.read(|tables| tables.block(block.id))?.is_none() {
+            if self.tree.read(|tables| tables.blocks().get(block.id))?.is_none() {
                 self.fetched.lock().forget(block.id);
                 continue;
             }
@@ -193,8 +198,9 @@ impl Fetcher {
         let mut cursor = Some(ROOT).filter(|_| !blocks.is_empty());
         while let Some(after) = cursor {
             let paths;
-            (paths, cursor) =
-                self.tree.read(|tables| tables.paths_with_blocks(&blocks, after, ROWS_AT_ONCE))?;
+            (paths, cursor) = self
+                .tree
+                .read(|tables| tables.contents().paths_with_blocks(&blocks, after, ROWS_AT_ONCE))?;
             found.extend(paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
         }
         *last = Some(Search { blocks, position, next: began + began.elapsed() * 10 });
@@ -232,20 +238,20 @@ impl Fetcher {
         let count = |tables: &Tables<'_>| {
             let mut status = BlockStatus {
                 format: tables.format() as u32,
-                bytes: tables.block_totals()?.bytes,
+                bytes: tables.blocks().totals()?.bytes,
                 ..BlockStatus::default()
             };
-            let mut rows = tables.published_after(fetched.cursor, LOOKUPS_MAX)?;
+            let mut rows = tables.blocks().published_after(fetched.cursor, LOOKUPS_MAX)?;
             if let Some((last, _)) = rows.last() {
-                status.missing_bytes = tables.bytes_published_after(*last)?;
+                status.missing_bytes = tables.blocks().bytes_published_after(*last)?;
             }
             for id in &fetched.failed | &store.damaged().into_iter().collect() {
-                let row = tables.blocks_in(id..id + 1, 1)?.pop();
+                let row = tables.blocks().with_ids(id..id + 1, 1)?.pop();
                 rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
             }
             for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
                 let absence = fetched.absent.get(&block.id);
-                let is_needed = absence.is_some() && tables.is_block_used(block.id)?;
+                let is_needed = absence.is_some() && tables.blocks().is_used(block.id)?;
                 match absence {
                     Some(Absence::Lost) if !is_needed => continue,
                     Some(Absence::Lost) => status.lost_bytes += block.bytes,

@@ -40,7 +40,10 @@ impl Tree {
 
     /// Like [`Self::check_grant`], for a change of an entry. One that has lost its name belongs to no application.
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
-        self.check_grants(|| tables.named(id)?.map_or(Ok(Vec::new()), |_| tables.path(id)), false)
+        self.check_grants(
+            || tables.entries().named(id)?.map_or(Ok(Vec::new()), |_| tables.entries().path(id)),
+            false,
+        )
     }
 
     /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
@@ -50,7 +53,7 @@ impl Tree {
         parent: FileId,
         name: &[u8],
     ) -> Result<()> {
-        self.check_grants(|| Ok(join(&tables.path(parent)?, name)), true)
+        self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), true)
     }
 
     /// The grant of the directory in which this path lies, as far as this node has applied the log.

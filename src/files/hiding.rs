@@ -23,13 +23,13 @@ impl Tree {
         // a file beside it.
         let has_changed = |tables: &Tables<'_>| {
             for suffix in COMPANIONS {
-                if tables.at(&[path, suffix.as_bytes()].concat())?.is_some() {
+                if tables.entries().at(&[path, suffix.as_bytes()].concat())?.is_some() {
                     return Ok(true);
                 }
             }
             let is_taken =
                 |entry: Entry| entry.size > 0 || entry.hard_links > 0 || entry.is_tombstone();
-            Ok(tables.file_at(path)?.is_none_or(is_taken))
+            Ok(tables.entries().file_at(path)?.is_none_or(is_taken))
         };
         let is_outdated = database.incarnation().is_none()
             && !database.is_open()
@@ -40,7 +40,7 @@ impl Tree {
 
     /// Rule 50: whether the entry has gone with its database.
     pub fn is_deleted(&self, tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
-        Ok(entry.is_tombstone() && self.database_at(&tables.path(entry.id)?)?.is_none())
+        Ok(entry.is_tombstone() && self.database_at(&tables.entries().path(entry.id)?)?.is_none())
     }
 
     /// The databases in this directory, and in the directories below it.

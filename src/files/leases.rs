@@ -141,7 +141,7 @@ impl Leases {
 
     /// Makes the tree agree with the holdings. Returns whether it removed a lock.
     fn reconcile(&self, tables: &Tables<'_>) -> Result<bool> {
-        let mut unneeded: BTreeSet<Locker> = tables.lockers()?.into_iter().collect();
+        let mut unneeded: BTreeSet<Locker> = tables.locks().lockers()?.into_iter().collect();
         let in_tree = unneeded.clone();
         let lost = self.holdings.lock().lose_all_but(&in_tree, &self.tree.folder);
         for (_, holder) in &lost {
@@ -169,7 +169,7 @@ impl Leases {
                 unneeded.retain(|locker| !guards.contains(locker));
             }
         }
-        unneeded.iter().try_for_each(|locker| tables.unlock(*locker))?;
+        unneeded.iter().try_for_each(|locker| tables.locks().unlock(*locker))?;
         Ok(!unneeded.is_empty())
     }
 
@@ -188,10 +188,10 @@ impl Leases {
             let has_removed = me.reconcile(tables)?;
             let change = work(tables)?;
             let renews = is_due || has_removed || change.granted.is_some();
-            let needs_lease = me.nodes_in_need_of_a_lease(tables)?.contains(&tables.node);
+            let needs_lease = me.nodes_in_need_of_a_lease(tables)?.contains(&tables.node());
             match (renews, needs_lease) {
-                (true, true) => tables.renew_lease(tables.node)?,
-                (true, false) => tables.drop_lease()?,
+                (true, true) => tables.leases().renew(tables.node())?,
+                (true, false) => tables.leases().drop_own()?,
                 (false, _) => {}
             }
             Ok((change, renews, needs_lease))
@@ -205,13 +205,13 @@ impl Leases {
     }
 
     fn nodes_in_need_of_a_lease(&self, tables: &Tables<'_>) -> Result<BTreeSet<i64>> {
-        tables.nodes_in_need_of_a_lease(|path| Some(self.tree.grant_of(path)?.node.0.cast_signed()))
+        tables.leases().nodes_in_need(|path| Some(self.tree.grant_of(path)?.node.0.cast_signed()))
     }
 
     /// The nodes that need a lease, and have none.
     fn nodes_without_a_lease(&self, tables: &Tables<'_>) -> Result<BTreeSet<i64>> {
         let mut nodes = self.nodes_in_need_of_a_lease(tables)?;
-        for (node, _) in tables.leases()? {
+        for (node, _) in tables.leases().all()? {
             nodes.remove(&node);
         }
         Ok(nodes)
@@ -235,8 +235,8 @@ impl Leases {
         // What these processes wrote is published by the writeback, and their locks stay until then.
         self.release(|_, holder| holder.has_ended());
         let (leases, unleased, in_tree) = self.tree.read(|tables| {
-            let lockers: BTreeSet<_> = tables.lockers()?.into_iter().collect();
-            Ok((tables.leases()?, self.nodes_without_a_lease(tables)?, lockers))
+            let lockers: BTreeSet<_> = tables.locks().lockers()?.into_iter().collect();
+            Ok((tables.leases().all()?, self.nodes_without_a_lease(tables)?, lockers))
         })?;
         let me = self.tree.node();
         let is_as_in_tree = self.holdings.lock().is_without_lease_for(&in_tree);
@@ -249,7 +249,7 @@ impl Leases {
             let leases = Arc::clone(self);
             let begin = move |tables: &Tables<'_>| {
                 let nodes = leases.nodes_without_a_lease(tables)?;
-                nodes.into_iter().try_for_each(|node| tables.renew_lease(node))
+                nodes.into_iter().try_for_each(|node| tables.leases().renew(node))
             };
             self.queue.submit(Kind::Locks, begin).await?;
         }
@@ -260,7 +260,7 @@ impl Leases {
             if is_silent
                 && self
                     .queue
-                    .submit(Kind::Locks, move |tables| tables.end_lease(node, renewal))
+                    .submit(Kind::Locks, move |tables| tables.leases().end(node, renewal))
                     .await?
             {
                 tracing::warn!(node, "a node has not renewed its locks of files; they are free");

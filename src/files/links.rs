@@ -34,11 +34,11 @@ impl Files {
             return Ok(instance);
         }
         let draw = move |files: &Self, tables: &Tables<'_>| {
-            files.tree.check_grant(&tables.path(folder)?)?;
+            files.tree.check_grant(&tables.entries().path(folder)?)?;
             let id = tables.next_number()?;
-            let permissions = tables.inherit(folder, permissions)?;
-            let mtime_ns = tables.now_ns;
-            let ctime_ns = tables.now_ns;
+            let permissions = tables.entries().inherit(folder, permissions)?;
+            let mtime_ns = tables.now_ns();
+            let ctime_ns = tables.now_ns();
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
         };
         let entry = self.change(Kind::NewName, draw).await?;
@@ -71,10 +71,10 @@ impl Files {
         }
         let name = name.to_vec();
         let link = move |files: &Self, tables: &Tables<'_>| {
-            let file = tables.named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
+            let file = tables.entries().named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
             files.tree.check_grant_of(tables, file.id)?;
             if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
-                || files.tree.database_at(&tables.path(file.id)?)?.is_some()
+                || files.tree.database_at(&tables.entries().path(file.id)?)?.is_some()
             {
                 return Err(Self::no_link());
             }
@@ -86,7 +86,7 @@ impl Files {
                         row: tables.next_number()?,
                         name: name.clone(),
                     })?;
-                    tables.existing(&name)
+                    tables.entries().existing(&name)
                 }
                 Found::Entry(entry) if request.is_resent && entry.id == file.id => Ok(entry),
                 _ => Err(Errno(libc::EEXIST)),
@@ -117,8 +117,8 @@ impl Files {
             let kind = Kind::Content(upload.bytes());
             let insert = move |files: &Self, tables: &Tables<'_>| {
                 let mut entry = match files.find_to_change(tables, parent, &name)? {
-                    Found::Nothing if tables.entry(own.id)?.is_none() => {
-                        tables.insert_as(own.id, parent, &name, own.permissions, b"")?
+                    Found::Nothing if tables.entries().get(own.id)?.is_none() => {
+                        tables.entries().insert_as(own.id, parent, &name, own.permissions, b"")?
                     }
                     // An earlier attempt was committed after all.
                     Found::Entry(entry) if entry.id == own.id => entry,
@@ -126,8 +126,8 @@ impl Files {
                 };
                 let pieces = upload.store(tables)?;
                 (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
-                tables.set_content(&mut entry, &pieces, own.size)?;
-                Ok((entry, pieces, tables.path(own.id)?))
+                tables.contents().set(&mut entry, &pieces, own.size)?;
+                Ok((entry, pieces, tables.entries().path(own.id)?))
             };
             match self.change(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)

@@ -132,7 +132,7 @@ impl FileLocks {
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
         let is_released = |other| self.leases.holder(other).is_none();
-        self.tree.read(|tables| tables.held_conflict((locker, range, kind), is_released))
+        self.tree.read(|tables| tables.locks().held_conflict((locker, range, kind), is_released))
     }
 
     /// Takes or changes a lock. While another one is in the way, it waits until `give_up` ends with an error number.
@@ -157,7 +157,7 @@ impl FileLocks {
             if request.waits && error.errno() == libc::EINTR {
                 // Nobody needs the answer: a place that stays is skipped after a moment.
                 drop(self.queue.submit(Kind::Small, move |tables| {
-                    tables.stop_waiting(request.wanted(), false)
+                    tables.lock_waiters().leave(request.wanted(), false)
                 }));
             }
             return Err(error);
@@ -205,7 +205,7 @@ impl FileLocks {
                         let mut seen = self.tree.position();
                         while self
                             .tree
-                            .read(|tables| tables.conflict(locker, range, kind))?
+                            .read(|tables| tables.locks().conflict(locker, range, kind))?
                             .is_some()
                         {
                             self.tree.until_changed(seen, WATCH_TIMEOUT).await;
@@ -226,7 +226,7 @@ impl FileLocks {
         let versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
         let newest: Vec<_> = self.tree.read(|tables| {
-            open_files.iter().map(|open| tables.named(open.instance.file)).collect()
+            open_files.iter().map(|open| tables.entries().named(open.instance.file)).collect()
         })?;
         for ((open, version), newest) in open_files.iter().zip(versions).zip(newest) {
             let has_handle = holder
@@ -284,15 +284,15 @@ impl FileLocks {
     /// Releases a part of a locker's record locks.
     pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
         let holder = self.leases.holder(locker);
-        let keeps_some = |tables: &Tables<'_>| tables.has_lock_outside(locker, range);
+        let keeps_some = |tables: &Tables<'_>| tables.locks().has_lock_outside(locker, range);
         let Some(holder) = holder.filter(|_| self.tree.read(keeps_some).unwrap_or(true)) else {
             return self.unlock(|other, _| *other == locker, thread).await;
         };
         self.publish_under(&[(locker, holder)], thread).await?;
         let release = move |tables: &Tables<'_>| {
-            let keeps_some = tables.has_lock_outside(locker, range)?;
+            let keeps_some = tables.locks().has_lock_outside(locker, range)?;
             if keeps_some {
-                tables.lock(locker, holder.pid, range, LockKind::Unlock)?;
+                tables.locks().lock(locker, holder.pid, range, LockKind::Unlock)?;
             }
             Ok(LockChange { value: keeps_some, granted: None })
         };
@@ -329,8 +329,8 @@ fn is_mapped_elsewhere(tables: &Tables<'_>, request: &LockRequest) -> Result<boo
     let LockRequest { locker, range, waits, .. } = *request;
     Ok(range == WAL_INDEX_IN_USE
         && !waits
-        && tables.entry(locker.file)?.is_some_and(|entry| entry.name.ends_with(b"-shm"))
-        && tables.is_locked_elsewhere(locker.file, range.start)?)
+        && tables.entries().get(locker.file)?.is_some_and(|entry| entry.name.ends_with(b"-shm"))
+        && tables.locks().is_locked_elsewhere(locker.file, range.start)?)
 }
 
 fn attempt(
@@ -344,19 +344,19 @@ fn attempt(
     let takes_turns = waits && kind == LockKind::Exclusive;
     let value = if is_mapped_elsewhere(tables, request)? {
         Attempt::MappedElsewhere
-    } else if tables.conflict(locker, range, kind)?.is_some() {
+    } else if tables.locks().conflict(locker, range, kind)?.is_some() {
         Attempt::Conflict
-    } else if takes_turns && !overtakes && tables.has_earlier_waiter(wanted)? {
+    } else if takes_turns && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
         Attempt::NotYet
     } else {
-        tables.lock(locker, holder.pid, range, kind)?;
+        tables.locks().lock(locker, holder.pid, range, kind)?;
         if takes_turns {
-            tables.stop_waiting(wanted, overtakes)?;
+            tables.lock_waiters().leave(wanted, overtakes)?;
         }
         return Ok(LockChange { value: Attempt::Granted, granted: Some((locker, holder)) });
     };
     if takes_turns {
-        tables.begin_waiting(wanted)?;
+        tables.lock_waiters().join(wanted)?;
     }
     Ok(LockChange { value, granted: None })
 }

@@ -21,13 +21,13 @@ impl Tree {
     }
 
     pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
-        self.remember(|recent| &mut recent.entries, id, |tables| tables.entry(id))
+        self.remember(|recent| &mut recent.entries, id, |tables| tables.entries().get(id))
     }
 
     pub fn version(&self, id: FileId) -> Result<Option<Version>> {
         let read = |tables: &Tables<'_>, bytes_max| {
-            let entry = tables.entry(id)?.filter(|entry| entry.size <= bytes_max);
-            entry.map(|entry| Ok((entry, tables.pieces(id)?))).transpose()
+            let entry = tables.entries().get(id)?.filter(|entry| entry.size <= bytes_max);
+            entry.map(|entry| Ok((entry, tables.entries().pieces(id)?))).transpose()
         };
         let small = |tables: &Tables<'_>| read(tables, VERSION_BYTES_MAX);
         match self.remember(|recent| &mut recent.versions, id, small)? {
@@ -43,7 +43,11 @@ impl Tree {
 
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         let key = (parent, name.to_vec());
-        self.remember(|recent| &mut recent.children, key, |tables| tables.child(parent, name))
+        self.remember(
+            |recent| &mut recent.children,
+            key,
+            |tables| tables.entries().child(parent, name),
+        )
     }
 
     /// Like [`Self::path`], but the files of a directory share one answer.
@@ -56,6 +60,6 @@ impl Tree {
         if id == ROOT {
             return Ok(Vec::new());
         }
-        self.remember(|recent| &mut recent.paths, id, |tables| tables.path(id))
+        self.remember(|recent| &mut recent.paths, id, |tables| tables.entries().path(id))
     }
 }

@@ -18,7 +18,7 @@ pub struct Upload {
 
 impl Upload {
     fn check_voters(&self, tables: &Tables<'_>) -> Result<()> {
-        self.voters_number.map_or(Ok(()), |number| tables.check_voters(number))
+        self.voters_number.map_or(Ok(()), |number| tables.voters().check(number))
     }
 
     pub fn bytes(&self) -> u64 {
@@ -27,7 +27,7 @@ impl Upload {
 
     fn id(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
         match self.last.get(&index) {
-            Some(piece) => tables.store(piece),
+            Some(piece) => tables.pieces().store(piece),
             None => Ok(self.pieces.get(index).copied().filter(|id| *id != LOCAL).unwrap_or(HOLE)),
         }
     }
@@ -40,7 +40,7 @@ impl Upload {
     fn piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
         match self.last.get(&index) {
             Some(piece) => Ok(padded(piece.bytes().to_vec())),
-            None => tables.piece(self.id(tables, index)?).map(padded),
+            None => tables.pieces().read(self.id(tables, index)?).map(padded),
         }
     }
 }
@@ -99,9 +99,9 @@ impl Difference {
             let mut id = None;
             if !is_unchanged && (!is_covered || !merged.is_conflict) {
                 let own = upload.piece(tables, index)?;
-                let mut piece = padded(tables.piece(their_id)?);
+                let mut piece = padded(tables.pieces().read(their_id)?);
                 // If the first version is unknown or has expired, all but zeros counts as their change.
-                let mut base = match base_id.map(|id| tables.piece(id)) {
+                let mut base = match base_id.map(|id| tables.pieces().read(id)) {
                     None | Some(Err(FileError::PieceGone)) => Vec::new(),
                     Some(piece) => piece?,
                 };
@@ -113,7 +113,7 @@ impl Difference {
                 }
                 if !is_covered && index < merged.pieces.len() {
                     piece.truncate((size - index as u64 * PIECE_BYTES) as usize);
-                    id = Some(tables.store(&Piece::new(piece))?);
+                    id = Some(tables.pieces().store(&Piece::new(piece))?);
                 }
             }
             if let Some(piece) = merged.pieces.get_mut(index) {
@@ -182,7 +182,7 @@ mod tests {
     fn a_piece_that_has_grown_counts_as_changed() {
         let sql = Connection::open_in_memory().unwrap();
         let tables = Tables::new(&sql, 1, 0);
-        tables.create(Format::Two).unwrap();
+        tables.schema().create(Format::Two).unwrap();
         let grown = upload(b"old new").store(&tables).unwrap();
         let merge = |own: &[u8], written: Range<u64>| {
             let base = Some(grown.clone());
@@ -190,7 +190,7 @@ mod tests {
             let size = own.len() as u64;
             let difference = Difference { base, written, cut: None, base_size: 3, size };
             let merged = difference.merge(&tables, &upload(own), &grown, 7).unwrap();
-            (tables.piece(merged.pieces[0]).unwrap(), merged.is_conflict)
+            (tables.pieces().read(merged.pieces[0]).unwrap(), merged.is_conflict)
         };
         assert_eq!(merge(b"Old", 0..1), (b"Old new".to_vec(), false));
         assert_eq!(merge(b"old!", 3..4), (b"old!new".to_vec(), true));
@@ -204,7 +204,7 @@ mod tests {
         fn the_merge_is_what_a_disk_has_after_both_edits(ours in edit(), theirs in edit()) {
             let sql = Connection::open_in_memory().unwrap();
             let tables = Tables::new(&sql, 1, 0);
-            tables.create(Format::Two).unwrap();
+            tables.schema().create(Format::Two).unwrap();
             let base = vec![1; 140_000];
             let own = edited(base.clone(), ours, 2);
             let other = edited(base.clone(), theirs, 3);
@@ -218,7 +218,7 @@ mod tests {
             };
             let their_pieces = upload(&other).store(&tables).unwrap();
             let merged = difference.merge(&tables, &upload(&own), &their_pieces, other.len() as u64).unwrap();
-            let mut bytes: Vec<u8> = merged.pieces.iter().flat_map(|id| padded(tables.piece(*id).unwrap())).collect();
+            let mut bytes: Vec<u8> = merged.pieces.iter().flat_map(|id| padded(tables.pieces().read(*id).unwrap())).collect();
             prop_assert!(bytes.split_off(merged.size as usize).iter().all(|byte| *byte == 0));
             let mut expected = edited(other.clone(), ours, 2);
             if ours.0.is_some() {

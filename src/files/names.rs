@@ -9,9 +9,9 @@ use super::hiding::COMPANIONS;
 use super::publish::Cause;
 use super::queue::Kind;
 use super::records::Scope;
+use super::revision::Revision;
 use super::state::Files;
 use super::tables::{Action, Entry, FileId, Name, Permissions, Tables, join};
-use super::tree::Revision;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
 
@@ -75,7 +75,9 @@ impl Files {
         parent: FileId,
         name: &[u8],
     ) -> Result<Found> {
-        self.find_at(&join(&tables.path(parent)?, name), || tables.child(parent, name))
+        self.find_at(&join(&tables.entries().path(parent)?, name), || {
+            tables.entries().child(parent, name)
+        })
     }
 
     /// `entry` reads the entry of this path. The databases of the root directory are found without it.
@@ -110,7 +112,7 @@ impl Files {
         self.tree.check_grant_of_name(tables, parent, name)?;
         match self.find_in(tables, parent, name)? {
             Found::Nothing | Found::Companion(_, POSITION) => {
-                if let Some(tombstone) = tables.child(parent, name)? {
+                if let Some(tombstone) = tables.entries().child(parent, name)? {
                     remove_entry(tables, &tombstone, false)?;
                 }
                 Ok(Found::Nothing)
@@ -126,8 +128,9 @@ impl Files {
 
     /// The entries of a directory, and the databases in it. Most databases have an entry, too.
     pub fn list(&self, folder: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
-        let (path, mut entries) =
-            self.tree.read(|tables| Ok((tables.path(folder)?, tables.children(folder)?)))?;
+        let (path, mut entries) = self.tree.read(|tables| {
+            Ok((tables.entries().path(folder)?, tables.entries().children(folder)?))
+        })?;
         let mut databases = self.tree.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
         let names: BTreeSet<_> = databases.iter().map(|name| name.split().1.as_bytes()).collect();
@@ -142,11 +145,12 @@ impl Files {
 
     /// The entries that these names of a directory have now.
     pub fn entries_named(&self, folder: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
-        self.tree.read(|tables| names.iter().map(|name| tables.child(folder, name)).collect())
+        self.tree
+            .read(|tables| names.iter().map(|name| tables.entries().child(folder, name)).collect())
     }
 
     pub fn read_link(&self, link: FileId) -> Result<Vec<u8>> {
-        self.tree.read(|tables| tables.content(link))
+        self.tree.read(|tables| tables.entries().content(link))
     }
 
     pub async fn make(&self, parent: FileId, name: &[u8], new: NewEntry) -> Result<Entry> {
@@ -168,7 +172,7 @@ impl Files {
             Found::Nothing => {
                 let id = tables.next_number()?;
                 let name = Name::new(parent, name);
-                let permissions = tables.inherit(parent, new.permissions)?;
+                let permissions = tables.entries().inherit(parent, new.permissions)?;
                 tables.perform(Action::Make {
                     id,
                     name,
@@ -176,7 +180,7 @@ impl Files {
                     target: new.target.clone(),
                     stamp,
                 })?;
-                tables.entry(id)?.ok_or(Errno(libc::EIO))
+                tables.entries().get(id)?.ok_or(Errno(libc::EIO))
             }
             Found::Entry(entry) if new.request.is_resent && entry.stamp == stamp => Ok(entry),
             _ => Err(Errno(libc::EEXIST)),
@@ -203,7 +207,7 @@ impl Files {
         match self.find_to_change(tables, parent, name)? {
             Found::Nothing => Ok(None),
             Found::Entry(entry)
-                if self.tree.databases_below(&tables.path(entry.id)?)?.is_empty() =>
+                if self.tree.databases_below(&tables.entries().path(entry.id)?)?.is_empty() =>
             {
                 Ok(Some(entry))
             }

@@ -23,12 +23,12 @@ type Packed = (usize, Vec<PieceId>, SentBlock);
 
 /// Rule 67: replaces only ranges that are unchanged, and keeps the file's version.
 fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Result<()> {
-    if tables.named(file)?.is_none() {
+    if tables.entries().named(file)?.is_none() {
         return Ok(());
     }
-    let mut pieces = tables.pieces(file)?;
+    let mut pieces = tables.entries().pieces(file)?;
     for (range, old, block) in packed {
-        tables.check_voters(block.voters_number)?;
+        tables.voters().check(block.voters_number)?;
         let indices = pieces_of_range(*range, pieces.len());
         if pieces[indices.clone()] == *old {
             for (index, piece) in
@@ -38,25 +38,23 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
             }
         }
     }
-    tables.set_pieces(file, &pieces)
+    tables.contents().set_pieces(file, &pieces)
 }
 
-#[expect(
-    clippy::redundant_closure_for_method_calls,
-    reason = "the methods are for one lifetime only"
-)]
 impl Files {
     /// Packs the files that are due. One that fails does not keep the others waiting. Blocks.
     pub(super) fn pack(&self) -> Result<()> {
         if !self.tree.leads() || self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
             return Ok(());
         }
-        while self.tree.read(|tables| tables.unexamined_up_to())? > 0 {
-            block_on(self.queue.submit(Kind::Small, |tables| tables.examine_old_files()))?;
+        while self.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
+            block_on(
+                self.queue.submit(Kind::Small, |tables| tables.loose_files().examine_old_files()),
+            )?;
         }
         let mut last = 0;
         let mut failure = None;
-        while let Some(file) = self.tree.read(|tables| tables.next_loose_file(last))? {
+        while let Some(file) = self.tree.read(|tables| tables.loose_files().next_due(last))? {
             last = file;
             match self.pack_file(file) {
                 Err(error) if error.is_unavailable() || error.errno() == libc::ENOSPC => {
@@ -75,7 +73,11 @@ impl Files {
         loop {
             // A program may keep changing the file, and the block of an outdated range is of no use.
             let found = self.tree.read(|tables| {
-                tables.named(file)?.map(|entry| Ok((entry.size, tables.pieces(file)?))).transpose()
+                tables
+                    .entries()
+                    .named(file)?
+                    .map(|entry| Ok((entry.size, tables.entries().pieces(file)?)))
+                    .transpose()
             })?;
             let (size, pieces) = found.unwrap_or_default();
             let ranges = pieces.chunks(RANGE_PIECES).enumerate().skip(next_range);
@@ -92,7 +94,7 @@ impl Files {
                 let read = move |tree: &Tree| {
                     let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
                     for (count, id) in (1..).zip(&ids) {
-                        bytes.extend(tree.read(|tables| tables.piece(*id))?);
+                        bytes.extend(tree.read(|tables| tables.pieces().read(*id))?);
                         bytes.resize(count * PIECE_BYTES as usize, 0);
                     }
                     bytes.truncate(len as usize);
@@ -107,7 +109,9 @@ impl Files {
             let replace = move |tables: &Tables<'_>| replace_ranges(tables, file, &packed);
             block_on(self.queue.submit(Kind::Small, replace))?;
         }
-        block_on(self.queue.submit(Kind::Small, move |tables| tables.note_packed(file)))
+        block_on(
+            self.queue.submit(Kind::Small, move |tables| tables.loose_files().note_packed(file)),
+        )
     }
 
     /// Takes the next step to the latest format, and says how far that is. The caller is the leader, and makes
@@ -127,16 +131,17 @@ impl Files {
                 (None, None) => None,
             };
             why.map_or(Ok(()), |why| Err(FileError::refused(libc::EPERM, why)))?;
-            self.queue.submit(Kind::Alone, |tables| tables.upgrade(Format::Three)).await?;
+            self.queue.submit(Kind::Alone, |tables| tables.schema().upgrade(Format::Three)).await?;
         }
         let look = |tables: &Tables<'_>| {
-            let files = tables.old_loose_files()?;
-            let used_bytes = tables.used_bytes()?;
-            Ok(if files > 0 || tables.unexamined_up_to()? > 0 {
+            let files = tables.loose_files().count_old()?;
+            let used_bytes = tables.pages().used_bytes()?;
+            Ok(if files > 0 || tables.loose_files().unexamined_up_to()? > 0 {
                 Some(FilesUpgrade::Packing { files })
-            } else if tables.can_shrink()? {
+            } else if tables.pages().can_shrink()? {
                 Some(FilesUpgrade::Done)
-            } else if used_bytes.saturating_sub(tables.unused_bytes()?) > REBUILD_BYTES_MAX {
+            } else if used_bytes.saturating_sub(tables.pieces().unused_bytes()?) > REBUILD_BYTES_MAX
+            {
                 Some(FilesUpgrade::DoneWithoutRebuild)
             } else {
                 (used_bytes > REBUILD_BYTES_MAX).then_some(FilesUpgrade::Expiring)
@@ -145,8 +150,9 @@ impl Files {
         if let Some(progress) = self.blocking(move |files| files.tree.read(look)).await? {
             return Ok(progress);
         }
-        let rebuild =
-            |tables: &Tables<'_>| if tables.can_shrink()? { Ok(()) } else { tables.rebuild() };
+        let rebuild = |tables: &Tables<'_>| {
+            if tables.pages().can_shrink()? { Ok(()) } else { tables.pages().rebuild() }
+        };
         self.queue.submit(Kind::Alone, rebuild).await.map(|()| FilesUpgrade::Done)
     }
 }
@@ -156,35 +162,25 @@ mod tests {
     use super::*;
     use crate::tables::{Permissions, Piece, ROOT};
 
-    #[test]
-    fn rule_97_a_block_that_was_sent_during_a_loan_is_not_published_after_it() {
-        let sql = rusqlite::Connection::open_in_memory().unwrap();
-        let tables = Tables::new(&sql, 1, 0);
-        tables.create(Format::Two).unwrap();
-        let sent_with = tables.next_voters().unwrap().number;
-        assert!(tables.check_voters(sent_with).is_ok());
-        tables.raise_voters_number().unwrap();
-        assert!(tables.check_voters(sent_with).is_err());
-    }
-
     /// Rule 67.
     #[test]
     fn a_range_that_has_changed_during_the_packing_stays_as_it_is() {
         let sql = rusqlite::Connection::open_in_memory().unwrap();
         let tables = Tables::new(&sql, 1, 0);
-        tables.create(Format::Two).unwrap();
+        tables.schema().create(Format::Two).unwrap();
         let permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
-        let mut file = tables.insert(ROOT, b"log", permissions, b"").unwrap();
-        let [a, b, c] = [1, 2, 3].map(|byte| tables.store(&Piece::new(vec![byte])).unwrap());
-        let (block, _) = tables.register_block([7; 32], 2 * PIECE_BYTES).unwrap();
+        let mut file = tables.entries().insert(ROOT, b"log", permissions, b"").unwrap();
+        let [a, b, c] =
+            [1, 2, 3].map(|byte| tables.pieces().store(&Piece::new(vec![byte])).unwrap());
+        let (block, _) = tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap();
         let packed = [(0, vec![a, b], SentBlock { id: block.id, voters_number: 0 })];
         for (pieces, expected) in
             [([a, c], [a, c]), ([a, b], [0, 1].map(|at| in_block(block.id, at)))]
         {
-            tables.set_content(&mut file, &pieces, block.bytes).unwrap();
+            tables.contents().set(&mut file, &pieces, block.bytes).unwrap();
             replace_ranges(&tables, file.id, &packed).unwrap();
-            assert_eq!(tables.pieces(file.id).unwrap(), expected);
-            assert_eq!(tables.named(file.id).unwrap().unwrap().version, file.version);
+            assert_eq!(tables.entries().pieces(file.id).unwrap(), expected);
+            assert_eq!(tables.entries().named(file.id).unwrap().unwrap().version, file.version);
         }
     }
 }

@@ -103,7 +103,7 @@ impl Attempt {
 /// Whether a program has removed the file. Rule 133: one whose record was lost has never been in the tree.
 fn was_removed(tree: &Tree, tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<bool> {
     let may_be_lost = has_new_name || tree.own_records.has_lost_file(file);
-    Ok(tables.entry(file)?.map_or(!may_be_lost, |entry| entry.is_removed()))
+    Ok(tables.entries().get(file)?.map_or(!may_be_lost, |entry| entry.is_removed()))
 }
 
 /// Commits drafts, and gives them the versions that other nodes have committed. It has the writer's lock of a file
@@ -157,9 +157,9 @@ impl Publisher {
         let open = self.leases.usable(instance)?;
         let newer = |draft: &Draft| {
             self.tree.read(|tables| {
-                let entry = tables.named(instance.file)?;
+                let entry = tables.entries().named(instance.file)?;
                 let entry = entry.filter(|entry| entry.version > draft.state.entry.version);
-                entry.map(|entry| Ok((entry, tables.pieces(instance.file)?))).transpose()
+                entry.map(|entry| Ok((entry, tables.entries().pieces(instance.file)?))).transpose()
             })
         };
         let version = open.draft.lock().state.entry.version;
@@ -337,15 +337,16 @@ impl Publisher {
     fn target(&self, tables: &Tables<'_>, attempt: &Attempt) -> Result<Option<Entry>> {
         // Rule 45: this very transaction finds the locks that the draft was written under.
         for guard in &attempt.state.edits.guards {
-            if !tables.has_lock(*guard)? {
+            if !tables.locks().has_lock(*guard)? {
                 return Ok(None);
             }
         }
         let is_fenced = attempt.open.draft.lock().state.is_fenced;
-        let Some(entry) = tables.named(attempt.state.entry.id)?.filter(|_| !is_fenced) else {
+        let Some(entry) = tables.entries().named(attempt.state.entry.id)?.filter(|_| !is_fenced)
+        else {
             return Ok(None);
         };
-        let path = tables.path(entry.id)?;
+        let path = tables.entries().path(entry.id)?;
         let is_hidden = entry.is_tombstone() || self.tree.database_at(&path)?.is_some();
         Ok((!is_hidden && self.tree.check_grant(&path).is_ok()).then_some(entry))
     }
@@ -378,10 +379,10 @@ impl Publisher {
                 sets_permissions: state.has_new_permissions,
                 is_appended: state.change == Change::Appended,
                 pieces,
-                path: tables.path(own.id)?,
+                path: tables.entries().path(own.id)?,
             }))?;
-            entry.ctime_ns = tables.now_ns;
-            let version = Version { entry, pieces: tables.pieces(own.id)? };
+            entry.ctime_ns = tables.now_ns();
+            let version = Version { entry, pieces: tables.entries().pieces(own.id)? };
             Ok(Some(Outcome::Published { version, is_merged: false, replaced: None }))
         };
         let scope = Scope {
@@ -408,19 +409,21 @@ impl Publisher {
             let step = self.queue.change(kind, move |tables| {
                 let own = &attempt.state.entry;
                 let Some(mut entry) = me.target(tables, &attempt)? else { return Ok(None) };
-                let mut end =
-                    tables.appended(own.id, own.stamp)?.unwrap_or(attempt.state.base_size);
+                let mut end = tables
+                    .contents()
+                    .appended(own.id, own.stamp)?
+                    .unwrap_or(attempt.state.base_size);
                 let is_merged = entry.version != own.version;
                 if end < own.size {
-                    if attempt.loses_against(&entry, tables.now_ns) {
+                    if attempt.loses_against(&entry, tables.now_ns()) {
                         return Ok(None);
                     }
                     let bytes = attempt.open.draft.lock().read(&me.tree, end, APPEND_BYTES_MAX)?;
                     end += bytes.len() as u64;
                     attempt.give_attributes(&mut entry);
-                    tables.append(&mut entry, &bytes, (own.stamp, end))?;
+                    tables.contents().append(&mut entry, &bytes, (own.stamp, end))?;
                 }
-                let version = Version { entry, pieces: tables.pieces(own.id)? };
+                let version = Version { entry, pieces: tables.entries().pieces(own.id)? };
                 Ok(Some((end, Outcome::Published { version, is_merged, replaced: None })))
             });
             let step = step.await?;
@@ -461,9 +464,9 @@ impl Publisher {
         let Some(mut entry) = self.target(tables, attempt)? else {
             return self.set_aside(tables, state, upload, None);
         };
-        let theirs = tables.pieces(own.id)?;
+        let theirs = tables.entries().pieces(own.id)?;
         let newest = || Version { entry: entry.clone(), pieces: theirs.clone() };
-        let is_late = attempt.loses_against(&entry, tables.now_ns);
+        let is_late = attempt.loses_against(&entry, tables.now_ns());
         // The other version was written after `O_TRUNC`, so there is nothing to lose.
         if state.change == Change::Emptied
             && attempt.is_overtaken_by(&entry)
@@ -490,10 +493,10 @@ impl Publisher {
                 if attempt.cause == Cause::Writeback && is_older {
                     return self.set_aside(tables, state, upload, None);
                 }
-                replaced = Some(tables.set_aside(
+                replaced = Some(tables.contents().set_aside(
                     &entry,
                     &theirs,
-                    &tables.path(entry.id)?,
+                    &tables.entries().path(entry.id)?,
                     self.tree.defaults,
                 )?);
             }
@@ -511,7 +514,7 @@ impl Publisher {
         };
         attempt.give_attributes(&mut entry);
         entry.stamp = own.stamp;
-        tables.set_content(&mut entry, &pieces, size)?;
+        tables.contents().set(&mut entry, &pieces, size)?;
         Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced })
     }
 
@@ -525,13 +528,16 @@ impl Publisher {
     ) -> Result<Outcome> {
         let own = &state.entry;
         let pieces = upload.store(tables)?;
-        let (is_needless, path) = match tables.named(own.id)? {
+        let (is_needless, path) = match tables.entries().named(own.id)? {
             // After a power loss, a draft may come back that was published.
             Some(entry) => {
                 let was_appended = state.change == Change::Appended && entry.stamp == own.stamp;
-                let is_same =
-                    entry.size == own.size && (was_appended || tables.pieces(own.id)? == pieces);
-                (state.handles.is_empty() && (is_same || own.size == 0), tables.path(own.id)?)
+                let is_same = entry.size == own.size
+                    && (was_appended || tables.entries().pieces(own.id)? == pieces);
+                (
+                    state.handles.is_empty() && (is_same || own.size == 0),
+                    tables.entries().path(own.id)?,
+                )
             }
             None if was_removed(&self.tree, tables, own.id, state.has_new_name)? => {
                 (!state.outlives_its_file(), state.users.path.clone())
@@ -541,7 +547,7 @@ impl Publisher {
         if is_needless {
             return Ok(Outcome::Nameless);
         }
-        let path = tables.set_aside(own, &pieces, &path, self.tree.defaults)?;
+        let path = tables.contents().set_aside(own, &pieces, &path, self.tree.defaults)?;
         Ok(Outcome::SetAside { path, newest })
     }
 }

@@ -190,7 +190,7 @@ impl Shared {
                 has_succeeded |= if change.kind == Kind::Alone {
                     change.work.run(tables)
                 } else {
-                    tables.under_savepoint(|| change.work.run(tables))?
+                    tables.transaction().under_savepoint(|| change.work.run(tables))?
                 };
             }
             if has_succeeded { Ok(()) } else { Err(FileError::Errno(libc::ECANCELED)) }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use super::error::Result;
+use super::revision::Revision;
 use super::tables::{Entry, FileId, PieceId};
-use super::tree::Revision;
 
 /// How many answers of each kind are kept.
 const RECENT_MAX: usize = 2048;

@@ -86,7 +86,7 @@ impl SmallChange {
             let piece = match piece {
                 ChangedPiece::Hole => NewPiece::Hole,
                 ChangedPiece::Whole(bytes) => {
-                    NewPiece::Whole { id: tables.id_for(bytes)?, bytes: bytes.clone() }
+                    NewPiece::Whole { id: tables.pieces().id_for(bytes)?, bytes: bytes.clone() }
                 }
                 ChangedPiece::Patch { base, patch } => NewPiece::Patch {
                     id: patch_id(tables.next_number()?, *base, patch.bytes()),
@@ -103,7 +103,7 @@ impl ChangedPiece {
     fn of(tree: &Tree, base: PieceId, bytes: Vec<u8>) -> Self {
         let may_patch = tree.format() >= Format::Three && bytes.len() >= PATCHED_BYTES_MIN;
         // A base that cannot be read is not needed.
-        let old = may_patch.then(|| tree.read(|tables| tables.piece(base)).ok()).flatten();
+        let old = may_patch.then(|| tree.read(|tables| tables.pieces().read(base)).ok()).flatten();
         match old.map(|old| Patch::between(&old, &bytes)) {
             Some(patch)
                 if patch.bytes() * 2 < bytes.len() && can_be_patched(base, patch.bytes()) =>

@@ -25,10 +25,6 @@ pub struct BlockRows {
     pub last_number: i64,
 }
 
-#[expect(
-    clippy::redundant_closure_for_method_calls,
-    reason = "the methods are for one lifetime only"
-)]
 impl Files {
     /// Removes the blocks that have expired in the tree. Blocks.
     pub(super) fn sweep_blocks(&self, last: &mut LastSweep) -> Result<()> {
@@ -36,7 +32,7 @@ impl Files {
             return Ok(());
         }
         let blocks = &self.tree.blocks;
-        let removed = self.tree.read(|tables| tables.block_totals())?.removed;
+        let removed = self.tree.read(|tables| tables.blocks().totals())?.removed;
         if last.is_some_and(|(then, at)| then == removed && at.elapsed() < FULL_SWEEP_PERIOD) {
             return Ok(());
         }
@@ -46,7 +42,10 @@ impl Files {
             let mut names = blocks.store.list(group)?;
             let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
             let (rows, last_number) = self.tree.read(|tables| {
-                Ok((tables.blocks_in(ids.clone(), GROUP_IDS)?, tables.last_number()?))
+                Ok((
+                    tables.blocks().with_ids(ids.clone(), GROUP_IDS)?,
+                    tables.transaction().last_number()?,
+                ))
             })?;
             let needed: BTreeSet<_> = rows.iter().map(|(_, block)| block.file_name()).collect();
             // Rule 65: a block with a higher id may have a row that this node has not applied yet.
@@ -72,17 +71,17 @@ impl Files {
     pub fn block_rows(&self, published_after: Option<i64>) -> Result<Option<BlockRows>> {
         self.tree.read(|tables| {
             let blocks = match published_after {
-                Some(number) => tables.published_after(number, i64::MAX)?,
-                None => tables.blocks_in(0..BlockId::MAX, i64::MAX)?,
+                Some(number) => tables.blocks().published_after(number, i64::MAX)?,
+                None => tables.blocks().with_ids(0..BlockId::MAX, i64::MAX)?,
             };
-            let last_number = tables.last_number()?;
-            Ok(tables.has_blocks().then_some(BlockRows { blocks, last_number }))
+            let last_number = tables.transaction().last_number()?;
+            Ok(tables.transaction().has_blocks().then_some(BlockRows { blocks, last_number }))
         })
     }
 
     /// Whether the block has not expired yet.
     pub fn has_block(&self, id: BlockId) -> Result<bool> {
-        Ok(self.tree.read(|tables| tables.block(id))?.is_some())
+        Ok(self.tree.read(|tables| tables.blocks().get(id))?.is_some())
     }
 
     /// How long a block stays after its last use.
@@ -92,7 +91,9 @@ impl Files {
 
     /// The number of the last publication of a block, or 0. `None`: the tree cannot have blocks.
     pub fn last_published(&self) -> Result<Option<i64>> {
-        self.has_format_two()?.then(|| self.tree.read(|tables| tables.last_published())).transpose()
+        self.has_format_two()?
+            .then(|| self.tree.read(|tables| tables.blocks().last_published()))
+            .transpose()
     }
 
     /// Rule 66: makes the writers of all nodes count these voters, too. Returns the [`Self::last_published`] of that moment.
@@ -101,8 +102,9 @@ impl Files {
             return Ok(None);
         }
         let next = voters.clone();
-        let announce =
-            move |tables: &Tables<'_>| tables.set_next_voters(&next).and(tables.last_published());
+        let announce = move |tables: &Tables<'_>| {
+            tables.voters().set(&next).and(tables.blocks().last_published())
+        };
         self.queue.submit(Kind::Small, announce).await.map(Some)
     }
 
@@ -111,12 +113,12 @@ impl Files {
         if !self.has_format_two()? {
             return Ok(());
         }
-        let named = self.tree.read(|tables| tables.next_voters())?.nodes;
+        let named = self.tree.read(|tables| tables.voters().get())?.nodes;
         if named.is_empty() || named == *voters {
             return Ok(());
         }
         let voters = voters.clone();
-        self.queue.submit(Kind::Small, move |tables| tables.set_next_voters(&voters)).await
+        self.queue.submit(Kind::Small, move |tables| tables.voters().set(&voters)).await
     }
 
     /// Rule 97: blocks that were sent so far have to be sent again before they are published.
@@ -124,7 +126,7 @@ impl Files {
         if !self.has_format_two()? {
             return Ok(());
         }
-        self.queue.submit(Kind::Small, |tables| tables.raise_voters_number()).await
+        self.queue.submit(Kind::Small, |tables| tables.voters().raise_number()).await
     }
 
     fn has_format_two(&self) -> Result<bool> {

@@ -33,8 +33,8 @@ pub fn follow_packing(tree: &Tree, open: &OpenFile) -> Result<bool> {
     let file = open.instance.file;
     let version = open.draft.lock().state.entry.version;
     let pieces = tree.read(|tables| {
-        let entry = tables.entry(file)?.filter(|entry| entry.version == version);
-        entry.map(|_| tables.pieces(file)).transpose()
+        let entry = tables.entries().get(file)?.filter(|entry| entry.version == version);
+        entry.map(|_| tables.entries().pieces(file)).transpose()
     })?;
     Ok(pieces.map(|pieces| open.draft.lock().follow_packing(pieces)).transpose()?.is_some())
 }
@@ -57,7 +57,7 @@ pub fn salvage(tree: &Tree, open: &OpenFile) -> Result<Vec<usize>> {
     let expired = tree.read(|tables| {
         let mut expired = Vec::<(usize, PieceId)>::new();
         for (index, id) in pieces.iter().enumerate().filter(|(_, id)| **id > HOLE) {
-            expired.extend(tables.uses(*id)?.is_none().then_some((index, *id)));
+            expired.extend(tables.pieces().uses(*id)?.is_none().then_some((index, *id)));
         }
         Ok(expired)
     })?;

@@ -40,7 +40,7 @@ impl Scrubber {
             let cursor = std::fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
             let ids = cursor.unwrap_or(0)..BlockId::MAX;
             let Some((published, block)) =
-                tree.read(|tables| tables.blocks_in(ids.clone(), 1))?.pop()
+                tree.read(|tables| tables.blocks().with_ids(ids.clone(), 1))?.pop()
             else {
                 return Ok(std::fs::write(&path, "0")?);
             };

@@ -83,7 +83,7 @@ impl Sender {
         let sha256 = content.sha256;
         let bytes = content.bytes();
         let register = move |tables: &Tables<'_>| {
-            Ok((tables.register_block(sha256, bytes)?, tables.next_voters()?))
+            Ok((tables.blocks().register(sha256, bytes)?, tables.voters().get()?))
         };
         let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
         let databases = Arc::clone(&self.tree.databases);
@@ -110,7 +110,7 @@ impl Sender {
     /// Postpones the expiry of those among these blocks that no file uses.
     pub async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
         let renew =
-            move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.renew_block(*id));
+            move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.blocks().renew(*id));
         self.queue.submit(Kind::Small, renew).await
     }
 
@@ -261,7 +261,10 @@ impl Sender {
             if upload.bytes() >= BATCH_BYTES {
                 let batch = std::mem::take(&mut upload.last);
                 let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {
-                    batch.iter().map(|(index, piece)| Ok((*index, tables.store(piece)?))).collect()
+                    batch
+                        .iter()
+                        .map(|(index, piece)| Ok((*index, tables.pieces().store(piece)?)))
+                        .collect()
                 };
                 for (index, id) in self.queue.submit(Kind::Content(BATCH_BYTES), store).await? {
                     upload.pieces[index] = id;

@@ -19,10 +19,11 @@ use super::pool::Pool;
 use super::publish::Publisher;
 use super::queue::{CommitQueue, Kind};
 use super::records::{Committer, OwnRecords, Recorder, Scope};
+use super::revision::Revision;
 use super::sending::Sender;
 use super::space::SizeLimit;
 use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject, Tables};
-use super::tree::{Revision, Tree};
+use super::tree::Tree;
 use super::unfit::LastUnfit;
 use litefs_py_base::durable;
 use litefs_py_blocks::Blocks;
@@ -231,7 +232,7 @@ impl Files {
     }
 
     pub fn entry_at(&self, path: &[u8]) -> Result<Option<Entry>> {
-        self.tree.read(|tables| tables.at(path))
+        self.tree.read(|tables| tables.entries().at(path))
     }
 
     pub(super) fn folder_defaults(&self) -> Permissions {

@@ -53,11 +53,11 @@ pub struct Caller {
 struct Unfit(String);
 
 fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
-    tables.file_at(format!("{name}{suffix}").as_bytes())
+    tables.entries().file_at(format!("{name}{suffix}").as_bytes())
 }
 
 fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
-    PARTS.iter().map(|suffix| tables.at(format!("{name}{suffix}").as_bytes())).collect()
+    PARTS.iter().map(|suffix| tables.entries().at(format!("{name}{suffix}").as_bytes())).collect()
 }
 
 /// What keeps these files from being one database, as far as that can be told without copying them. The daemon absorbs
@@ -84,7 +84,12 @@ fn check_fitness(
             ))));
         }
     }
-    let first = tables.pieces(main.id)?.first().map(|id| tables.piece(*id)).transpose()?;
+    let first = tables
+        .entries()
+        .pieces(main.id)?
+        .first()
+        .map(|id| tables.pieces().read(*id))
+        .transpose()?;
     let Some(first) = first else { return Ok(None) };
     if !first.starts_with(MAGIC) {
         return Ok(Some(Unfit("it is encrypted, or not a database".to_owned())));
@@ -113,7 +118,7 @@ impl Files {
         let file = instance.file;
         // Some connection is using it as an ordinary file.
         let is_locked = move |tables: &Tables<'_>| {
-            Ok(tables.locked_ranges(file)?.into_iter().any(is_of_sqlite))
+            Ok(tables.locks().locked_ranges(file)?.into_iter().any(is_of_sqlite))
         };
         if self.leases.has_lock(|locker, _| locker.file == file && !locker.is_flock)
             && self.tree.read(is_locked)?
@@ -121,8 +126,9 @@ impl Files {
             return Ok(None);
         }
         self.publisher.publish(&open, Cause::Call(caller.thread)).await?;
-        let path =
-            move |tables: &Tables<'_>| tables.named(file)?.map(|_| tables.path(file)).transpose();
+        let path = move |tables: &Tables<'_>| {
+            tables.entries().named(file)?.map(|_| tables.entries().path(file)).transpose()
+        };
         if let Some(name) =
             self.tree.read(path)?.map(|path| self.tree.database_at(&path)).transpose()?.flatten()
         {
@@ -263,8 +269,8 @@ impl Files {
     ) -> Result<std::result::Result<SqliteFile, Unfit>> {
         for (suffix, entry) in PARTS.iter().zip(parts).filter(|(suffix, _)| **suffix != "-shm") {
             let Some(entry) = entry else { continue };
-            let pieces = self.tree.read(|tables| match tables.entry(entry.id)? {
-                Some(now) if now.version == entry.version => tables.pieces(entry.id),
+            let pieces = self.tree.read(|tables| match tables.entries().get(entry.id)? {
+                Some(now) if now.version == entry.version => tables.entries().pieces(entry.id),
                 _ => Err(FileError::Errno(libc::EAGAIN)),
             })?;
             let file = File::create_new(beside(path, suffix))?;
@@ -321,23 +327,23 @@ impl Files {
                 return Ok(());
             }
             if entry.size > 0 && is_newer && *suffix != "-shm" {
-                let path = tables.set_aside(
+                let path = tables.contents().set_aside(
                     &entry,
-                    &tables.pieces(entry.id)?,
-                    &tables.path(entry.id)?,
+                    &tables.entries().pieces(entry.id)?,
+                    &tables.entries().path(entry.id)?,
                     self.tree.defaults,
                 )?;
                 tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
             }
             if !suffix.is_empty() {
-                tables.remove(&entry, false)?;
+                tables.entries().remove(&entry, false)?;
             } else if entry.size > 0 {
                 if let Some(import) = last_commit.filter(|time| time.is_copy) {
                     entry.stamp = import.unix_ms;
                 }
                 let ctime_ns = entry.ctime_ns;
-                tables.set_content(&mut entry, &[], 0)?;
-                tables.set_ctime(entry.id, ctime_ns)?;
+                tables.contents().set(&mut entry, &[], 0)?;
+                tables.entries().set_ctime(entry.id, ctime_ns)?;
             } else if is_own
                 && !is_newer
                 && entry.parent == ROOT
@@ -345,7 +351,7 @@ impl Files {
             {
                 // The settings decide on a new database of the root directory, unless somebody has run chmod or chown.
                 entry.permissions = self.tree.defaults;
-                tables.update(&mut entry)?;
+                tables.entries().update(&mut entry)?;
             }
         }
         let owner = taken[0].as_ref().map(|main| main.permissions.uid);
@@ -355,7 +361,7 @@ impl Files {
                     && Some(entry.permissions.uid) == owner
                     && is_position(tables, &entry)? =>
             {
-                tables.remove(&entry, false)
+                tables.entries().remove(&entry, false)
             }
             _ => Ok(()),
         }
@@ -383,8 +389,8 @@ impl Files {
             return Ok(entry);
         }
         let (folder, name) = database.split();
-        let folder = tables.make_folders(folder.as_bytes(), self.folder_defaults())?;
-        tables.insert(folder, name.as_bytes(), self.tree.defaults, b"")
+        let folder = tables.entries().make_folders(folder.as_bytes(), self.folder_defaults())?;
+        tables.entries().insert(folder, name.as_bytes(), self.tree.defaults, b"")
     }
 
     /// The id by which all nodes `flock` a database.
@@ -402,6 +408,6 @@ impl Files {
 
 /// Whether a file is a copy of the `-pos` that the mount shows: two numbers of 16 digits, with a slash between them.
 fn is_position(tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
-    let [piece] = tables.pieces(entry.id)?[..] else { return Ok(false) };
-    Ok(entry.size == POSITION_BYTES && tables.piece(piece)?.get(16) == Some(&b'/'))
+    let [piece] = tables.entries().pieces(entry.id)?[..] else { return Ok(false) };
+    Ok(entry.size == POSITION_BYTES && tables.pieces().read(piece)?.get(16) == Some(&b'/'))
 }

@@ -132,11 +132,13 @@ impl Files {
             let mut entry = files.entry_beneath(tables, name)?;
             // SQLite must find no old WAL or journal beside the file.
             for suffix in COMPANIONS {
-                if let Some(hidden) = tables.file_at(format!("{name}{suffix}").as_bytes())? {
-                    tables.remove(&hidden, false)?;
+                if let Some(hidden) =
+                    tables.entries().file_at(format!("{name}{suffix}").as_bytes())?
+                {
+                    tables.entries().remove(&hidden, false)?;
                 }
                 if companions.contains(&suffix) {
-                    tables.insert(
+                    tables.entries().insert(
                         entry.parent,
                         &[&entry.name, suffix.as_bytes()].concat(),
                         entry.permissions,
@@ -146,7 +148,7 @@ impl Files {
             }
             entry.mtime_ns = database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
             entry.stamp = database.committed_ms().unwrap_or_default();
-            tables.set_content(&mut entry, &upload.store(tables)?, size)?;
+            tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
             Ok(Some(position))
         }))
     }
@@ -154,15 +156,16 @@ impl Files {
     /// Rule 50: the entry is marked first. It counts as removed from the moment at which the database ends, so the name
     /// stands for the whole database or for nothing, wherever this is interrupted.
     pub async fn delete_database(&self, name: &DatabaseName) -> Result<()> {
-        let entry =
-            |name: &DatabaseName, tables: &Tables<'_>| tables.file_at(name.as_str().as_bytes());
+        let entry = |name: &DatabaseName, tables: &Tables<'_>| {
+            tables.entries().file_at(name.as_str().as_bytes())
+        };
         let marked = name.clone();
         let removed = name.clone();
         let mark = move |files: &Self, tables: &Tables<'_>| match entry(&marked, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
                 files.tree.check_grant_of(tables, entry.id)?;
                 entry.stamp = TOMBSTONE;
-                tables.update(&mut entry)
+                tables.entries().update(&mut entry)
             }
             _ => Ok(()),
         };
@@ -173,7 +176,9 @@ impl Files {
             .map_err(|_| FileError::stopping())?
             .map_err(|error| FileError::Errno(error.0))?;
         let remove = move |files: &Self, tables: &Tables<'_>| match entry(&removed, tables)? {
-            Some(entry) if files.tree.is_deleted(tables, &entry)? => tables.remove(&entry, false),
+            Some(entry) if files.tree.is_deleted(tables, &entry)? => {
+                tables.entries().remove(&entry, false)
+            }
             _ => Ok(()),
         };
         // If this fails, the mark stays until the name or its directory is changed again.

@@ -14,8 +14,9 @@ use super::recent::Recent;
 use super::records::{
     Overlay, OwnRecord, OwnRecords, Promise, Record, Shown, Uncommitted, Writer, set_aside_lost,
 };
+use super::revision::Revision;
 use super::space::{CONTENT_RESERVE_BYTES, SizeLimit, check_reserve};
-use super::tables::{Format, Permissions, Tables, now_ns};
+use super::tables::{Format, Permissions, Tables, Transaction, now_ns};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
@@ -40,21 +41,6 @@ const BEGIN_ATTEMPTS_MAX: usize = 8;
 
 /// With a larger overlay, a change is a transaction, which folds the records. That still fits into an entry of the log.
 const OVERLAY_BYTES_MAX: u64 = 768 << 10;
-
-/// Whatever was read from the tree stays valid as long as this does not change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Revision {
-    position: Position,
-    /// It rises with each change of the records.
-    generation: u64,
-}
-
-#[cfg(test)]
-impl Revision {
-    pub(crate) const fn empty(generation: u64) -> Self {
-        Self { position: Position::EMPTY, generation }
-    }
-}
 
 /// Reads see the stored tree with all records on top of it. A transaction is built on the same, and so folds them.
 pub struct Tree {
@@ -118,7 +104,7 @@ impl Tree {
     pub fn revision(&self) -> Revision {
         let generation =
             self.databases.shared().batches.generation() + self.own_records.generation();
-        Revision { position: self.position(), generation }
+        Revision::new(self.position(), generation)
     }
 
     /// How many transactions of this daemon have been proposed without getting a verdict.
@@ -162,15 +148,11 @@ impl Tree {
     }
 
     /// The marks of the tree without the records on top of it.
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method is for one lifetime only"
-    )]
     pub fn stored_marks(&self) -> Result<Marks> {
         let read = |connection: &mut OwnConnection| {
             self.databases.begin_own(&self.name, connection)?;
             connection.show(&OwnPages::default());
-            self.run(connection, Format::One, |tables| tables.marks())
+            self.run(connection, Format::One, |tables| tables.marks().all())
         };
         off_worker(|| self.with_connection(&read))
     }
@@ -187,14 +169,14 @@ impl Tree {
     ) -> Result<Option<(T, i64)>> {
         let reserved = numbers.clone();
         let make = |tables: &Tables<'_>| {
-            tables.reserved.replace(Some(reserved.clone()));
+            tables.transaction().use_reserved(reserved.clone());
             let Some(value) = work(tables)? else { return Ok(None) };
             let record = Record {
                 number: tables.next_number()?,
-                time_ns: tables.now_ns,
-                actions: tables.actions.take(),
+                time_ns: tables.now_ns(),
+                actions: tables.take_performed(),
             };
-            Ok(Some((value, record, tables.changed.take())))
+            Ok(Some((value, record, tables.transaction().take_changed())))
         };
         let record = |connection: &mut OwnConnection| {
             let (applications, stamp, bytes) = {
@@ -273,12 +255,15 @@ impl Tree {
                 overlay.shown(applications, self.databases.shared(), &self.own_records)
             };
             let (keys, marks) = self.run(connection, new_format, |tables| {
-                tables.extend()?;
+                tables.schema().extend()?;
                 self.fold(tables, &shown)?;
                 work(tables)?;
-                let marks =
-                    if self.own_records.is_empty() { Marks::default() } else { tables.marks()? };
-                Ok((tables.changed.take(), marks))
+                let marks = if self.own_records.is_empty() {
+                    Marks::default()
+                } else {
+                    tables.marks().all()?
+                };
+                Ok((tables.transaction().take_changed(), marks))
             })?;
             Ok((
                 shown,
@@ -317,7 +302,7 @@ impl Tree {
 
     /// The pages of the records are in the transaction already. This adds their marks, and sets the lost ones aside.
     fn fold(&self, tables: &Tables<'_>, shown: &Shown) -> Result<()> {
-        tables.raise_marks(&shown.marks)?;
+        tables.marks().raise_all(&shown.marks)?;
         for lost in &shown.lost {
             self.own_records.note_loss(lost, set_aside_lost(tables, lost, self.defaults)?);
         }
@@ -387,19 +372,19 @@ impl Tree {
         work: impl FnOnce(&Tables<'_>) -> Result<T>,
     ) -> Result<T> {
         let read_block = |block: &Block, index| self.blocks.read_piece(block, index);
-        let mut tables = Tables::new(&connection.sql, self.node(), now_ns());
-        tables.read_block = &read_block;
-        tables.expiry_ns = self.expiry.as_nanos() as i64;
-        tables.run("BEGIN", [])?;
+        let transaction = Transaction::new(&connection.sql, self.node(), now_ns());
+        let tables =
+            Tables::of(transaction.with_block_reader(&read_block).with_expiry(self.expiry));
+        tables.transaction().begin()?;
         if connection.position() == Position::EMPTY {
-            tables.create(new_format)?;
+            tables.schema().create(new_format)?;
         } else {
-            tables.check_format()?;
+            tables.schema().check_format()?;
             let mut format = self.format.lock();
             *format = tables.format().max(*format);
         }
         let value = work(&tables)?;
-        tables.run("COMMIT", []).map(|_| value)
+        tables.transaction().commit().map(|()| value)
     }
 
     /// Runs `work` again while a corrupt page that it has read is being repaired.

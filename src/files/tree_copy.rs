@@ -11,7 +11,9 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::error::{FileError, Result};
 use super::extent::Extent;
-use super::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, block_of};
+use super::tables::{
+    Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, Transaction, block_of,
+};
 use litefs_py_blocks::{Block, BlockError, Content};
 use litefs_py_store::immutable_uri;
 
@@ -44,7 +46,7 @@ impl TreeCopy {
         let sql = Connection::open_with_flags(immutable_uri(path), flags)?;
         let format = {
             let tables = Tables::new(&sql, 0, 0);
-            tables.check_format()?;
+            tables.schema().check_format()?;
             tables.format()
         };
         Ok(Self { sql, format, source, recent: RefCell::default() })
@@ -53,11 +55,15 @@ impl TreeCopy {
     /// The blocks that the files of a copy use, each with the number of its publication, in that order.
     pub fn used_blocks(path: &Path) -> std::io::Result<Vec<(i64, Block)>> {
         let copy = Self::open(path, Box::new(|block| Err(BlockError::Missing(*block))));
-        copy.and_then(|copy| copy.tables().used_blocks()).map_err(std::io::Error::other)
+        copy.and_then(|copy| copy.tables().blocks().used()).map_err(std::io::Error::other)
+    }
+
+    fn transaction(&self) -> Transaction<'_> {
+        Transaction::new(&self.sql, 0, 0).with_format(self.format)
     }
 
     fn tables(&self) -> Tables<'_> {
-        Tables::new(&self.sql, 0, 0).with_format(self.format)
+        Tables::of(self.transaction())
     }
 
     fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
@@ -70,19 +76,17 @@ impl TreeCopy {
             recent.truncate(2);
             Ok(piece)
         };
-        let mut tables = self.tables();
-        tables.read_block = &read_block;
-        tables.piece(id)
+        Tables::of(self.transaction().with_block_reader(&read_block)).pieces().read(id)
     }
 
     /// Each name with its value.
     pub fn xattrs(&self, entry: &Entry) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        self.tables().xattrs(entry.id)
+        self.tables().xattrs().all(entry.id)
     }
 
     /// `path` is relative to the root directory.
     pub fn entry(&self, path: &Path) -> Result<Option<Entry>> {
-        self.tables().at(path.as_os_str().as_bytes())
+        self.tables().entries().at(path.as_os_str().as_bytes())
     }
 
     /// All that lies in a directory and in the directories below it, each directory before its content.
@@ -92,7 +96,7 @@ impl TreeCopy {
         let mut waiting = Vec::from_iter(id.map(|id| (id, folder.to_owned())));
         let mut found = Vec::new();
         while let Some((id, folder)) = waiting.pop() {
-            for entry in self.tables().children(id)? {
+            for entry in self.tables().entries().children(id)? {
                 // Whoever writes these paths relies on none of them leading out of the directory.
                 let is_no_name =
                     entry.name.contains(&b'/') || matches!(&entry.name[..], b"" | b"." | b"..");
@@ -111,17 +115,22 @@ impl TreeCopy {
     }
 
     pub fn link_target(&self, link: &Entry) -> Result<PathBuf> {
-        Ok(OsStr::from_bytes(&self.tables().content(link.id)?).into())
+        Ok(OsStr::from_bytes(&self.tables().entries().content(link.id)?).into())
     }
 
     /// Writes the content of a file into an empty one.
     pub fn write(&self, entry: &Entry, file: &File) -> Result<()> {
-        write_out(file, entry.size, &self.tables().pieces(entry.id)?, |id| self.piece(id))
+        write_out(file, entry.size, &self.tables().entries().pieces(entry.id)?, |id| self.piece(id))
     }
 
     pub fn begins_with(&self, entry: &Entry, bytes: &[u8]) -> Result<bool> {
-        let first =
-            self.tables().pieces(entry.id)?.first().map(|id| self.piece(*id)).transpose()?;
+        let first = self
+            .tables()
+            .entries()
+            .pieces(entry.id)?
+            .first()
+            .map(|id| self.piece(*id))
+            .transpose()?;
         Ok(first.is_some_and(|first| first.starts_with(bytes)))
     }
 
@@ -130,7 +139,7 @@ impl TreeCopy {
         let tables = self.tables();
         let mut extents = Vec::new();
         let mut offset = 0;
-        let pieces = if entry.is_file() { tables.pieces(entry.id)? } else { Vec::new() };
+        let pieces = if entry.is_file() { tables.entries().pieces(entry.id)? } else { Vec::new() };
         let follows = |a: &PieceId, b: &PieceId| match block_of(*a) {
             Some((block, index)) => block_of(*b) == Some((block, index + 1)),
             None => *a == HOLE && *b == HOLE,
@@ -139,9 +148,9 @@ impl TreeCopy {
             let first = run[0];
             let len = (run.len() as u64 * PIECE_BYTES).min(entry.size - offset);
             if first != HOLE && len > 0 {
-                let (first, patches) = tables.unpatched(first)?;
-                let block =
-                    block_of(first).map(|(id, _)| tables.block(id)?.ok_or(FileError::PieceGone));
+                let (first, patches) = tables.pieces().unpatched(first)?;
+                let block = block_of(first)
+                    .map(|(id, _)| tables.blocks().get(id)?.ok_or(FileError::PieceGone));
                 extents.push(Extent { offset, len, block: block.transpose()?, first, patches });
             }
             offset += len;

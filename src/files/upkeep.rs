@@ -156,14 +156,14 @@ impl Files {
             let mut blocks: BTreeMap<_, _> =
                 pieces.iter().filter_map(|id| Some((block_of(*id)?.0, *id))).collect();
             blocks.retain(|_, id| {
-                self.tree.read(|tables| tables.uses(*id)).is_ok_and(|uses| uses == Some(0))
+                self.tree.read(|tables| tables.pieces().uses(*id)).is_ok_and(|uses| uses == Some(0))
             });
             // A learner cannot change the tree, so it copies blocks, too.
             let renews = self.tree.check_writable().is_ok();
             for (index, id) in pieces.into_iter().enumerate().filter(|(_, id)| *id > HOLE) {
                 let expires = match block_of(id) {
                     Some((block, _)) => !renews && blocks.contains_key(&block),
-                    None => self.tree.read(|tables| tables.uses(id))? == Some(0),
+                    None => self.tree.read(|tables| tables.pieces().uses(id))? == Some(0),
                 };
                 if expires {
                     self.tree.fetch_piece(id)?;
@@ -181,38 +181,31 @@ impl Files {
     }
 
     /// Rule 74. Only the leader deletes, but all nodes run the timers, so that a change of leader does not restart them.
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method is for one lifetime only"
-    )]
     fn expire(&self, timers: &mut ExpiryTimers) -> Result<()> {
         // Without a quorum nobody could renew.
         if !self.tree.exists() || !self.tree.databases.hears_majority() {
             *timers = ExpiryTimers::default();
             return Ok(());
         }
-        let unused = self.tree.read(|tables| tables.unused_rows())?;
+        let unused = self.tree.read(|tables| tables.unused_rows().all())?;
         let expired = timers.update(&unused, Instant::now(), self.tree.expiry);
         for rows in expired.chunks(EXPIRED_AT_ONCE).take_while(|_| self.tree.leads()) {
             let rows = rows.to_vec();
-            let delete =
-                move |tables: &Tables<'_>| rows.iter().try_for_each(|row| tables.expire(*row));
+            let delete = move |tables: &Tables<'_>| {
+                rows.iter().try_for_each(|row| tables.unused_rows().expire(*row))
+            };
             block_on(self.queue.submit(Kind::Small, delete))?;
         }
         Ok(())
     }
 
     /// On the leader. `checked`: the databases whose directories it has seen.
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method is for one lifetime only"
-    )]
     fn tidy(&self, checked: &mut BTreeSet<DatabaseName>) -> Result<()> {
         if !self.tree.leads() {
             return Ok(());
         }
-        while self.tree.read(|tables| tables.has_pages_to_give_back())? {
-            block_on(self.queue.submit(Kind::Small, |tables| tables.give_pages_back()))?;
+        while self.tree.read(|tables| tables.pages().has_some_to_give_back())? {
+            block_on(self.queue.submit(Kind::Small, |tables| tables.pages().give_back()))?;
         }
         let all: BTreeSet<_> = self.tree.databases_below(b"")?.into_iter().collect();
         // A backup may have a database that is newer than its tree.
@@ -230,6 +223,7 @@ impl Files {
         block_on(self.change(Kind::Small, move |files, tables| {
             match files.tree.databases.find(&database) {
                 Some(_) => tables
+                    .entries()
                     .make_folders(database.split().0.as_bytes(), files.folder_defaults())
                     .map(drop),
                 None => Ok(()),

@@ -58,7 +58,7 @@ impl Tree {
     pub fn fetch_piece(&self, id: PieceId) -> Result<Vec<u8>> {
         let mut fetched = Vec::new();
         loop {
-            match self.read(|tables| tables.piece(id)) {
+            match self.read(|tables| tables.pieces().read(id)) {
                 Err(error) => block_on(self.fetch_missing(error, &mut fetched))?,
                 piece => return piece,
             }

@@ -149,7 +149,7 @@ impl Files {
             let state = &open.draft.lock().state;
             let path = || {
                 self.tree
-                    .read(|tables| tables.path(state.entry.id))
+                    .read(|tables| tables.entries().path(state.entry.id))
                     .unwrap_or_else(|_| state.users.path.clone())
             };
             (state.is_overdue && state.is_unpublished())

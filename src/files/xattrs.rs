@@ -14,13 +14,15 @@ pub fn is_stored_xattr(name: &[u8]) -> bool {
 
 impl Files {
     pub fn xattr(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>> {
-        self.tree.read(|tables| tables.xattr(file, name))?.ok_or(FileError::Errno(libc::ENODATA))
+        self.tree
+            .read(|tables| tables.xattrs().get(file, name))?
+            .ok_or(FileError::Errno(libc::ENODATA))
     }
 
     pub fn xattr_names(&self, file: FileId) -> Result<Vec<Vec<u8>>> {
         Ok(self
             .tree
-            .read(|tables| tables.xattrs(file))?
+            .read(|tables| tables.xattrs().all(file))?
             .into_iter()
             .map(|(name, _)| name)
             .collect())
@@ -40,7 +42,7 @@ impl Files {
         let value = value.map(<[u8]>::to_vec);
         let set = move |files: &Self, tables: &Tables<'_>| {
             let why = "a file without a name has no extended attributes; link it first";
-            tables.entry(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
+            tables.entries().get(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
             files.tree.check_grant_of(tables, file)?;
             tables.perform(Action::Xattr {
                 id: file,

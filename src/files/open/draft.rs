@@ -286,7 +286,7 @@ impl Draft {
                 HOLE => {}
                 LOCAL => self.spool.as_ref().ok_or(FileError::PieceGone)?.read(at, part)?,
                 id => {
-                    let piece = tree.read(|tables| tables.piece(id))?;
+                    let piece = tree.read(|tables| tables.pieces().read(id))?;
                     let stored =
                         piece.get(within..piece.len().min(within + part.len())).unwrap_or_default();
                     part[..stored.len()].copy_from_slice(stored);
@@ -302,7 +302,8 @@ impl Draft {
         let Some(id) = self.pieces.get(index).copied().filter(|id| *id != LOCAL) else {
             return Ok(());
         };
-        let bytes = if id == HOLE { Vec::new() } else { tree.read(|tables| tables.piece(id))? };
+        let bytes =
+            if id == HOLE { Vec::new() } else { tree.read(|tables| tables.pieces().read(id))? };
         self.store_copies(&[(index, &bytes)])
     }
 

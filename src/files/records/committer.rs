@@ -9,7 +9,8 @@ use futures::future::{join, join_all};
 use parking_lot::{Condvar, Mutex};
 
 use super::overlay::logged_number;
-use super::own::{Uncommitted, Writer};
+use super::own::Uncommitted;
+use super::own_record::Writer;
 use crate::error::{FileError, Result};
 use crate::queue::CommitQueue;
 use crate::tables::Format;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::own::{OwnRecord, Promise, Writer};
+use super::own_record::{OwnRecord, Promise, Writer};
 use super::record::Record;
 use crate::tables::{Action, Entry, FileId, Name};
 use litefs_py_base::durable;

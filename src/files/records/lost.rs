@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::own::{Promise, Uncommitted};
+use super::own::Uncommitted;
+use super::own_record::Promise;
 use super::record::Record;
 use crate::error::Result;
 use crate::tables::{Action, FileId, NewContent, Permissions, PieceId, Tables};
@@ -29,7 +30,7 @@ pub fn set_aside_lost(
                         Some((_, pieces)) => pieces,
                         None => previous_pieces(tables, &content)?,
                     };
-                    let pieces = tables.store_content(&content, previous)?;
+                    let pieces = tables.actions().store_content(&content, previous)?;
                     versions.insert(id, (content, pieces));
                 }
                 _ => {}
@@ -37,20 +38,22 @@ pub fn set_aside_lost(
         }
     }
     for (content, pieces) in versions.values().filter(|(content, _)| content.entry.size > 0) {
-        let kept = tables.set_aside(&content.entry, pieces, &content.path, owner)?;
+        let kept = tables.contents().set_aside(&content.entry, pieces, &content.path, owner)?;
         tracing::warn!(
             kept,
             "an application has moved before a file was replicated; the file is set aside"
         );
     }
-    tables.raise_mark(tables.node, &lost.writer.directory, lost.last_number())?;
+    tables.marks().raise(tables.node(), &lost.writer.directory, lost.last_number())?;
     Ok(made)
 }
 
 /// If the file has another version by now, the copy has zeros in place of the bytes that did not change.
 fn previous_pieces(tables: &Tables<'_>, content: &NewContent) -> Result<Vec<PieceId>> {
-    match tables.entry(content.entry.id)? {
-        Some(entry) if entry.version == content.previous_version => tables.pieces(entry.id),
+    match tables.entries().get(content.entry.id)? {
+        Some(entry) if entry.version == content.previous_version => {
+            tables.entries().pieces(entry.id)
+        }
         _ => Ok(Vec::new()),
     }
 }

@@ -77,7 +77,7 @@ impl Overlay {
         let me = shared.group.me();
         run(connection, &mut |tables| {
             if !self.has_stored_marks {
-                let stored = tables.marks()?;
+                let stored = tables.marks().all()?;
                 own.drop_folded(me, &stored);
                 self.marks.raise_to(&stored);
                 self.has_stored_marks = true;

@@ -5,14 +5,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 use super::journal::Journal;
-use super::record::Record;
+use super::own_record::{OwnRecord, Promise, Writer};
 use crate::tables::FileId;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::is_within;
@@ -20,50 +18,6 @@ use litefs_py_logic::cluster::{Batch, Marks};
 
 /// A longer journal is written anew, without the records that the tree has.
 const JOURNAL_BYTES_MAX: u64 = 8 << 20;
-
-/// This node as the sole writer of a directory, in one epoch.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Writer {
-    pub directory: String,
-    pub epoch: u64,
-}
-
-/// When a record reaches a quorum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Promise {
-    /// Before its call returns.
-    Awaited,
-    /// Within 100 ms. Nothing else has its content, which goes to `lost+found` if it is lost.
-    Behind,
-    /// Rule 86: with the next record. It is the name of a new file, whose draft is published in any case.
-    Later,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct OwnRecord {
-    pub writer: Writer,
-    pub number: i64,
-    pub promise: Promise,
-    /// The encoded [`Record`].
-    pub bytes: Bytes,
-    /// What it changes, for the other nodes (Rule 49).
-    #[serde(skip)]
-    pub keys: Vec<u64>,
-    #[serde(skip, default = "Instant::now")]
-    pub made_at: Instant,
-}
-
-impl OwnRecord {
-    pub fn new(
-        writer: Writer,
-        record: &Record,
-        promise: Promise,
-        keys: Vec<u64>,
-    ) -> io::Result<Self> {
-        let bytes = record.encode()?;
-        Ok(Self { writer, number: record.number, promise, bytes, keys, made_at: Instant::now() })
-    }
-}
 
 /// The records of one [`Writer`] that are not known to be committed, in their order.
 pub struct Uncommitted {

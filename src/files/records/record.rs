@@ -42,8 +42,8 @@ impl Record {
     pub fn replay(&self, tables: &Tables<'_>, author: i64) -> Result<()> {
         let tables = tables.as_of(author, self.time_ns);
         let mut applied = Ok(());
-        tables.under_savepoint(|| {
-            applied = self.actions.iter().try_for_each(|action| tables.apply(action));
+        tables.transaction().under_savepoint(|| {
+            applied = self.actions.iter().try_for_each(|action| tables.actions().apply(action));
             applied.is_ok()
         })?;
         match applied {

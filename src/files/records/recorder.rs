@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::committer::Committer;
-use super::own::{Promise, Writer};
+use super::own_record::{Promise, Writer};
 use super::reservations::{Need, RESERVED_NUMBERS, Reservations};
 use crate::error::Result;
 use crate::queue::{CommitQueue, Kind};
@@ -163,6 +163,7 @@ impl Recorder {
         let work_within = |tables: &Tables<'_>| {
             for entry in scope.entries {
                 if !tables
+                    .entries()
                     .path(*entry)
                     .is_ok_and(|path| is_within(&path, writer.directory.as_bytes()))
                 {
@@ -190,9 +191,9 @@ impl Recorder {
         }
         let directory = writer.directory.clone();
         let draw = move |tables: &Tables<'_>| {
-            let numbers = tables.next_numbers(RESERVED_NUMBERS)?;
+            let numbers = tables.transaction().next_numbers(RESERVED_NUMBERS)?;
             // A batch from before a power loss may still be on its way, and this node no longer knows its records.
-            tables.raise_mark(tables.node, &directory, numbers.start - 1).map(|()| numbers)
+            tables.marks().raise(tables.node(), &directory, numbers.start - 1).map(|()| numbers)
         };
         let numbers = self.queue.submit(Kind::Small, draw).await?;
         self.reservations.lock().add(need, numbers);

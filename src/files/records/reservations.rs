@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::own::Writer;
+use super::own_record::Writer;
 
 /// How many numbers one transaction draws, and how many one record may need.
 pub const RESERVED_NUMBERS: i64 = 8192;

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use super::*;
 use crate::tables::{
     Action, Entry, Format, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT,
-    Tables, in_block, patch_id,
+    Tables, Transaction, in_block, patch_id,
 };
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Marks;
@@ -53,7 +53,7 @@ fn own(number: i64, action: Action) -> OwnRecord {
 
 fn tables(sql: &Connection) -> Tables<'_> {
     let tables = Tables::new(sql, 1, 0);
-    tables.create(Format::Three).unwrap();
+    tables.schema().create(Format::Three).unwrap();
     tables
 }
 
@@ -118,21 +118,25 @@ fn a_batch_has_all_records_that_the_log_may_lack() {
 #[test]
 fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
     let sql = Connection::open_in_memory().unwrap();
-    let mut tables = tables(&sql);
-    tables.read_block = &|_, _| Ok(b"old".to_vec());
-    let equal = tables.store(&Piece::new(b"old".to_vec())).unwrap();
+    let tables =
+        Tables::of(Transaction::new(&sql, 1, 0).with_block_reader(&|_, _| Ok(b"old".to_vec())));
+    tables.schema().create(Format::Three).unwrap();
+    let equal = tables.pieces().store(&Piece::new(b"old".to_vec())).unwrap();
     for action in [make(ID, "f"), content(ID, (ID, 102), 3, whole(101, b"old"))] {
         record(0, action).replay(&tables, 2).unwrap();
     }
-    assert_eq!((tables.pieces(ID).unwrap(), tables.uses(equal).unwrap()), (vec![101], Some(0)));
-    let (block, _) = tables.register_block([7; 32], 3).unwrap();
-    tables.set_pieces(ID, &[in_block(block.id, 0)]).unwrap();
+    assert_eq!(
+        (tables.entries().pieces(ID).unwrap(), tables.pieces().uses(equal).unwrap()),
+        (vec![101], Some(0))
+    );
+    let (block, _) = tables.blocks().register([7; 32], 3).unwrap();
+    tables.contents().set_pieces(ID, &[in_block(block.id, 0)]).unwrap();
     let id = patch_id(103, 101, 3);
     let patch = NewPiece::Patch { id, patch: Patch::between(b"old", b"old!") };
     record(0, content(ID, (102, 104), 4, patch)).replay(&tables, 2).unwrap();
-    assert_eq!(tables.piece(id).unwrap(), b"old!");
-    assert!(tables.is_block_used(block.id).unwrap());
-    let entry = tables.named(ID).unwrap().unwrap();
+    assert_eq!(tables.pieces().read(id).unwrap(), b"old!");
+    assert!(tables.blocks().is_used(block.id).unwrap());
+    let entry = tables.entries().named(ID).unwrap().unwrap();
     assert_eq!((entry.version, entry.ctime_ns), (104, 5));
 }
 
@@ -153,10 +157,15 @@ fn the_last_version_of_each_lost_file_is_set_aside() {
     ];
     let records = (1..).zip(actions).map(|(number, action)| own(number, action).into()).collect();
     let made = set_aside_lost(&tables, &Uncommitted { writer: writer(), records }, FILE).unwrap();
-    assert_eq!((made, tables.marks().unwrap().of(NODE, "web")), ([ID].into(), 5));
-    assert_eq!(tables.entry(ID).unwrap(), None);
-    let kept = tables.children(tables.at(b"lost+found/web").unwrap().unwrap().id).unwrap();
-    let read = |entry: &Entry| tables.piece(tables.pieces(entry.id).unwrap()[0]).unwrap();
+    assert_eq!((made, tables.marks().all().unwrap().of(NODE, "web")), ([ID].into(), 5));
+    assert_eq!(tables.entries().get(ID).unwrap(), None);
+    let kept = tables
+        .entries()
+        .children(tables.entries().at(b"lost+found/web").unwrap().unwrap().id)
+        .unwrap();
+    let read = |entry: &Entry| {
+        tables.pieces().read(tables.entries().pieces(entry.id).unwrap()[0]).unwrap()
+    };
     assert_eq!(kept.iter().map(read).collect::<Vec<_>>(), [b"ab"]);
 }
 

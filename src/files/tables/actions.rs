@@ -6,30 +6,17 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::entries::{Entry, FileId, Permissions};
+use super::contents::Contents;
+use super::entries::Entries;
+use super::entry::{Entry, FileId, Name, Permissions};
 use super::layout::{HOLE, PieceId};
 use super::patches::Patch;
-use super::schema::Tables;
+use super::pieces::Pieces;
+use super::transaction::Transaction;
+use super::xattrs::Xattrs;
 use crate::error::FileError::Errno;
 use crate::error::Result;
 use litefs_py_blocks::PIECE_BYTES;
-
-/// A name in a directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Name {
-    pub parent: FileId,
-    pub name: Vec<u8>,
-}
-
-impl Name {
-    pub fn new(parent: FileId, name: &[u8]) -> Self {
-        Self { parent, name: name.to_vec() }
-    }
-
-    pub fn of(entry: &Entry) -> Self {
-        Self::new(entry.parent, &entry.name)
-    }
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
@@ -129,69 +116,82 @@ pub enum NewPiece {
     },
 }
 
-impl Tables<'_> {
-    /// Changes the tree, and notes the action for a record.
-    pub fn perform(&self, action: Action) -> Result<()> {
-        self.apply(&action)?;
-        self.actions.borrow_mut().push(action);
-        Ok(())
+/// Applies actions to the tables that they concern.
+pub struct Actions<'a> {
+    transaction: &'a Transaction<'a>,
+    entries: Entries<'a>,
+    pieces: Pieces<'a>,
+    contents: Contents<'a>,
+    xattrs: Xattrs<'a>,
+}
+
+impl<'a> Actions<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self {
+            transaction,
+            entries: Entries::new(transaction),
+            pieces: Pieces::new(transaction),
+            contents: Contents::new(transaction),
+            xattrs: Xattrs::new(transaction),
+        }
     }
 
     pub fn apply(&self, action: &Action) -> Result<()> {
         match action {
             Action::Make { id, name, permissions, target, stamp } => {
                 // Version 0.3 did not note which of its new names it had committed.
-                if self.entry(*id)?.is_some() {
+                if self.entries.get(*id)?.is_some() {
                     return Ok(());
                 }
-                let entry = self.insert_as(*id, name.parent, &name.name, *permissions, target)?;
-                self.update(&mut Entry { stamp: *stamp, ..entry })
+                let entry =
+                    self.entries.insert_as(*id, name.parent, &name.name, *permissions, target)?;
+                self.entries.update(&mut Entry { stamp: *stamp, ..entry })
             }
             Action::Link { file, row, name } => {
-                let file = self.named(*file)?.ok_or(Errno(libc::ENOENT))?;
-                self.link(&file, *row, name.parent, &name.name).map(drop)
+                let file = self.entries.named(*file)?.ok_or(Errno(libc::ENOENT))?;
+                self.entries.link(&file, *row, name.parent, &name.name).map(drop)
             }
             Action::Remove { name, as_directory, .. } => {
-                let entry = self.existing(name)?;
+                let entry = self.entries.existing(name)?;
                 // Rule 50: a directory goes with the tombstones that deleted databases have left in it.
-                while let Some(tombstone) = self.any_child(entry.id)?.filter(Entry::is_tombstone) {
-                    self.remove(&tombstone, false)?;
+                while let Some(tombstone) =
+                    self.entries.any_child(entry.id)?.filter(Entry::is_tombstone)
+                {
+                    self.entries.remove(&tombstone, false)?;
                 }
-                self.remove(&entry, *as_directory)
+                self.entries.remove(&entry, *as_directory)
             }
-            Action::Rename { from, to } => self.rename(&self.existing(from)?, to.parent, &to.name),
+            Action::Rename { from, to } => {
+                self.entries.rename(&self.entries.existing(from)?, to.parent, &to.name)
+            }
             Action::Exchange { one, other, stamp } => {
-                let one = self.existing(one)?;
-                self.update(&mut Entry { stamp: *stamp, ..one.clone() })?;
-                self.exchange(&one, &self.existing(other)?)
+                let one = self.entries.existing(one)?;
+                self.entries.update(&mut Entry { stamp: *stamp, ..one.clone() })?;
+                self.entries.exchange(&one, &self.entries.existing(other)?)
             }
             Action::Attributes { id, new } => {
-                let Some(mut entry) = self.entry(*id)? else { return Ok(()) };
+                let Some(mut entry) = self.entries.get(*id)? else { return Ok(()) };
                 new.apply_to(&mut entry);
-                self.update(&mut entry)
+                self.entries.update(&mut entry)
             }
             Action::Xattr { id, name, value, must_exist } => {
-                let Some(mut entry) = self.entry(*id)? else { return Ok(()) };
-                self.set_xattr(&mut entry, (name, value.as_deref()), *must_exist)
+                let Some(mut entry) = self.entries.get(*id)? else { return Ok(()) };
+                self.xattrs.set(&mut entry, (name, value.as_deref()), *must_exist)
             }
             Action::Content(content) => self.apply_content(content),
         }
     }
 
-    pub fn existing(&self, name: &Name) -> Result<Entry> {
-        self.child(name.parent, &name.name)?.ok_or(Errno(libc::ENOENT))
-    }
-
     fn apply_content(&self, content: &NewContent) -> Result<()> {
         let Entry { id, version, size, mtime_ns, stamp, permissions, .. } = content.entry;
         // The file may have been removed by a change that was under way.
-        let Some(old) = self.entry(id)? else { return Ok(()) };
-        self.set_pieces(id, &self.store_content(content, self.pieces(id)?)?)?;
+        let Some(old) = self.entries.get(id)? else { return Ok(()) };
+        self.contents.set_pieces(id, &self.store_content(content, self.entries.pieces(id)?)?)?;
         if content.is_appended {
-            self.note_appended(id, stamp, size)?;
+            self.contents.note_appended(id, stamp, size)?;
         }
         let permissions = if content.sets_permissions { permissions } else { old.permissions };
-        self.update(&mut Entry { permissions, size, mtime_ns, version, stamp, ..old })
+        self.entries.update(&mut Entry { permissions, size, mtime_ns, version, stamp, ..old })
     }
 
     /// Stores the new pieces, and returns them together with those of the `previous` version that stay.
@@ -200,19 +200,45 @@ impl Tables<'_> {
         content: &NewContent,
         previous: Vec<PieceId>,
     ) -> Result<Vec<PieceId>> {
-        self.format().check_size(content.entry.size)?;
+        self.transaction.format().check_size(content.entry.size)?;
         let mut pieces = previous;
         pieces.resize(content.entry.size.div_ceil(PIECE_BYTES) as usize, HOLE);
         for (index, new) in &content.pieces {
             let piece = pieces.get_mut(*index).ok_or(Errno(libc::EINVAL))?;
             *piece = match new {
                 NewPiece::Hole => HOLE,
-                NewPiece::Whole { id, bytes } => self.store_as(*id, bytes).map(|()| *id)?,
+                NewPiece::Whole { id, bytes } => self.pieces.store_as(*id, bytes).map(|()| *id)?,
                 NewPiece::Patch { id, patch } => {
-                    self.insert_patch(*id, *piece, patch).map(|()| *id)?
+                    self.pieces.insert_patch(*id, *piece, patch).map(|()| *id)?
                 }
             };
         }
         Ok(pieces)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use crate::tables::{ROOT, TOMBSTONE};
+
+    fn make(id: FileId, name: Name, permissions: Permissions, stamp: i64) -> Action {
+        Action::Make { id, name, permissions, target: Vec::new(), stamp }
+    }
+
+    #[test]
+    fn a_directory_goes_with_its_tombstones_but_not_with_its_files() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let errno = |action| tables.perform(action).err().map(|error| error.errno());
+        let remove = |name, as_directory| Action::Remove { name, as_directory, last_of: None };
+        assert_eq!(errno(make(10, Name::new(ROOT, b"d"), FOLDER, 0)), None);
+        assert_eq!(errno(make(11, Name::new(10, b"db"), FILE, TOMBSTONE)), None);
+        assert_eq!(errno(make(12, Name::new(10, b"a"), FILE, 0)), None);
+        assert_eq!(errno(remove(Name::new(ROOT, b"d"), true)), Some(libc::ENOTEMPTY));
+        assert_eq!(errno(remove(Name::new(10, b"a"), false)), None);
+        assert_eq!(errno(remove(Name::new(ROOT, b"d"), true)), None);
+        assert_eq!(tables.take_performed().len(), 5, "the action that failed is in no record");
     }
 }

@@ -1,15 +1,11 @@
 //! The rows of the blocks. They say which blocks the nodes and the backup have to keep.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use rusqlite::{Params, params};
 
-use super::entries::FileId;
-use super::layout::{block_of, from_bytes, to_bytes};
-use super::schema::Tables;
+use super::transaction::Transaction;
 use crate::error::{FileError, Result};
-use litefs_py_base::NodeId;
 use litefs_py_blocks::{Block, BlockId};
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -20,164 +16,169 @@ pub struct BlockTotals {
     pub removed: i64,
 }
 
-/// Rule 66: the nodes that vote, or are about to.
-#[derive(Debug, Clone, Default)]
-pub struct NextVoters {
-    /// It is empty until the voters change for the first time.
-    pub nodes: BTreeSet<NodeId>,
-    /// It rises with each change.
-    pub number: i64,
+/// The table `blocks`, and its sums in `block_totals`.
+pub struct BlockTable<'a> {
+    transaction: &'a Transaction<'a>,
 }
 
-impl Tables<'_> {
+impl<'a> BlockTable<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction }
+    }
+
     /// Each with the number of its publication, or 0.
-    fn blocks_where(&self, condition: &str, values: impl Params) -> Result<Vec<(i64, Block)>> {
-        if !self.has_blocks() {
+    fn select(&self, condition: &str, values: impl Params) -> Result<Vec<(i64, Block)>> {
+        if !self.transaction.has_blocks() {
             return Ok(Vec::new());
         }
         let query = format!(
             "SELECT coalesce(published, 0), id, sha256, bytes FROM blocks WHERE {condition}"
         );
-        self.rows(&query, values, |row| {
+        self.transaction.rows(&query, values, |row| {
             let bytes = row.get::<_, i64>(3)?.cast_unsigned();
             Ok((row.get(0)?, Block { id: row.get(1)?, sha256: row.get(2)?, bytes }))
         })
     }
 
     /// `None`: it has expired.
-    pub fn block(&self, id: BlockId) -> Result<Option<Block>> {
-        Ok(self.blocks_where("id = ?", [id])?.pop().map(|(_, block)| block))
+    pub fn get(&self, id: BlockId) -> Result<Option<Block>> {
+        Ok(self.select("id = ?", [id])?.pop().map(|(_, block)| block))
     }
 
     /// The first `count` blocks with these ids, published or not, each with the number of its publication or 0.
-    pub fn blocks_in(&self, ids: Range<BlockId>, count: i64) -> Result<Vec<(i64, Block)>> {
-        self.blocks_where("id >= ? AND id < ? ORDER BY id LIMIT ?", [ids.start, ids.end, count])
+    pub fn with_ids(&self, ids: Range<BlockId>, count: i64) -> Result<Vec<(i64, Block)>> {
+        self.select("id >= ? AND id < ? ORDER BY id LIMIT ?", [ids.start, ids.end, count])
     }
 
     /// The next `count` blocks that were published after this number, each with its own number.
     pub fn published_after(&self, number: i64, count: i64) -> Result<Vec<(i64, Block)>> {
-        self.blocks_where("published > ? ORDER BY published LIMIT ?", [number, count])
+        self.select("published > ? ORDER BY published LIMIT ?", [number, count])
     }
 
     /// The size of all blocks that were published after this number.
     pub fn bytes_published_after(&self, number: i64) -> Result<u64> {
         let query = "SELECT coalesce(sum(bytes), 0) FROM blocks WHERE published > ?";
-        Ok(self.value(query, [number])?.map_or(0, i64::cast_unsigned))
+        Ok(self.transaction.value(query, [number])?.map_or(0, i64::cast_unsigned))
     }
 
     /// The blocks that files use, in the order of their publication.
-    pub fn used_blocks(&self) -> Result<Vec<(i64, Block)>> {
-        self.blocks_where("uses > 0 ORDER BY published", [])
+    pub fn used(&self) -> Result<Vec<(i64, Block)>> {
+        self.select("uses > 0 ORDER BY published", [])
     }
 
     /// The number of the last publication of a block that is still there, or 0.
     pub fn last_published(&self) -> Result<i64> {
-        let last = self.blocks_where("published > 0 ORDER BY published DESC LIMIT 1", [])?.pop();
+        let last = self.select("published > 0 ORDER BY published DESC LIMIT 1", [])?.pop();
         Ok(last.map_or(0, |(number, _)| number))
     }
 
-    pub fn block_totals(&self) -> Result<BlockTotals> {
-        if !self.has_blocks() {
+    pub fn totals(&self) -> Result<BlockTotals> {
+        if !self.transaction.has_blocks() {
             return Ok(BlockTotals::default());
         }
-        let mut totals = self.rows("SELECT bytes, removed FROM block_totals", [], |row| {
-            Ok(BlockTotals { bytes: row.get::<_, i64>(0)?.cast_unsigned(), removed: row.get(1)? })
-        })?;
+        let mut totals =
+            self.transaction.rows("SELECT bytes, removed FROM block_totals", [], |row| {
+                Ok(BlockTotals {
+                    bytes: row.get::<_, i64>(0)?.cast_unsigned(),
+                    removed: row.get(1)?,
+                })
+            })?;
         Ok(totals.pop().unwrap_or_default())
     }
 
     /// Rule 64: a block gets its row before any node stores it. Also returns whether the row is new.
-    pub fn register_block(&self, sha256: [u8; 32], bytes: u64) -> Result<(Block, bool)> {
-        let known = self.blocks_where("sha256 = ?", [sha256])?.pop().map(|(_, block)| block);
-        let id = known.map_or_else(|| self.next_number(), |block| Ok(block.id))?;
-        self.run(
+    pub fn register(&self, sha256: [u8; 32], bytes: u64) -> Result<(Block, bool)> {
+        let known = self.select("sha256 = ?", [sha256])?.pop().map(|(_, block)| block);
+        let id = known.map_or_else(|| self.transaction.next_number(), |block| Ok(block.id))?;
+        self.transaction.run(
             "INSERT OR IGNORE INTO blocks VALUES (?, ?, ?, 0, 0, NULL)",
             params![id, sha256, bytes.cast_signed()],
         )?;
-        self.renew_block(id)?;
+        self.renew(id)?;
         Ok((Block { id, sha256, bytes }, known.is_none()))
     }
 
     /// Postpones the expiry of a block that no file uses.
-    pub fn renew_block(&self, id: BlockId) -> Result<()> {
+    pub fn renew(&self, id: BlockId) -> Result<()> {
         let renew = "UPDATE blocks SET expires_ns = ? WHERE id = ? AND uses = 0";
-        self.run(renew, [self.now_ns + self.expiry_ns, id]).map(drop)
+        self.transaction
+            .run(renew, [self.transaction.now_ns() + self.transaction.expiry_ns(), id])
+            .map(drop)
     }
 
     /// `None`: it has expired.
-    pub(super) fn uses_of_block(&self, id: BlockId) -> Result<Option<i64>> {
-        self.value("SELECT uses FROM blocks WHERE id = ?", [id])
+    pub(super) fn uses(&self, id: BlockId) -> Result<Option<i64>> {
+        self.transaction.value("SELECT uses FROM blocks WHERE id = ?", [id])
     }
 
-    pub fn is_block_used(&self, id: BlockId) -> Result<bool> {
-        Ok(self.uses_of_block(id)?.is_some_and(|uses| uses > 0))
-    }
-
-    /// Looks at the next `count` files after the id `after`. Returns the paths of those that use one of `blocks`, and
-    /// the last id that it has looked at.
-    pub fn paths_with_blocks(
-        &self,
-        blocks: &BTreeSet<BlockId>,
-        after: FileId,
-        count: i64,
-    ) -> Result<(Vec<Vec<u8>>, Option<FileId>)> {
-        let query =
-            "SELECT id FROM entries WHERE id > ? AND mode & 61440 = 32768 ORDER BY id LIMIT ?";
-        let files: Vec<FileId> = self.rows(query, [after, count], |row| row.get(0))?;
-        let mut paths = Vec::new();
-        for file in &files {
-            let bases = self.pieces(*file)?.into_iter().map(|id| Ok(self.unpatched(id)?.0));
-            let mut used = bases.collect::<Result<Vec<_>>>()?.into_iter().filter_map(block_of);
-            if used.any(|(block, _)| blocks.contains(&block)) {
-                // A file that was removed a moment ago has no path.
-                paths.extend(self.path(*file).ok());
-            }
-        }
-        Ok((paths, files.last().copied()))
+    pub fn is_used(&self, id: BlockId) -> Result<bool> {
+        Ok(self.uses(id)?.is_some_and(|uses| uses > 0))
     }
 
     /// Rule 64: fails if the block has expired.
-    pub(super) fn add_uses_of_block(&self, id: BlockId, change: i64) -> Result<()> {
-        let (published, block) =
-            self.blocks_where("id = ?", [id])?.pop().ok_or(FileError::PieceGone)?;
+    pub(super) fn add_uses(&self, id: BlockId, change: i64) -> Result<()> {
+        let (published, block) = self.select("id = ?", [id])?.pop().ok_or(FileError::PieceGone)?;
         if published == 0 {
-            self.run("UPDATE blocks SET published = ? WHERE id = ?", [self.next_number()?, id])?;
-            self.run("UPDATE block_totals SET bytes = bytes + ?", [block.bytes.cast_signed()])?;
+            self.transaction.run(
+                "UPDATE blocks SET published = ? WHERE id = ?",
+                [self.transaction.next_number()?, id],
+            )?;
+            self.transaction
+                .run("UPDATE block_totals SET bytes = bytes + ?", [block.bytes.cast_signed()])?;
         }
         let add = "UPDATE blocks SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-        self.run(add, [change, self.now_ns + self.expiry_ns, id]).map(drop)
+        self.transaction
+            .run(add, [change, self.transaction.now_ns() + self.transaction.expiry_ns(), id])
+            .map(drop)
     }
 
-    pub(super) fn delete_block(&self, id: BlockId) -> Result<()> {
-        let Some((published, block)) = self.blocks_where("id = ?", [id])?.pop() else {
+    pub(super) fn delete(&self, id: BlockId) -> Result<()> {
+        let Some((published, block)) = self.select("id = ?", [id])?.pop() else {
             return Ok(());
         };
         let bytes = if published > 0 { block.bytes.cast_signed() } else { 0 };
-        self.run("UPDATE block_totals SET bytes = bytes - ?, removed = removed + 1", [bytes])?;
-        self.run("DELETE FROM blocks WHERE id = ?", [block.id]).map(drop)
+        self.transaction
+            .run("UPDATE block_totals SET bytes = bytes - ?, removed = removed + 1", [bytes])?;
+        self.transaction.run("DELETE FROM blocks WHERE id = ?", [block.id]).map(drop)
     }
+}
 
-    pub fn next_voters(&self) -> Result<NextVoters> {
-        let mut found = self.rows("SELECT voters, voters_number FROM block_totals", [], |row| {
-            let ids = from_bytes(&row.get::<_, Vec<u8>>(0)?).into_iter();
-            let nodes = ids.map(|id| NodeId(id.cast_unsigned())).collect();
-            Ok(NextVoters { nodes, number: row.get(1)? })
-        })?;
-        Ok(found.pop().unwrap_or_default())
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, leader, on, tree};
+    use crate::tables::{PIECE_BYTES, ROOT, in_block};
 
-    /// Rule 66: fails if the voters have changed since a block was sent to a quorum of those with this number.
-    pub fn check_voters(&self, number: i64) -> Result<()> {
-        if number == self.next_voters()?.number { Ok(()) } else { Err(FileError::VotersChanged) }
-    }
-
-    pub fn raise_voters_number(&self) -> Result<()> {
-        self.run("UPDATE block_totals SET voters_number = voters_number + 1", []).map(drop)
-    }
-
-    pub fn set_next_voters(&self, nodes: &BTreeSet<NodeId>) -> Result<()> {
-        let ids: Vec<_> = nodes.iter().map(|node| node.0.cast_signed()).collect();
-        let set = "UPDATE block_totals SET voters = ?1, voters_number = voters_number + 1 WHERE voters <> ?1";
-        self.run(set, [to_bytes(&ids)]).map(drop)
+    /// Rule 64: a writer that was paused must not publish a block that the nodes have removed.
+    #[test]
+    fn a_block_expires_after_its_last_file_and_its_id_does_not_return() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let [mut a, mut b] =
+            [b"a", b"b"].map(|name| tables.entries().insert(ROOT, name, FILE, b"").unwrap());
+        let (block, is_new) = tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap();
+        assert!(
+            is_new && tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap() == (block, false)
+        );
+        assert_eq!(tables.blocks().published_after(0, 9).unwrap(), []);
+        let pieces = [0, 1].map(|index| in_block(block.id, index));
+        tables.contents().set(&mut a, &pieces, block.bytes).unwrap();
+        assert_eq!(
+            tables.blocks().published_after(0, 9).unwrap(),
+            [(tables.blocks().last_published().unwrap(), block)]
+        );
+        let mut tidy = leader(&sql);
+        let mut is_there_at = |seconds| {
+            tidy(seconds);
+            tables.blocks().get(block.id).unwrap().is_some()
+        };
+        assert!(is_there_at(0) && is_there_at(5000));
+        assert_eq!(tables.blocks().totals().unwrap().bytes, block.bytes);
+        tables.entries().remove(&a, false).unwrap();
+        assert!(is_there_at(9990) && is_there_at(10_000));
+        assert!(is_there_at(10_119) && !is_there_at(10_120));
+        assert_eq!(tables.blocks().totals().unwrap().bytes, 0);
+        assert!(matches!(tables.contents().set(&mut b, &pieces, 7), Err(FileError::PieceGone)));
+        assert!(tables.blocks().register([7; 32], block.bytes).unwrap().0.id > block.id);
     }
 }

@@ -1,22 +1,13 @@
 //! The names of the tree, and what `stat` shows of each.
 
-use crc_fast::{CrcAlgorithm, checksum};
 use rusqlite::{Params, params};
-use serde::{Deserialize, Serialize};
 
-use super::schema::Tables;
+use super::entry::{Entry, FileId, Name, Permissions, REMOVED, ROOT, Subject, join};
+use super::layout::{PieceId, decode};
+use super::transaction::Transaction;
 use crate::error::FileError::{self, Errno};
 use crate::error::Result;
-
-pub type FileId = i64;
-
-pub const ROOT: FileId = 1;
-
-/// The parent of removed entries. They stay for a moment, for programs that have just looked them up.
-pub(super) const REMOVED: FileId = 0;
-
-/// Rule 50: the stamp of an entry whose database is being deleted.
-pub const TOMBSTONE: i64 = i64::MIN;
+use litefs_py_blocks::PIECE_BYTES;
 
 /// A directory with more directories in it than this has the link count 1, as on ext4 beyond its own limit.
 const SUBFOLDERS_COUNTED_MAX: u32 = 1000;
@@ -29,92 +20,24 @@ const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
 pub(super) const PATH_BYTES_MAX: usize = 4095;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permissions {
-    /// With the kind of file, as `st_mode` has it.
-    pub mode: u32,
-    pub uid: u32,
-    pub gid: u32,
+/// The table `entries`.
+pub struct Entries<'a> {
+    transaction: &'a Transaction<'a>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    pub id: FileId,
-    pub parent: FileId,
-    pub name: Vec<u8>,
-    pub permissions: Permissions,
-    pub size: u64,
-    pub mtime_ns: i64,
-    pub ctime_ns: i64,
-    /// It rises with each new content.
-    pub version: i64,
-    /// The request or the draft that made this version recognises it by this number.
-    pub stamp: i64,
-    /// How many further names the file has.
-    #[serde(skip)]
-    pub hard_links: u32,
-    /// The row of the name, if the file was found by one of these. `parent` and `name` are then those of that row.
-    #[serde(skip)]
-    pub link_row: Option<FileId>,
-}
-
-impl Entry {
-    pub fn kind(&self) -> u32 {
-        self.permissions.mode & libc::S_IFMT
+impl<'a> Entries<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction }
     }
 
-    pub fn is_folder(&self) -> bool {
-        self.kind() == libc::S_IFDIR
-    }
-
-    pub fn is_file(&self) -> bool {
-        self.kind() == libc::S_IFREG
-    }
-
-    pub fn is_removed(&self) -> bool {
-        self.parent == REMOVED
-    }
-
-    pub fn is_tombstone(&self) -> bool {
-        self.stamp == TOMBSTONE
-    }
-}
-
-/// What a program may ask for, and a transaction may change.
-#[derive(Clone, Copy)]
-pub enum Subject<'a> {
-    Entry(FileId),
-    Name(FileId, &'a [u8]),
-    Listing(FileId),
-}
-
-impl Subject<'_> {
-    /// The number by which nodes announce it to each other.
-    pub fn key(self) -> u64 {
-        match self {
-            Self::Entry(id) => id.cast_unsigned(),
-            Self::Listing(id) => !id.cast_unsigned(),
-            Self::Name(parent, name) => {
-                checksum(CrcAlgorithm::Crc64Nvme, name) ^ parent.cast_unsigned()
-            }
-        }
-    }
-}
-
-/// The path of a name in a directory. That of the root directory is empty.
-pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
-}
-
-impl Tables<'_> {
-    pub(super) fn entries(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
+    pub(super) fn select(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
         let columns = "id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp";
-        let links = if self.has_blocks() {
+        let links = if self.transaction.has_blocks() {
             "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = entries.id)"
         } else {
             "0"
         };
-        self.rows(
+        self.transaction.rows(
             &format!("SELECT {columns}, {links} FROM entries WHERE {condition}"),
             values,
             |row| {
@@ -144,33 +67,38 @@ impl Tables<'_> {
         if row.permissions.mode != HARD_LINK {
             return Ok(row);
         }
-        let file = self.entry(row.version)?.ok_or(Errno(libc::EIO))?;
+        let file = self.get(row.version)?.ok_or(Errno(libc::EIO))?;
         Ok(Entry { parent: row.parent, name: row.name, link_row: Some(row.id), ..file })
     }
 
     /// Also finds an entry that was removed a moment ago.
-    pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
-        Ok(self.entries("id = ?", [id])?.pop())
+    pub fn get(&self, id: FileId) -> Result<Option<Entry>> {
+        Ok(self.select("id = ?", [id])?.pop())
     }
 
     /// Finds an entry only if it still has a name.
     pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
-        Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
+        Ok(self.get(id)?.filter(|entry| !entry.is_removed()))
     }
 
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         if name.len() > NAME_BYTES_MAX {
             return Err(Errno(libc::ENAMETOOLONG));
         }
-        let mut rows = self.entries(
+        let mut rows = self.select(
             "parent = ? AND name = ? AND +node IN (0, ?) ORDER BY node",
-            params![parent, name, self.node],
+            params![parent, name, self.transaction.node()],
         )?;
         rows.pop().map(|row| self.follow(row)).transpose()
     }
 
+    pub fn existing(&self, name: &Name) -> Result<Entry> {
+        self.child(name.parent, &name.name)?.ok_or(Errno(libc::ENOENT))
+    }
+
     pub fn children(&self, parent: FileId) -> Result<Vec<Entry>> {
-        let rows = self.entries("parent = ? AND node IN (0, ?)", [parent, self.node])?;
+        let rows =
+            self.select("parent = ? AND node IN (0, ?)", [parent, self.transaction.node()])?;
         rows.into_iter().map(|row| self.follow(row)).collect()
     }
 
@@ -192,7 +120,9 @@ impl Tables<'_> {
 
     /// Any one of the entries in a directory.
     pub fn any_child(&self, parent: FileId) -> Result<Option<Entry>> {
-        Ok(self.entries("parent = ? AND node IN (0, ?) LIMIT 1", [parent, self.node])?.pop())
+        Ok(self
+            .select("parent = ? AND node IN (0, ?) LIMIT 1", [parent, self.transaction.node()])?
+            .pop())
     }
 
     /// Its own name, its `.`, and the `..` of each directory in it. Programs take 1 for "not counted" (ext4(5),
@@ -201,13 +131,16 @@ impl Tables<'_> {
         let query = "SELECT count(*) FROM (
             SELECT 1 FROM entries INDEXED BY subfolders WHERE parent = ? AND mode & 61440 = 16384 LIMIT ?)";
         // A tree that version 0.1.0 changed last lacks the index.
-        let count =
-            self.value::<u32>(query, params![folder, SUBFOLDERS_COUNTED_MAX + 1]).ok().flatten();
+        let count = self
+            .transaction
+            .value::<u32>(query, params![folder, SUBFOLDERS_COUNTED_MAX + 1])
+            .ok()
+            .flatten();
         count.filter(|count| *count <= SUBFOLDERS_COUNTED_MAX).map_or(1, |count| count + 2)
     }
 
     fn announce(&self, subjects: &[Subject<'_>]) {
-        self.changed.borrow_mut().extend(subjects.iter().map(|subject| subject.key()));
+        self.transaction.note_changed(subjects.iter().map(|subject| subject.key()));
     }
 
     /// The ids and names of the directories that lead to the entry, followed by those of the entry itself. The root
@@ -219,7 +152,8 @@ impl Tables<'_> {
                 return Err(Errno(libc::ENAMETOOLONG));
             }
             let query = "SELECT parent, name FROM entries WHERE id = ?";
-            let row: Option<(FileId, _)> = self.rows(query, [id], |row| row.try_into())?.pop();
+            let row: Option<(FileId, _)> =
+                self.transaction.rows(query, [id], |row| row.try_into())?.pop();
             let named = row.filter(|(parent, _)| *parent != REMOVED);
             let (parent, name) = named.ok_or(Errno(libc::ENOENT))?;
             lineage.push((std::mem::replace(&mut id, parent), name));
@@ -233,7 +167,17 @@ impl Tables<'_> {
     }
 
     pub fn content(&self, id: FileId) -> Result<Vec<u8>> {
-        self.value("SELECT content FROM entries WHERE id = ?", [id])?.ok_or(Errno(libc::ESTALE))
+        self.transaction
+            .value("SELECT content FROM entries WHERE id = ?", [id])?
+            .ok_or(Errno(libc::ESTALE))
+    }
+
+    /// The ids of the pieces of a file.
+    pub fn pieces(&self, file: FileId) -> Result<Vec<PieceId>> {
+        Ok(decode(
+            &self.content(file)?,
+            (self.transaction.format().file_bytes_max() / PIECE_BYTES) as usize,
+        ))
     }
 
     /// `target` is the target of a symbolic link.
@@ -245,7 +189,7 @@ impl Tables<'_> {
         target: &[u8],
     ) -> Result<Entry> {
         self.insert_as(
-            self.next_number()?,
+            self.transaction.next_number()?,
             parent,
             name,
             self.inherit(parent, permissions)?,
@@ -256,7 +200,7 @@ impl Tables<'_> {
     /// The permissions that a new entry gets in a directory. inode(7): the set-group-ID bit of a directory.
     pub fn inherit(&self, parent: FileId, mut permissions: Permissions) -> Result<Permissions> {
         if let Some(folder) =
-            self.entry(parent)?.filter(|folder| folder.permissions.mode & libc::S_ISGID != 0)
+            self.get(parent)?.filter(|folder| folder.permissions.mode & libc::S_ISGID != 0)
         {
             let is_folder = permissions.mode & libc::S_IFMT == libc::S_IFDIR;
             permissions.gid = folder.permissions.gid;
@@ -275,10 +219,14 @@ impl Tables<'_> {
         target: &[u8],
     ) -> Result<Entry> {
         self.check_insert(parent, name)?;
-        self.run("UPDATE totals SET entries = entries + 1", [])?;
+        self.transaction.run("UPDATE totals SET entries = entries + 1", [])?;
         let kind = permissions.mode & libc::S_IFMT;
-        let node = if matches!(kind, libc::S_IFSOCK | libc::S_IFIFO) { self.node } else { 0 };
-        self.run(
+        let node = if matches!(kind, libc::S_IFSOCK | libc::S_IFIFO) {
+            self.transaction.node()
+        } else {
+            0
+        };
+        self.transaction.run(
             "INSERT INTO entries (id, parent, name, node, content) VALUES (?, ?, ?, ?, ?)",
             params![id, parent, name, node, target],
         )?;
@@ -290,7 +238,7 @@ impl Tables<'_> {
             name,
             permissions,
             size,
-            mtime_ns: self.now_ns,
+            mtime_ns: self.transaction.now_ns(),
             version: id,
             ..Entry::default()
         };
@@ -301,7 +249,7 @@ impl Tables<'_> {
 
     /// Gives a file a further name. Its row gets the id `row`. Returns the file under that name.
     pub fn link(&self, file: &Entry, row: FileId, parent: FileId, name: &[u8]) -> Result<Entry> {
-        self.require_format_two(libc::EPERM, "hard links")?;
+        self.transaction.require_format_two(libc::EPERM, "hard links")?;
         if file.hard_links >= HARD_LINKS_MAX {
             return Err(Errno(libc::EMLINK));
         }
@@ -317,12 +265,12 @@ impl Tables<'_> {
     /// one.
     fn unlink(&self, file: &Entry) -> Result<()> {
         let row = match file.link_row {
-            Some(row) => self.entry(row)?,
-            None => self.entries("mode = 0 AND version = ? LIMIT 1", [file.id])?.pop(),
+            Some(row) => self.get(row)?,
+            None => self.select("mode = 0 AND version = ? LIMIT 1", [file.id])?.pop(),
         };
         let row = row.ok_or(Errno(libc::ENOENT))?;
-        self.run("DELETE FROM entries WHERE id = ?", [row.id])?;
-        self.run("UPDATE totals SET entries = entries - 1", [])?;
+        self.transaction.run("DELETE FROM entries WHERE id = ?", [row.id])?;
+        self.transaction.run("UPDATE totals SET entries = entries - 1", [])?;
         if file.link_row.is_none() {
             return self.place(file, row.parent, &row.name);
         }
@@ -333,7 +281,7 @@ impl Tables<'_> {
     /// Fails if a new entry cannot have this name, or if the tree is full.
     pub fn check_insert(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.check_free(parent, name)?;
-        if self.value("SELECT entries FROM totals", [])? >= Some(ENTRIES_MAX) {
+        if self.transaction.value("SELECT entries FROM totals", [])? >= Some(ENTRIES_MAX) {
             let why = format!(
                 "the mount has {ENTRIES_MAX} files and directories, which is the limit; remove some"
             );
@@ -362,7 +310,7 @@ impl Tables<'_> {
 
     /// Stores all fields except the parent, the name and the content.
     pub fn update(&self, entry: &mut Entry) -> Result<()> {
-        entry.ctime_ns = self.now_ns;
+        entry.ctime_ns = self.transaction.now_ns();
         if !entry.is_removed() {
             self.announce(&[Subject::Entry(entry.id), Subject::Name(entry.parent, &entry.name)]);
         }
@@ -376,7 +324,7 @@ impl Tables<'_> {
             stamp,
             ..
         } = *entry;
-        self.run(
+        self.transaction.run(
             "UPDATE entries SET (mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp) = (?, ?, ?, ?, ?, ?, ?, ?)
              WHERE id = ?",
             params![mode, uid, gid, size.cast_signed(), mtime_ns, ctime_ns, version, stamp, id],
@@ -385,16 +333,19 @@ impl Tables<'_> {
     }
 
     pub fn set_ctime(&self, id: FileId, ctime_ns: i64) -> Result<()> {
-        self.run("UPDATE entries SET ctime_ns = ? WHERE id = ?", [ctime_ns, id]).map(drop)
+        self.transaction
+            .run("UPDATE entries SET ctime_ns = ? WHERE id = ?", [ctime_ns, id])
+            .map(drop)
     }
 
     fn touch(&self, folder: FileId) -> Result<()> {
         self.announce(&[Subject::Listing(folder)]);
-        self.run(
-            "UPDATE entries SET mtime_ns = ?1, ctime_ns = ?1 WHERE id = ?2",
-            [self.now_ns, folder],
-        )
-        .map(drop)
+        self.transaction
+            .run(
+                "UPDATE entries SET mtime_ns = ?1, ctime_ns = ?1 WHERE id = ?2",
+                [self.transaction.now_ns(), folder],
+            )
+            .map(drop)
     }
 
     /// `as_folder` is the kind that the caller expects. Its kernel may have cached another entry of that name.
@@ -409,8 +360,8 @@ impl Tables<'_> {
             return self.unlink(entry);
         }
         // The sockets of other nodes go with their directory.
-        for gone in self.entries("parent = ?", [entry.id])?.iter().chain([entry]) {
-            self.run("UPDATE totals SET entries = entries - 1", [])?;
+        for gone in self.select("parent = ?", [entry.id])?.iter().chain([entry]) {
+            self.transaction.run("UPDATE totals SET entries = entries - 1", [])?;
             self.place(gone, REMOVED, &gone.id.to_be_bytes())?;
         }
         Ok(())
@@ -445,13 +396,82 @@ impl Tables<'_> {
             Subject::Name(entry.parent, &entry.name),
             Subject::Name(parent, name),
         ]);
-        self.run(
+        self.transaction.run(
             "UPDATE entries SET parent = ?, name = ?, ctime_ns = ? WHERE id = ?",
-            params![parent, name, self.now_ns, entry.link_row.unwrap_or(entry.id)],
+            params![parent, name, self.transaction.now_ns(), entry.link_row.unwrap_or(entry.id)],
         )?;
         if entry.link_row.is_some() {
-            self.set_ctime(entry.id, self.now_ns)?;
+            self.set_ctime(entry.id, self.transaction.now_ns())?;
         }
         self.touch(entry.parent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+
+    /// Rule 31: each of these changes was valid for the kernel that asked for it.
+    #[test]
+    fn a_change_that_conflicts_with_another_nodes_change_is_refused() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let [a, b] =
+            [b"a", b"b"].map(|name| tables.entries().insert(ROOT, name, FOLDER, b"").unwrap());
+        assert_eq!(
+            tables.entries().insert(ROOT, b"a", FILE, b"").unwrap_err().errno(),
+            libc::EEXIST
+        );
+        tables.entries().rename(&a, b.id, b"a").unwrap();
+        assert_eq!(tables.entries().rename(&b, a.id, b"b").unwrap_err().errno(), libc::EINVAL);
+        assert_eq!(tables.entries().remove(&b, true).unwrap_err().errno(), libc::ENOTEMPTY);
+        assert_eq!(tables.entries().remove(&a, false).unwrap_err().errno(), libc::EISDIR);
+        tables.entries().remove(&a, true).unwrap();
+        assert_eq!(
+            tables.entries().insert(a.id, b"new", FILE, b"").unwrap_err().errno(),
+            libc::ENOENT
+        );
+    }
+
+    #[test]
+    fn a_full_tree_and_a_later_format_are_refused() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        tables.transaction().run("UPDATE totals SET entries = 9999999, format = 4", []).unwrap();
+        let last = tables.entries().insert(ROOT, b"last", FILE, b"").unwrap();
+        assert_eq!(
+            tables.entries().insert(ROOT, b"more", FILE, b"").unwrap_err().errno(),
+            libc::ENOSPC
+        );
+        tables.entries().remove(&last, false).unwrap();
+        tables.entries().insert(ROOT, b"more", FILE, b"").unwrap();
+        assert!(tables.schema().check_format().is_err());
+    }
+
+    #[test]
+    fn a_file_stays_until_its_last_name_is_removed() {
+        for order in [[b"a", b"b", b"c"], [b"c", b"a", b"b"], [b"b", b"c", b"a"]] {
+            let sql = tree();
+            let tables = on(&sql, 1, 0);
+            let file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
+            for name in [b"b", b"c"] {
+                assert_eq!(
+                    tables
+                        .entries()
+                        .link(&file, tables.next_number().unwrap(), ROOT, name)
+                        .unwrap()
+                        .id,
+                    file.id
+                );
+            }
+            for (name, others) in order.into_iter().zip([2, 1, 0]) {
+                let found = tables.entries().child(ROOT, name).unwrap().unwrap();
+                assert_eq!((found.id, found.hard_links), (file.id, others));
+                tables.entries().remove(&found, false).unwrap();
+                assert_eq!(tables.entries().children(ROOT).unwrap().len(), others as usize);
+                assert_eq!(tables.entries().named(file.id).unwrap().is_some(), others > 0);
+            }
+        }
     }
 }

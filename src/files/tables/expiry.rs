@@ -7,10 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::entries::REMOVED;
+use super::blocks::BlockTable;
+use super::contents::Contents;
+use super::entries::Entries;
+use super::entry::REMOVED;
 use super::layout::is_patch;
 use super::pieces::{AHEAD, is_sent_ahead};
-use super::schema::Tables;
+use super::transaction::Transaction;
 use crate::error::Result;
 
 /// How many rows of each table a node watches. The others begin to wait when these are gone.
@@ -66,12 +69,29 @@ impl ExpiryTimers {
     }
 }
 
-impl Tables<'_> {
-    pub fn unused_rows(&self) -> Result<Vec<UnusedRow>> {
+/// Finds and deletes the unused rows of all tables.
+pub struct UnusedRows<'a> {
+    transaction: &'a Transaction<'a>,
+    entries: Entries<'a>,
+    blocks: BlockTable<'a>,
+    contents: Contents<'a>,
+}
+
+impl<'a> UnusedRows<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self {
+            transaction,
+            entries: Entries::new(transaction),
+            blocks: BlockTable::new(transaction),
+            contents: Contents::new(transaction),
+        }
+    }
+
+    pub fn all(&self) -> Result<Vec<UnusedRow>> {
         let mut all = Vec::new();
-        let blocks = self.has_blocks().then_some(Table::Blocks);
+        let blocks = self.transaction.has_blocks().then_some(Table::Blocks);
         for table in [Table::Entries, Table::Pieces].into_iter().chain(blocks) {
-            all.extend(self.rows(
+            all.extend(self.transaction.rows(
                 &format!("{} LIMIT ?", table.unused()),
                 [WATCHED_MAX],
                 |row| Ok(UnusedRow { table, id: row.get(0)?, stamp: row.get(1)? }),
@@ -83,28 +103,69 @@ impl Tables<'_> {
     /// Deletes a row, unless it was used or renewed since it was read.
     pub fn expire(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
         let query = format!("{} AND id = ?", table.unused());
-        if self.rows(&query, [id], |row| row.get::<_, i64>(1))? != [stamp] {
+        if self.transaction.rows(&query, [id], |row| row.get::<_, i64>(1))? != [stamp] {
             return Ok(());
         }
         match table {
             Table::Entries => {
-                if self.entries("id = ?", [id])?.pop().is_some_and(|entry| entry.is_file()) {
-                    self.set_pieces(id, &[])?;
+                if self.entries.select("id = ?", [id])?.pop().is_some_and(|entry| entry.is_file()) {
+                    self.contents.set_pieces(id, &[])?;
                 }
-                self.run("DELETE FROM entries WHERE id = ?", [id])?;
-                self.run("DELETE FROM appends WHERE file = ?", [id])?;
-                self.run("DELETE FROM lock_waiters WHERE file = ?", [id])?;
-                if self.has_blocks() {
-                    self.run("DELETE FROM xattrs WHERE file = ?", [id])?;
+                self.transaction.run("DELETE FROM entries WHERE id = ?", [id])?;
+                self.transaction.run("DELETE FROM appends WHERE file = ?", [id])?;
+                self.transaction.run("DELETE FROM lock_waiters WHERE file = ?", [id])?;
+                if self.transaction.has_blocks() {
+                    self.transaction.run("DELETE FROM xattrs WHERE file = ?", [id])?;
                 }
             }
             Table::Pieces => {
-                self.run("DELETE FROM pieces WHERE id = ?", [id])?;
+                self.transaction.run("DELETE FROM pieces WHERE id = ?", [id])?;
                 let bytes = if is_patch(id) { "patches" } else { "piece_bytes" };
-                self.run(&format!("DELETE FROM {bytes} WHERE id = ?"), [id])?;
+                self.transaction.run(&format!("DELETE FROM {bytes} WHERE id = ?"), [id])?;
             }
-            Table::Blocks => self.delete_block(id)?,
+            Table::Blocks => self.blocks.delete(id)?,
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tables::Piece;
+    use crate::tables::fixtures::{leader, on, tree};
+
+    /// Rule 74: a wrong clock must neither delete the blocks of a running upload nor keep space in use.
+    #[test]
+    fn content_stays_equally_long_whatever_the_writers_clock_says() {
+        for clock in [0, 86_400, 9_000_000] {
+            let sql = tree();
+            let writer = on(&sql, 2, clock);
+            let mut tidy = leader(&sql);
+            let (block, _) = writer.blocks().register([7; 32], 9).unwrap();
+            let ahead = writer.pieces().store(&Piece::new(vec![1])).unwrap();
+            let mut left_at = |seconds| {
+                tidy(seconds);
+                (
+                    writer.blocks().get(block.id).unwrap().is_some(),
+                    writer.pieces().read(ahead).is_ok(),
+                )
+            };
+            assert_eq!([0, 119].map(&mut left_at), [(true, true); 2]);
+            on(&sql, 2, clock + 119).blocks().renew(block.id).unwrap();
+            assert_eq!([120, 239].map(&mut left_at), [(true, true); 2]);
+            assert_eq!([240, 3599].map(&mut left_at), [(false, true); 2]);
+            assert_eq!(left_at(3600), (false, false));
+        }
+    }
+
+    #[test]
+    fn a_block_that_is_renewed_just_before_its_deletion_stays() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let (block, _) = tables.blocks().register([7; 32], 9).unwrap();
+        let row = tables.unused_rows().all().unwrap()[0];
+        on(&sql, 2, 1).blocks().renew(block.id).unwrap();
+        tables.unused_rows().expire(row).unwrap();
+        assert_eq!(tables.blocks().get(block.id).unwrap(), Some(block));
     }
 }

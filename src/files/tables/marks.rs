@@ -2,18 +2,32 @@
 
 use rusqlite::params;
 
-use super::schema::Tables;
+use super::transaction::Transaction;
 use crate::error::Result;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Marks;
 
-impl Tables<'_> {
-    pub fn marks(&self) -> Result<Marks> {
+/// The table `marks`.
+pub struct MarkTable<'a> {
+    transaction: &'a Transaction<'a>,
+}
+
+impl<'a> MarkTable<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction }
+    }
+
+    pub fn all(&self) -> Result<Marks> {
         let mut marks = Marks::default();
         // A tree that only earlier versions have changed lacks the table.
-        if self.value::<i64>("SELECT 1 FROM sqlite_schema WHERE name = 'marks'", [])?.is_some() {
+        if self
+            .transaction
+            .value::<i64>("SELECT 1 FROM sqlite_schema WHERE name = 'marks'", [])?
+            .is_some()
+        {
             let rows: Vec<(i64, String, i64)> =
-                self.rows("SELECT node, directory, number FROM marks", [], |row| row.try_into())?;
+                self.transaction
+                    .rows("SELECT node, directory, number FROM marks", [], |row| row.try_into())?;
             for (node, directory, number) in rows {
                 marks.raise(NodeId(node.cast_unsigned()), &directory, number);
             }
@@ -21,14 +35,33 @@ impl Tables<'_> {
         Ok(marks)
     }
 
-    pub fn raise_marks(&self, marks: &Marks) -> Result<()> {
+    pub fn raise_all(&self, marks: &Marks) -> Result<()> {
         marks.all().try_for_each(|(node, directory, number)| {
-            self.raise_mark(node.0.cast_signed(), directory, number)
+            self.raise(node.0.cast_signed(), directory, number)
         })
     }
 
-    pub fn raise_mark(&self, node: i64, directory: &str, number: i64) -> Result<()> {
+    pub fn raise(&self, node: i64, directory: &str, number: i64) -> Result<()> {
         let raise = "INSERT INTO marks VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE SET number = ?3 WHERE number < ?3";
-        self.run(raise, params![node, directory, number]).map(drop)
+        self.transaction.run(raise, params![node, directory, number]).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{on, tree};
+
+    #[test]
+    fn a_mark_never_goes_back_and_a_tree_without_the_table_has_none() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let raise = |number| {
+            tables.marks().raise(2, "web", number).unwrap();
+            tables.marks().all().unwrap().of(NodeId(2), "web")
+        };
+        assert_eq!([5, 3, 8].map(raise), [5, 5, 8]);
+        sql.execute_batch("DROP TABLE marks").unwrap();
+        assert_eq!(tables.marks().all().unwrap().all().count(), 0);
     }
 }

@@ -4,19 +4,12 @@
 //! Rule 85: a patch counts as a use of its base for exactly as long as something uses the patch. A chain of patches
 //! therefore expires as a whole, and a piece never changes.
 
-use rusqlite::params;
 use serde::{Deserialize, Serialize};
 
-use super::layout::{PieceId, is_patch};
-use super::schema::Tables;
-use crate::error::{FileError, Result};
 use litefs_py_blocks::PIECE_BYTES;
 
 /// Pieces are compared in units of this size.
 const UNIT_BYTES: usize = 64;
-
-/// A chain is never this long, because each patch has a weight ([`super::layout::patch_id`]).
-const CHAIN_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Patch {
@@ -57,43 +50,6 @@ impl Patch {
                 place.copy_from_slice(bytes);
             }
         }
-    }
-}
-
-fn damaged(id: PieceId) -> FileError {
-    FileError::refused(
-        libc::EIO,
-        format!("the tree of files is damaged: the patch {id} cannot be read"),
-    )
-}
-
-impl Tables<'_> {
-    pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
-        let bytes = postcard::to_allocvec(patch).map_err(std::io::Error::other)?;
-        self.run("INSERT INTO pieces VALUES (?, NULL, 0, ?)", [id, self.expires_ns()])?;
-        self.run("INSERT INTO patches VALUES (?, ?, ?)", params![id, base, bytes]).map(drop)
-    }
-
-    pub(super) fn base_of(&self, patch: PieceId) -> Result<PieceId> {
-        self.value("SELECT base FROM patches WHERE id = ?", [patch])?.ok_or(FileError::PieceGone)
-    }
-
-    /// The piece beneath all patches of this one, and these patches in the order in which they apply.
-    pub fn unpatched(&self, mut id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
-        let mut patches = Vec::new();
-        while is_patch(id) {
-            let query = "SELECT base, bytes FROM patches WHERE id = ?";
-            let row: Option<(PieceId, Vec<u8>)> =
-                self.rows(query, [id], |row| row.try_into())?.pop();
-            let (base, bytes) = row.ok_or(FileError::PieceGone)?;
-            patches.push(postcard::from_bytes(&bytes).map_err(|_| damaged(id))?);
-            if patches.len() > CHAIN_MAX {
-                return Err(damaged(id));
-            }
-            id = base;
-        }
-        patches.reverse();
-        Ok((id, patches))
     }
 }
 

@@ -1,16 +1,19 @@
 //! The content of files. Equal pieces are stored once, so of a large file only what changed travels.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rusqlite::params;
 use sha2::{Digest, Sha256};
 
-use super::entries::{Entry, FileId, PATH_BYTES_MAX, Permissions, ROOT, join};
-use super::layout::{HOLE, PieceId, RANGE_PIECES, block_of, decode, encode, is_loose, is_patch};
-use super::schema::{Format, Tables};
+use super::blocks::BlockTable;
+use super::layout::{HOLE, PieceId, block_of, is_patch};
+use super::patches::Patch;
+use super::transaction::Transaction;
 use crate::error::{FileError, Result};
-use litefs_py_blocks::{BlockId, PIECE_BYTES};
+use litefs_py_blocks::PIECE_BYTES;
+
+/// A chain is never this long, because each patch has a weight ([`super::layout::patch_id`]).
+const CHAIN_MAX: usize = 256;
 
 /// How long a piece stays that was sent ahead of its file.
 pub(super) const AHEAD: Duration = Duration::from_hours(1);
@@ -22,9 +25,6 @@ const SECOND_NS: i64 = 1_000_000_000;
 pub(super) fn is_sent_ahead(expires_ns: i64) -> bool {
     expires_ns % SECOND_NS == 0
 }
-
-/// The directory for versions that lost against another one (nothing-discarded).
-const ASIDE: &[u8] = b"lost+found";
 
 pub struct Piece {
     bytes: Vec<u8>,
@@ -41,78 +41,76 @@ impl Piece {
     }
 }
 
-impl Format {
-    pub const fn file_bytes_max(self) -> u64 {
-        match self {
-            Self::One => 16 << 30,
-            Self::Two | Self::Three => 256 << 30,
-        }
-    }
-
-    pub fn check_size(self, size: u64) -> Result<()> {
-        if size > self.file_bytes_max() {
-            let why = format!(
-                "an ordinary file has at most {} GiB; split it",
-                self.file_bytes_max() >> 30
-            );
-            return Err(FileError::refused(libc::EFBIG, why));
-        }
-        Ok(())
-    }
+fn damaged(id: PieceId) -> FileError {
+    FileError::refused(
+        libc::EIO,
+        format!("the tree of files is damaged: the patch {id} cannot be read"),
+    )
 }
 
-impl Tables<'_> {
-    pub fn pieces(&self, file: FileId) -> Result<Vec<PieceId>> {
-        Ok(decode(&self.content(file)?, (self.format().file_bytes_max() / PIECE_BYTES) as usize))
+/// The tables `pieces`, `piece_bytes` and `patches`. It passes on what concerns a piece of a block.
+pub struct Pieces<'a> {
+    transaction: &'a Transaction<'a>,
+    blocks: BlockTable<'a>,
+}
+
+impl<'a> Pieces<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction, blocks: BlockTable::new(transaction) }
     }
 
     /// Zeros follow these bytes, up to the end of the piece or of the file.
-    pub fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
+    pub fn read(&self, id: PieceId) -> Result<Vec<u8>> {
         if id == HOLE {
             return Ok(Vec::new());
         }
         if is_patch(id) {
             let (base, patches) = self.unpatched(id)?;
-            let mut piece = self.piece(base)?;
+            let mut piece = self.read(base)?;
             for patch in patches {
                 patch.apply_to(&mut piece);
             }
             return Ok(piece);
         }
         if let Some((block, index)) = block_of(id) {
-            return Ok((self.read_block)(&self.block(block)?.ok_or(FileError::PieceGone)?, index)?);
+            let block = self.blocks.get(block)?.ok_or(FileError::PieceGone)?;
+            return self.transaction.read_piece(&block, index);
         }
-        self.value("SELECT bytes FROM piece_bytes WHERE id = ?", [id])?.ok_or(FileError::PieceGone)
+        self.transaction
+            .value("SELECT bytes FROM piece_bytes WHERE id = ?", [id])?
+            .ok_or(FileError::PieceGone)
     }
 
     /// How often files use it, or its block. `None`: it has expired.
     pub fn uses(&self, id: PieceId) -> Result<Option<i64>> {
         match block_of(id) {
-            Some((block, _)) => self.uses_of_block(block),
-            None => self.value("SELECT uses FROM pieces WHERE id = ?", [id]),
+            Some((block, _)) => self.blocks.uses(block),
+            None => self.transaction.value("SELECT uses FROM pieces WHERE id = ?", [id]),
         }
     }
 
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
-        let expires_ns = (self.now_ns / SECOND_NS + AHEAD.as_secs().cast_signed()) * SECOND_NS;
+        let expires_ns =
+            (self.transaction.now_ns() / SECOND_NS + AHEAD.as_secs().cast_signed()) * SECOND_NS;
         if let Some(id) = self.with_hash(piece.sha256)? {
-            self.run(
+            self.transaction.run(
                 "UPDATE pieces SET expires_ns = ? WHERE id = ? AND uses = 0",
                 [expires_ns, id],
             )?;
             return Ok(id);
         }
-        let id = self.next_number()?;
+        let id = self.transaction.next_number()?;
         self.insert_piece(id, Some(piece.sha256), &piece.bytes, expires_ns).map(|()| id)
     }
 
     /// The id of the piece that has these bytes, or else a new one.
     pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
-        self.with_hash(Sha256::digest(bytes).into())?.map_or_else(|| self.next_number(), Ok)
+        self.with_hash(Sha256::digest(bytes).into())?
+            .map_or_else(|| self.transaction.next_number(), Ok)
     }
 
     fn with_hash(&self, sha256: [u8; 32]) -> Result<Option<PieceId>> {
-        self.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
+        self.transaction.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
     }
 
     /// Stores a piece under the id from [`Self::id_for`]. Since then, that piece may have expired, or an equal one may have
@@ -133,25 +131,26 @@ impl Tables<'_> {
         bytes: &[u8],
         expires_ns: i64,
     ) -> Result<()> {
-        self.run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, sha256, expires_ns])?;
-        self.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes]).map(drop)
+        self.transaction
+            .run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, sha256, expires_ns])?;
+        self.transaction.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes]).map(drop)
     }
 
     /// The `expires_ns` of a piece whose last use ends now.
-    pub(super) fn expires_ns(&self) -> i64 {
-        (self.now_ns + self.expiry_ns) | 1
+    fn expires_ns(&self) -> i64 {
+        (self.transaction.now_ns() + self.transaction.expiry_ns()) | 1
     }
 
     /// Rule 33: fails if the piece has expired. Rule 85: the first and the last use of a patch count for its base.
-    fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
+    pub(super) fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
         if let Some((block, _)) = block_of(id) {
-            return self.add_uses_of_block(block, change);
+            return self.blocks.add_uses(block, change);
         }
         if id == HOLE {
             return Ok(());
         }
         let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-        if self.run(add, [change, self.expires_ns(), id])? == 0 {
+        if self.transaction.run(add, [change, self.expires_ns(), id])? == 0 {
             return Err(FileError::PieceGone);
         }
         if is_patch(id) && self.uses(id)? == Some(change.max(0)) {
@@ -160,122 +159,113 @@ impl Tables<'_> {
         Ok(())
     }
 
-    /// Gives the file a new version. Rule 33: fails if one of its pieces has expired.
-    pub fn set_content(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
-        self.format().check_size(size)?;
-        self.set_pieces(entry.id, pieces)?;
-        (entry.size, entry.version) = (size, self.next_number()?);
-        self.update(entry)
+    pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
+        let bytes = postcard::to_allocvec(patch).map_err(std::io::Error::other)?;
+        self.transaction
+            .run("INSERT INTO pieces VALUES (?, NULL, 0, ?)", [id, self.expires_ns()])?;
+        self.transaction
+            .run("INSERT INTO patches VALUES (?, ?, ?)", params![id, base, bytes])
+            .map(drop)
     }
 
-    /// Changes where the content is, and nothing that programs see.
-    pub fn set_pieces(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
-        let old = self.pieces(file)?;
-        let mut of_pieces = BTreeMap::<PieceId, i64>::new();
-        let mut of_blocks = BTreeMap::<BlockId, i64>::new();
-        for index in 0..old.len().max(pieces.len()) {
-            let [before, now] = [&old, pieces].map(|all| all.get(index).copied().unwrap_or(HOLE));
-            for (id, change) in [(before, -1), (now, 1)] {
-                match block_of(id) {
-                    _ if before == now || id == HOLE => {}
-                    Some((block, _)) => *of_blocks.entry(block).or_default() += change,
-                    None => *of_pieces.entry(id).or_default() += change,
-                }
+    fn base_of(&self, patch: PieceId) -> Result<PieceId> {
+        self.transaction
+            .value("SELECT base FROM patches WHERE id = ?", [patch])?
+            .ok_or(FileError::PieceGone)
+    }
+
+    /// The piece beneath all patches of this one, and these patches in the order in which they apply.
+    pub fn unpatched(&self, mut id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
+        let mut patches = Vec::new();
+        while is_patch(id) {
+            let query = "SELECT base, bytes FROM patches WHERE id = ?";
+            let row: Option<(PieceId, Vec<u8>)> =
+                self.transaction.rows(query, [id], |row| row.try_into())?.pop();
+            let (base, bytes) = row.ok_or(FileError::PieceGone)?;
+            patches.push(postcard::from_bytes(&bytes).map_err(|_| damaged(id))?);
+            if patches.len() > CHAIN_MAX {
+                return Err(damaged(id));
             }
+            id = base;
         }
-        // The new uses come first, so that the chain beneath a new patch is not released in between.
-        let added = of_pieces.iter().filter(|(_, change)| **change > 0);
-        for (id, change) in added.chain(of_pieces.iter().filter(|(_, change)| **change < 0)) {
-            self.add_uses(*id, *change)?;
-        }
-        for (id, change) in of_blocks.into_iter().filter(|(_, change)| *change != 0) {
-            self.add_uses_of_block(id, change)?;
-        }
-        let content = encode(pieces, self.has_blocks());
-        self.run("UPDATE entries SET content = ? WHERE id = ?", params![content, file])?;
-        if old.len().max(pieces.len()) > 1 {
-            self.note_looseness(file, pieces)?;
-        }
-        Ok(())
+        patches.reverse();
+        Ok((id, patches))
     }
 
-    /// Lists a file in `loose_files`, or takes it off. A range that keeps changing is not packed at once.
-    pub(super) fn note_looseness(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
-        if !self.has_blocks() {
-            return Ok(());
-        }
-        if pieces.chunks(RANGE_PIECES).any(is_loose) {
-            let due_ns = self.now_ns + self.expiry_ns / 4;
-            self.run("INSERT OR IGNORE INTO loose_files VALUES (?, ?)", [file, due_ns]).map(drop)
-        } else {
-            self.run("DELETE FROM loose_files WHERE file = ?", [file]).map(drop)
-        }
+    /// About how much of the tree is pieces that wait for their expiry.
+    pub fn unused_bytes(&self) -> Result<u64> {
+        let count =
+            self.transaction.value::<i64>("SELECT count(*) FROM pieces WHERE uses = 0", [])?;
+        Ok(count.unwrap_or(0).cast_unsigned() * PIECE_BYTES)
     }
+}
 
-    /// Up to which size this node has appended the draft with this stamp.
-    pub fn appended(&self, file: FileId, stamp: i64) -> Result<Option<u64>> {
-        let size = self.value(
-            "SELECT size FROM appends WHERE file = ? AND node = ? AND stamp = ?",
-            [file, self.node, stamp],
-        )?;
-        Ok(size.map(i64::cast_unsigned))
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, leader, on, tree};
+    use crate::tables::{EXPIRY, ROOT, patch_id};
 
-    pub(super) fn note_appended(&self, file: FileId, stamp: i64, draft_size: u64) -> Result<()> {
-        let values = [file, self.node, stamp, draft_size.cast_signed()];
-        self.run("REPLACE INTO appends VALUES (?, ?, ?, ?)", values).map(drop)
-    }
-
-    /// `draft_size` is where these bytes end in the draft with this stamp.
-    pub fn append(
-        &self,
-        entry: &mut Entry,
-        bytes: &[u8],
-        (stamp, draft_size): (i64, u64),
-    ) -> Result<()> {
-        let mut pieces = self.pieces(entry.id)?;
-        let index = (entry.size / PIECE_BYTES) as usize;
-        let mut tail = self.piece(pieces.get(index).copied().unwrap_or(HOLE))?;
-        tail.resize((entry.size % PIECE_BYTES) as usize, 0);
-        tail.extend(bytes);
-        pieces.truncate(index);
-        for piece in tail.chunks(PIECE_BYTES as usize) {
-            pieces.push(self.store(&Piece::new(piece.to_vec()))?);
-        }
-        self.note_appended(entry.id, stamp, draft_size)?;
-        entry.stamp = stamp;
-        self.set_content(entry, &pieces, entry.size + bytes.len() as u64)
-    }
-
-    /// Stores a version as a separate file in `lost+found`, and returns its new path. That repeats the directories of
-    /// `path`, the file's own path. `owner` owns these directories, and nobody else may enter them.
-    pub fn set_aside(
-        &self,
-        version: &Entry,
-        pieces: &[PieceId],
-        path: &[u8],
-        owner: Permissions,
-    ) -> Result<String> {
-        let permissions = Permissions { mode: libc::S_IFDIR | 0o700, ..owner };
-        let (folders, name) =
-            path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1));
-        let end = &name[name.len().saturating_sub(200)..];
-        let name = [format!("{:016x}-", version.stamp ^ version.version).as_bytes(), end].concat();
-        // The path may be too long, or somebody's file may have the name of one of the directories.
-        let within = join(ASIDE, folders);
-        let places = [&within[..], ASIDE]
-            .into_iter()
-            .filter(|place| place.len() + name.len() < PATH_BYTES_MAX);
-        let folder = places
-            .map(|place| self.make_folders(place, permissions))
-            .find_map(Result::ok)
-            .unwrap_or(ROOT);
-        let mut entry = match self.child(folder, &name)?.filter(Entry::is_file) {
-            Some(entry) => entry,
-            None => self.insert(folder, &name, version.permissions, b"")?,
+    /// Rule 33: no version may refer to content that nobody has.
+    #[test]
+    fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let [mut a, mut b, mut c] =
+            [b"a", b"b", b"c"].map(|name| tables.entries().insert(ROOT, name, FILE, b"").unwrap());
+        let [piece, same] =
+            [(); 2].map(|()| tables.pieces().store(&Piece::new(b"content".to_vec())).unwrap());
+        assert_eq!(piece, same);
+        tables.contents().set(&mut a, &[piece, piece], PIECE_BYTES + 7).unwrap();
+        tables.contents().set(&mut b, &[piece], 7).unwrap();
+        let mut tidy = leader(&sql);
+        let mut is_there_at = |seconds| {
+            tidy(seconds);
+            tables.pieces().read(piece).is_ok()
         };
-        entry.mtime_ns = version.mtime_ns;
-        self.set_content(&mut entry, pieces, version.size)?;
-        Ok(String::from_utf8_lossy(&self.path(entry.id)?).into_owned())
+        tables.entries().remove(&a, false).unwrap();
+        assert!(is_there_at(0) && is_there_at(5000) && is_there_at(9000));
+        tables.entries().remove(&b, false).unwrap();
+        assert!(is_there_at(9990) && is_there_at(10_000));
+        assert!(is_there_at(10_119) && !is_there_at(10_120));
+        assert!(matches!(tables.contents().set(&mut c, &[piece], 7), Err(FileError::PieceGone)));
+        assert_eq!(tables.unused_rows().all().unwrap(), []);
+    }
+
+    /// Rule 85: the base must not expire beneath a file.
+    #[test]
+    fn a_chain_of_patches_keeps_its_base_and_expires_as_a_whole() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let mut tidy = leader(&sql);
+        let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
+        let mut content = vec![1; 1000];
+        let mut chain = vec![tables.pieces().store(&Piece::new(content.clone())).unwrap()];
+        tables.contents().set(&mut file, &chain, 1000).unwrap();
+        for at in [0, 500, 999] {
+            let base = *chain.last().unwrap();
+            content[at] = 2;
+            let patch = Patch::between(&tables.pieces().read(base).unwrap(), &content);
+            let id = patch_id(tables.next_number().unwrap(), base, patch.bytes());
+            tables.pieces().insert_patch(id, base, &patch).unwrap();
+            tables.contents().set(&mut file, &[id], 1000).unwrap();
+            chain.push(id);
+        }
+        let expiry = EXPIRY.as_secs();
+        [0, 2 * expiry].into_iter().for_each(&mut tidy);
+        assert_eq!(tables.pieces().read(chain[3]).unwrap(), content);
+        tables.contents().set(&mut file, &[], 0).unwrap();
+        tidy(2 * expiry);
+        assert_eq!(
+            tables.pieces().read(chain[3]).unwrap(),
+            content,
+            "a reader may still have it open"
+        );
+        tidy(3 * expiry);
+        assert!(chain.iter().all(|id| tables.pieces().uses(*id).unwrap().is_none()));
+        assert_eq!(
+            tables.transaction().value::<i64>("SELECT count(*) FROM patches", []).unwrap(),
+            Some(0)
+        );
     }
 }

@@ -1,28 +1,8 @@
-//! The format of the tree.
+//! The definitions of the tables in each format.
 
-use std::cell::{Cell, RefCell};
-use std::ops::Range;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-use rusqlite::types::FromSql;
-use rusqlite::{Connection, OptionalExtension, Params, Row};
-
-use super::actions::Action;
+use super::format::Format;
+use super::transaction::Transaction;
 use crate::error::{FileError, Result};
-use litefs_py_blocks::{Block, BlockError};
-
-/// How long content stays after its last use, for programs that still have it open.
-pub const EXPIRY: Duration = Duration::from_mins(2);
-
-/// A tree has the latest format that all members knew when it was made, until `litefs-py files upgrade`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Format {
-    One = 1,
-    /// It adds blocks, hard links and extended attributes.
-    Two = 2,
-    /// It adds patches, and says that all members know records.
-    Three = 3,
-}
 
 const FORMAT_ONE: &str = "
 -- One row. Ids, versions and renewals all come from last_number, so none is used twice.
@@ -97,70 +77,21 @@ const ADDITIONS: [&str; 3] = [
     ) WITHOUT ROWID",
 ];
 
-pub fn now_ns() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+/// Creates and upgrades the tables, and tells the transaction their format.
+pub struct Schema<'a> {
+    transaction: &'a Transaction<'a>,
 }
 
-/// Reads one piece of a block.
-pub type BlockReader<'a> = &'a dyn Fn(&Block, usize) -> std::result::Result<Vec<u8>, BlockError>;
-
-pub struct Tables<'a> {
-    pub sql: &'a Connection,
-    /// The node that reads or writes, and its time.
-    pub node: i64,
-    pub now_ns: i64,
-    pub expiry_ns: i64,
-    pub read_block: BlockReader<'a>,
-    /// It is known after [`Self::create`] or [`Self::check_format`].
-    format: Cell<Format>,
-    /// The keys of what the transaction has changed, for the other nodes (Rule 49).
-    pub changed: RefCell<Vec<u64>>,
-    /// What [`Self::perform`] has done.
-    pub actions: RefCell<Vec<Action>>,
-    /// If it is set, numbers are taken from here. An earlier transaction has drawn them.
-    pub reserved: RefCell<Option<Range<i64>>>,
-}
-
-impl<'a> Tables<'a> {
-    pub fn new(sql: &'a Connection, node: i64, now_ns: i64) -> Self {
-        Self {
-            sql,
-            node,
-            now_ns,
-            expiry_ns: EXPIRY.as_nanos() as i64,
-            read_block: &|block, _| Err(BlockError::Missing(*block)),
-            format: Cell::new(Format::One),
-            changed: RefCell::default(),
-            actions: RefCell::default(),
-            reserved: RefCell::default(),
-        }
-    }
-
-    /// The same transaction, for a change that this node has made at this time.
-    pub fn as_of(&self, node: i64, now_ns: i64) -> Self {
-        Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
-            .with_format(self.format())
-    }
-
-    /// For a tree whose format was checked before, and cannot have changed.
-    pub fn with_format(self, format: Format) -> Self {
-        self.format.set(format);
-        self
-    }
-
-    pub fn format(&self) -> Format {
-        self.format.get()
-    }
-
-    pub fn has_blocks(&self) -> bool {
-        self.format() >= Format::Two
+impl<'a> Schema<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction }
     }
 
     pub fn create(&self, format: Format) -> Result<()> {
         if format >= Format::Two {
-            self.sql.execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
+            self.transaction.sql().execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
         }
-        self.sql.execute_batch(FORMAT_ONE)?;
+        self.transaction.sql().execute_batch(FORMAT_ONE)?;
         self.extend()?;
         self.upgrade(format)
     }
@@ -168,90 +99,50 @@ impl<'a> Tables<'a> {
     /// Raises the format to `goal`, unless it is that or a later one already.
     pub fn upgrade(&self, goal: Format) -> Result<()> {
         for (format, statements) in [(Format::Two, FORMAT_TWO), (Format::Three, FORMAT_THREE)] {
-            if self.format() < format && format <= goal {
-                self.sql.execute_batch(statements)?;
-                self.format.set(format);
+            if self.transaction.format() < format && format <= goal {
+                self.transaction.sql().execute_batch(statements)?;
+                self.transaction.set_format(format);
             }
         }
         Ok(())
-    }
-
-    /// Fails in format 1. `what` is a plural.
-    pub fn require_format_two(&self, errno: i32, what: &str) -> Result<()> {
-        if self.has_blocks() {
-            return Ok(());
-        }
-        let why = format!("{what} need format 2 of the tree; run litefs-py files upgrade");
-        Err(FileError::refused(errno, why))
     }
 
     pub fn extend(&self) -> Result<()> {
-        ADDITIONS.iter().try_for_each(|statement| self.run(statement, []).map(drop))
-    }
-
-    /// Undoes what `work` has changed, unless it returns true. Returns what it returned.
-    pub fn under_savepoint(&self, work: impl FnOnce() -> bool) -> Result<bool> {
-        self.run("SAVEPOINT change", [])?;
-        let has_succeeded = work();
-        if !has_succeeded {
-            self.run("ROLLBACK TO change", [])?;
-        }
-        self.run("RELEASE change", []).map(|_| has_succeeded)
+        ADDITIONS.iter().try_for_each(|statement| self.transaction.run(statement, []).map(drop))
     }
 
     pub fn check_format(&self) -> Result<()> {
-        self.format.set(match self.value("SELECT format FROM totals", [])? {
-            Some(1) => Format::One,
-            Some(2) => Format::Two,
-            Some(3) => Format::Three,
-            _ => {
-                let why = "a later version wrote the tree of files; upgrade litefs-py";
-                return Err(FileError::refused(libc::EIO, why));
-            }
-        });
+        self.transaction.set_format(
+            match self.transaction.value("SELECT format FROM totals", [])? {
+                Some(1) => Format::One,
+                Some(2) => Format::Two,
+                Some(3) => Format::Three,
+                _ => {
+                    let why = "a later version wrote the tree of files; upgrade litefs-py";
+                    return Err(FileError::refused(libc::EIO, why));
+                }
+            },
+        );
         Ok(())
     }
+}
 
-    pub fn last_number(&self) -> Result<i64> {
-        Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::on;
 
-    pub fn next_number(&self) -> Result<i64> {
-        Ok(self.next_numbers(1)?.start)
-    }
-
-    pub fn next_numbers(&self, count: i64) -> Result<Range<i64>> {
-        if let Some(reserved) = &mut *self.reserved.borrow_mut() {
-            let numbers = reserved.start..reserved.start + count;
-            reserved.start = numbers.end.min(reserved.end);
-            let too_many =
-                || FileError::refused(libc::EIO, "a change needs more numbers than were reserved");
-            return (numbers.end <= reserved.end).then_some(numbers).ok_or_else(too_many);
-        }
-        self.run("UPDATE totals SET last_number = last_number + ?", [count])?;
-        let end = self.last_number()? + 1;
-        Ok(end - count..end)
-    }
-
-    /// Returns how many rows it changed.
-    pub fn run(&self, statement: &str, values: impl Params) -> Result<usize> {
-        Ok(self.sql.prepare_cached(statement)?.execute(values)?)
-    }
-
-    pub(super) fn value<T: FromSql>(&self, query: &str, values: impl Params) -> Result<Option<T>> {
-        Ok(self.sql.prepare_cached(query)?.query_row(values, |row| row.get(0)).optional()?)
-    }
-
-    pub(super) fn rows<T>(
-        &self,
-        query: &str,
-        values: impl Params,
-        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Vec<T>> {
-        Ok(self
-            .sql
-            .prepare_cached(query)?
-            .query_map(values, read)?
-            .collect::<rusqlite::Result<_>>()?)
+    #[test]
+    fn an_upgrade_is_stored_and_never_goes_back() {
+        let sql = rusqlite::Connection::open_in_memory().unwrap();
+        on(&sql, 1, 0).schema().create(Format::One).unwrap();
+        let upgrade = |goal| {
+            on(&sql, 1, 0).schema().upgrade(goal).unwrap();
+            on(&sql, 2, 0).format()
+        };
+        assert_eq!(
+            [Format::Two, Format::One, Format::Three].map(upgrade),
+            [Format::Two, Format::Two, Format::Three]
+        );
     }
 }

@@ -2,8 +2,9 @@
 
 use rusqlite::params;
 
-use super::entries::{Entry, FileId};
-use super::schema::Tables;
+use super::entries::Entries;
+use super::entry::{Entry, FileId};
+use super::transaction::Transaction;
 use crate::error::FileError::{self, Errno};
 use crate::error::Result;
 
@@ -11,50 +12,85 @@ use crate::error::Result;
 const BYTES_MAX: i64 = 128 << 10;
 const NAMES_BYTES_MAX: i64 = 64 << 10;
 
-impl Tables<'_> {
-    pub fn xattr(&self, file: FileId, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        if !self.has_blocks() {
+/// The table `xattrs`. In format 1 it looks empty.
+pub struct Xattrs<'a> {
+    transaction: &'a Transaction<'a>,
+    entries: Entries<'a>,
+}
+
+impl<'a> Xattrs<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction, entries: Entries::new(transaction) }
+    }
+
+    pub fn get(&self, file: FileId, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        if !self.transaction.has_blocks() {
             return Ok(None);
         }
-        self.value("SELECT value FROM xattrs WHERE file = ? AND name = ?", params![file, name])
+        self.transaction
+            .value("SELECT value FROM xattrs WHERE file = ? AND name = ?", params![file, name])
     }
 
     /// Each name with its value.
-    pub fn xattrs(&self, file: FileId) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        if !self.has_blocks() {
+    pub fn all(&self, file: FileId) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        if !self.transaction.has_blocks() {
             return Ok(Vec::new());
         }
-        self.rows("SELECT name, value FROM xattrs WHERE file = ?", [file], |row| row.try_into())
+        self.transaction
+            .rows("SELECT name, value FROM xattrs WHERE file = ?", [file], |row| row.try_into())
     }
 
     /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is
     /// not.
-    pub fn set_xattr(
+    pub fn set(
         &self,
         entry: &mut Entry,
         (name, value): (&[u8], Option<&[u8]>),
         must_exist: Option<bool>,
     ) -> Result<()> {
-        self.require_format_two(libc::EOPNOTSUPP, "extended attributes")?;
-        match (must_exist, self.xattr(entry.id, name)?.is_some()) {
+        self.transaction.require_format_two(libc::EOPNOTSUPP, "extended attributes")?;
+        match (must_exist, self.get(entry.id, name)?.is_some()) {
             (Some(true), false) => return Err(Errno(libc::ENODATA)),
             (Some(false), true) => return Err(Errno(libc::EEXIST)),
             _ => {}
         }
         match value {
-            Some(value) => {
-                self.run("REPLACE INTO xattrs VALUES (?, ?, ?)", params![entry.id, name, value])?
-            }
-            None => {
-                self.run("DELETE FROM xattrs WHERE file = ? AND name = ?", params![entry.id, name])?
-            }
+            Some(value) => self
+                .transaction
+                .run("REPLACE INTO xattrs VALUES (?, ?, ?)", params![entry.id, name, value])?,
+            None => self
+                .transaction
+                .run("DELETE FROM xattrs WHERE file = ? AND name = ?", params![entry.id, name])?,
         };
         let query = "SELECT total(length(name) + length(value)) > ? OR total(length(name) + 1) > ? FROM xattrs WHERE file = ?";
-        if self.value(query, [BYTES_MAX, NAMES_BYTES_MAX, entry.id])? == Some(true) {
+        if self.transaction.value(query, [BYTES_MAX, NAMES_BYTES_MAX, entry.id])? == Some(true) {
             let why =
                 format!("the extended attributes of a file have at most {} KiB", BYTES_MAX >> 10);
             return Err(FileError::refused(libc::ENOSPC, why));
         }
-        self.update(entry)
+        self.entries.update(entry)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tables::ROOT;
+    use crate::tables::fixtures::{FILE, on, tree};
+
+    #[test]
+    fn an_attribute_is_set_only_under_its_condition_and_within_the_limit() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
+        let id = file.id;
+        let mut errno = |value: &[u8], must_exist| {
+            let set = tables.xattrs().set(&mut file, (b"user.a", Some(value)), must_exist);
+            set.err().map(|error| error.errno())
+        };
+        assert_eq!(errno(b"1", Some(true)), Some(libc::ENODATA));
+        assert_eq!(errno(b"2", Some(false)), None);
+        assert_eq!(errno(b"3", Some(false)), Some(libc::EEXIST));
+        assert_eq!(tables.xattrs().get(id, b"user.a").unwrap().unwrap(), b"2");
+        assert_eq!(errno(&vec![1; 128 << 10], None), Some(libc::ENOSPC));
     }
 }

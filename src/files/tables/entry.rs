@@ -1,0 +1,127 @@
+//! One row of the table `entries`, and the ways to refer to it.
+
+use crc_fast::{CrcAlgorithm, checksum};
+use serde::{Deserialize, Serialize};
+
+pub type FileId = i64;
+
+pub const ROOT: FileId = 1;
+
+/// The parent of removed entries. They stay for a moment, for programs that have just looked them up.
+pub(super) const REMOVED: FileId = 0;
+
+/// Rule 50: the stamp of an entry whose database is being deleted.
+pub const TOMBSTONE: i64 = i64::MIN;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permissions {
+    /// With the kind of file, as `st_mode` has it.
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl Permissions {
+    /// The permissions of a directory whose files have these. Whoever may read those may enter it.
+    pub(crate) fn for_directory(self) -> Self {
+        let mode = self.mode & 0o666;
+        Self { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub id: FileId,
+    pub parent: FileId,
+    pub name: Vec<u8>,
+    pub permissions: Permissions,
+    pub size: u64,
+    pub mtime_ns: i64,
+    pub ctime_ns: i64,
+    /// It rises with each new content.
+    pub version: i64,
+    /// The request or the draft that made this version recognises it by this number.
+    pub stamp: i64,
+    /// How many further names the file has.
+    #[serde(skip)]
+    pub hard_links: u32,
+    /// The row of the name, if the file was found by one of these. `parent` and `name` are then those of that row.
+    #[serde(skip)]
+    pub link_row: Option<FileId>,
+}
+
+impl Entry {
+    pub fn kind(&self) -> u32 {
+        self.permissions.mode & libc::S_IFMT
+    }
+
+    pub fn is_folder(&self) -> bool {
+        self.kind() == libc::S_IFDIR
+    }
+
+    pub fn is_file(&self) -> bool {
+        self.kind() == libc::S_IFREG
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.parent == REMOVED
+    }
+
+    pub fn is_tombstone(&self) -> bool {
+        self.stamp == TOMBSTONE
+    }
+}
+
+/// A name in a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Name {
+    pub parent: FileId,
+    pub name: Vec<u8>,
+}
+
+impl Name {
+    pub fn new(parent: FileId, name: &[u8]) -> Self {
+        Self { parent, name: name.to_vec() }
+    }
+
+    pub fn of(entry: &Entry) -> Self {
+        Self::new(entry.parent, &entry.name)
+    }
+}
+
+/// What a program may ask for, and a transaction may change.
+#[derive(Clone, Copy)]
+pub enum Subject<'a> {
+    Entry(FileId),
+    Name(FileId, &'a [u8]),
+    Listing(FileId),
+}
+
+impl Subject<'_> {
+    /// The number by which nodes announce it to each other.
+    pub fn key(self) -> u64 {
+        match self {
+            Self::Entry(id) => id.cast_unsigned(),
+            Self::Listing(id) => !id.cast_unsigned(),
+            Self::Name(parent, name) => {
+                checksum(CrcAlgorithm::Crc64Nvme, name) ^ parent.cast_unsigned()
+            }
+        }
+    }
+}
+
+/// The path of a name in a directory. That of the root directory is empty.
+pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
+    if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whoever_may_read_the_files_may_enter_their_directory() {
+        let files = Permissions { mode: libc::S_IFREG | 0o640, uid: 1, gid: 2 };
+        assert_eq!(files.for_directory(), Permissions { mode: libc::S_IFDIR | 0o750, ..files });
+    }
+}

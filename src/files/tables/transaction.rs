@@ -1,0 +1,217 @@
+//! What all tables share during one transaction of SQLite.
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rusqlite::types::FromSql;
+use rusqlite::{Connection, OptionalExtension, Params, Row};
+
+use super::format::Format;
+use crate::error::{FileError, Result};
+use litefs_py_blocks::{Block, BlockError};
+
+/// How long content stays after its last use, for programs that still have it open.
+pub const EXPIRY: Duration = Duration::from_mins(2);
+
+pub fn now_ns() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+}
+
+/// Reads one piece of a block.
+pub type BlockReader<'a> = &'a dyn Fn(&Block, usize) -> std::result::Result<Vec<u8>, BlockError>;
+
+/// Runs statements on behalf of one node at one time, draws numbers, and collects what has changed.
+pub struct Transaction<'a> {
+    sql: &'a Connection,
+    /// The node that reads or writes, and its time.
+    node: i64,
+    now_ns: i64,
+    expiry_ns: i64,
+    read_block: BlockReader<'a>,
+    /// It is known once the schema has been created or checked.
+    format: Cell<Format>,
+    /// The keys of what the transaction has changed. Rule 49: they are announced, so that no other node shows the old state.
+    changed: RefCell<Vec<u64>>,
+    /// If it is set, numbers are taken from here. An earlier transaction has drawn them.
+    reserved: RefCell<Option<Range<i64>>>,
+}
+
+impl<'a> Transaction<'a> {
+    pub fn new(sql: &'a Connection, node: i64, now_ns: i64) -> Self {
+        Self {
+            sql,
+            node,
+            now_ns,
+            expiry_ns: EXPIRY.as_nanos() as i64,
+            read_block: &|block, _| Err(BlockError::Missing(*block)),
+            format: Cell::new(Format::One),
+            changed: RefCell::default(),
+            reserved: RefCell::default(),
+        }
+    }
+
+    /// The same transaction, for a change that this node has made at this time.
+    pub(super) fn as_of(&self, node: i64, now_ns: i64) -> Self {
+        Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
+            .with_format(self.format())
+    }
+
+    /// For a tree whose format was checked before, and cannot have changed.
+    pub fn with_format(self, format: Format) -> Self {
+        self.format.set(format);
+        self
+    }
+
+    pub fn with_expiry(self, expiry: Duration) -> Self {
+        Self { expiry_ns: expiry.as_nanos() as i64, ..self }
+    }
+
+    /// Without a reader, all blocks are missing.
+    pub fn with_block_reader(self, read_block: BlockReader<'a>) -> Self {
+        Self { read_block, ..self }
+    }
+
+    pub(super) fn sql(&self) -> &Connection {
+        self.sql
+    }
+
+    pub(super) fn node(&self) -> i64 {
+        self.node
+    }
+
+    pub(super) fn now_ns(&self) -> i64 {
+        self.now_ns
+    }
+
+    pub(super) fn expiry_ns(&self) -> i64 {
+        self.expiry_ns
+    }
+
+    pub(super) fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>> {
+        Ok((self.read_block)(block, index)?)
+    }
+
+    pub(super) fn set_format(&self, format: Format) {
+        self.format.set(format);
+    }
+
+    pub fn format(&self) -> Format {
+        self.format.get()
+    }
+
+    pub fn has_blocks(&self) -> bool {
+        self.format() >= Format::Two
+    }
+
+    /// Fails in format 1. `what` is a plural.
+    pub fn require_format_two(&self, errno: i32, what: &str) -> Result<()> {
+        if self.has_blocks() {
+            return Ok(());
+        }
+        let why = format!("{what} need format 2 of the tree; run litefs-py files upgrade");
+        Err(FileError::refused(errno, why))
+    }
+
+    pub fn begin(&self) -> Result<()> {
+        self.run("BEGIN", []).map(drop)
+    }
+
+    pub fn commit(&self) -> Result<()> {
+        self.run("COMMIT", []).map(drop)
+    }
+
+    /// Undoes what `work` has changed, unless it returns true. Returns what it returned.
+    pub fn under_savepoint(&self, work: impl FnOnce() -> bool) -> Result<bool> {
+        self.run("SAVEPOINT change", [])?;
+        let has_succeeded = work();
+        if !has_succeeded {
+            self.run("ROLLBACK TO change", [])?;
+        }
+        self.run("RELEASE change", []).map(|_| has_succeeded)
+    }
+
+    pub(super) fn note_changed(&self, keys: impl Iterator<Item = u64>) {
+        self.changed.borrow_mut().extend(keys);
+    }
+
+    /// The keys of what has changed since the last call.
+    pub fn take_changed(&self) -> Vec<u64> {
+        self.changed.take()
+    }
+
+    /// From now on, numbers come from this range, which an earlier transaction has drawn.
+    pub fn use_reserved(&self, numbers: Range<i64>) {
+        self.reserved.replace(Some(numbers));
+    }
+
+    pub fn last_number(&self) -> Result<i64> {
+        Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
+    }
+
+    pub fn next_number(&self) -> Result<i64> {
+        Ok(self.next_numbers(1)?.start)
+    }
+
+    pub fn next_numbers(&self, count: i64) -> Result<Range<i64>> {
+        if let Some(reserved) = &mut *self.reserved.borrow_mut() {
+            let numbers = reserved.start..reserved.start + count;
+            reserved.start = numbers.end.min(reserved.end);
+            let too_many =
+                || FileError::refused(libc::EIO, "a change needs more numbers than were reserved");
+            return (numbers.end <= reserved.end).then_some(numbers).ok_or_else(too_many);
+        }
+        self.run("UPDATE totals SET last_number = last_number + ?", [count])?;
+        let end = self.last_number()? + 1;
+        Ok(end - count..end)
+    }
+
+    /// Returns how many rows it changed.
+    pub(super) fn run(&self, statement: &str, values: impl Params) -> Result<usize> {
+        Ok(self.sql.prepare_cached(statement)?.execute(values)?)
+    }
+
+    pub(super) fn value<T: FromSql>(&self, query: &str, values: impl Params) -> Result<Option<T>> {
+        Ok(self.sql.prepare_cached(query)?.query_row(values, |row| row.get(0)).optional()?)
+    }
+
+    pub(super) fn rows<T>(
+        &self,
+        query: &str,
+        values: impl Params,
+        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>> {
+        Ok(self
+            .sql
+            .prepare_cached(query)?
+            .query_map(values, read)?
+            .collect::<rusqlite::Result<_>>()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::tree;
+
+    #[test]
+    fn reserved_numbers_leave_the_tree_unchanged_and_run_out() {
+        let sql = tree();
+        let numbers = Transaction::new(&sql, 1, 0).next_numbers(2).unwrap();
+        let transaction = Transaction::new(&sql, 1, 0);
+        transaction.use_reserved(numbers.clone());
+        let drawn = [(); 3].map(|()| transaction.next_number().ok());
+        assert_eq!(drawn, [Some(numbers.start), Some(numbers.start + 1), None]);
+        assert_eq!(transaction.last_number().unwrap(), numbers.end - 1);
+    }
+
+    #[test]
+    fn a_savepoint_undoes_only_the_work_that_failed() {
+        let sql = tree();
+        let transaction = Transaction::new(&sql, 1, 0);
+        let before = transaction.last_number().unwrap();
+        transaction.under_savepoint(|| transaction.next_number().is_ok()).unwrap();
+        transaction.under_savepoint(|| transaction.next_numbers(9).is_err()).unwrap();
+        assert_eq!(transaction.last_number().unwrap(), before + 1);
+    }
+}
