@@ -1,12 +1,17 @@
 //! What `stat` shows of an entry, and what `chmod`, `chown` and `touch` change.
 
+use std::sync::Arc;
+
+use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
 use super::instance::Instance;
+use super::link_counts::LinkCounts;
 use super::open::Change;
-use super::queue::Kind;
-use super::records::Scope;
-use super::state::Files;
+use super::open_files::OpenFiles;
+use super::queue::{CommitQueue, Kind};
+use super::records::{Recorder, Scope};
 use super::tables::{Action, Entry, HOLE, NewAttributes, PIECE_BYTES, PieceId, ROOT, Tables};
+use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::file_api::DatabaseFiles;
 
@@ -46,7 +51,31 @@ fn stored_bytes(size: u64, pieces: &[PieceId]) -> u64 {
         .sum()
 }
 
-impl Files {
+/// Shows and changes the attributes of entries, together with those that their drafts have.
+pub struct Attributes {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    recorder: Arc<Recorder>,
+    open_files: Arc<OpenFiles>,
+    link_counts: LinkCounts,
+}
+
+impl Attributes {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        recorder: &Arc<Recorder>,
+        open_files: &Arc<OpenFiles>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            recorder: Arc::clone(recorder),
+            open_files: Arc::clone(open_files),
+            link_counts: LinkCounts::default(),
+        }
+    }
+
     pub fn stat(&self, instance: Instance) -> Result<Stat> {
         self.stat_of(instance, self.tree.entry(instance.file)?)
     }
@@ -98,7 +127,7 @@ impl Files {
             );
         }
         if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS {
-            entry.permissions = self.folder_defaults();
+            entry.permissions = self.tree.defaults.for_directory();
         }
         Ok(Stat { entry, links, stored_bytes: stored })
     }
@@ -136,13 +165,14 @@ impl Files {
         if new == NewAttributes::default() {
             return Ok(());
         }
-        let set = move |files: &Self, tables: &Tables<'_>| {
+        let tree = Arc::clone(&self.tree);
+        let set = move |tables: &Tables<'_>| {
             let Some(old) = tables.entries().get(instance.file)? else { return Ok(()) };
-            files.tree.check_grant_of(tables, old.id)?;
+            tree.check_grant_of(tables, old.id)?;
             let mut entry = old.clone();
             if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && new.sets_permissions() {
                 // The root directory belongs to no application, so this is never a part of a record.
-                entry.permissions = files.folder_defaults();
+                entry.permissions = tree.defaults.for_directory();
                 entry.stamp = HAS_OWN_PERMISSIONS;
                 tables.entries().update(&mut entry)?;
             }
@@ -153,7 +183,7 @@ impl Files {
                 tables.perform(Action::Attributes { id: entry.id, new })
             }
         };
-        self.perform(Scope::of(&[instance.file], Kind::Small), set).await
+        self.recorder.change(Scope::of(&[instance.file], Kind::Small), set).await
     }
 
     pub async fn set_database_attributes(
@@ -161,11 +191,11 @@ impl Files {
         name: DatabaseName,
         new: NewAttributes,
     ) -> Result<()> {
-        let set = move |files: &Self, tables: &Tables<'_>| {
-            let database =
-                files.tree.databases.find(&name).ok_or(FileError::Errno(libc::ESTALE))?;
-            files.tree.check_grant(name.as_str().as_bytes())?;
-            let old = files.entry_beneath(tables, &name)?;
+        let tree = Arc::clone(&self.tree);
+        let set = move |tables: &Tables<'_>| {
+            let database = tree.databases.find(&name).ok_or(FileError::Errno(libc::ESTALE))?;
+            tree.check_grant(name.as_str().as_bytes())?;
+            let old = entry_beneath(tree.defaults, tables, &name)?;
             let mut entry = old.clone();
             if new.mtime_ns.is_some() {
                 entry.stamp = database.committed_ms().unwrap_or_default();
@@ -173,6 +203,24 @@ impl Files {
             new.apply_to(&mut entry);
             if entry == old { Ok(()) } else { tables.entries().update(&mut entry) }
         };
-        self.change(Kind::Small, set).await
+        self.queue.change(Kind::Small, set).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holes_and_the_rest_of_the_last_piece_are_not_stored() {
+        let size = 2 * PIECE_BYTES + 9;
+        assert_eq!(stored_bytes(size, &[5, HOLE, 6]), PIECE_BYTES + 9);
+        assert_eq!(stored_bytes(size, &[HOLE, 5, HOLE]), PIECE_BYTES);
+    }
+
+    #[test]
+    fn a_removed_file_has_no_links() {
+        let links = |parent| names_of(&Entry { parent, hard_links: 2, ..Entry::default() });
+        assert_eq!([ROOT, 0].map(links), [3, 0]);
     }
 }

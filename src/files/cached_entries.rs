@@ -97,7 +97,7 @@ impl CachedEntries {
 mod tests {
     use super::*;
 
-    /// Rule 71.
+    /// Rule 71: a name that the kernel may still have must be waited for, or it would outlast a barrier.
     #[test]
     fn a_cached_name_is_remembered_when_its_entry_is_shown_again() {
         let cached = CachedEntries::default();

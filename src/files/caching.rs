@@ -60,8 +60,8 @@ impl KernelCache {
         }
     }
 
-    /// For how long the kernel may remember that a directory lacks this name (Rule 87). `revision` is that of the tree
-    /// before the name was looked up.
+    /// For how long the kernel may remember that a directory lacks this name. Rule 87: that ends before the node shows a
+    /// change of the next writer. `revision` is that of the tree before the name was looked up.
     pub fn absence_time(
         &self,
         folder: FileId,
@@ -143,8 +143,8 @@ impl KernelCache {
         if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
     }
 
-    /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one
-    /// of the names.
+    /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one of
+    /// the names, so that the change is not answered while this node shows the old name.
     pub(crate) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
         let mut until = self.entries.outdated_until();
         for key in keys {
@@ -191,7 +191,8 @@ impl KernelCache {
         })
     }
 
-    /// The kernel has just opened the instance. Returns whether it may keep the pages that it has cached (Rule 70).
+    /// The kernel has just opened the instance. Returns whether it may keep the pages that it has cached. Rule 70: those
+    /// of another version would show old content for ever.
     pub fn keeps_cache(&self, instance: Instance) -> bool {
         let Ok(open) = self.open_files.get(instance) else { return false };
         // A new version may have come since the lookup. The kernel would read it only up to the old size.

@@ -6,13 +6,17 @@ use std::time::Instant;
 
 use super::error::{FileError, Result};
 use super::instance::Instance;
+use super::kernel::Notifier;
+use super::leases::Leases;
 use super::open::{Change, Draft, OpenFile, Opener};
-use super::open_files::InTree;
-use super::publish::Cause;
+use super::open_files::{InTree, OpenFiles};
+use super::publish::{Cause, Publisher};
+use super::records::Committer;
 use super::salvage::follow_packing;
 use super::space::check_room;
-use super::state::Files;
-use super::tables::{FileId, HOLE, PIECE_BYTES};
+use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId};
+use super::tree::Tree;
+use super::writeback::Writeback;
 
 /// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
 const PAGE_BYTES: u64 = 4096;
@@ -30,7 +34,38 @@ pub enum Writing {
     Mapped(u64),
 }
 
-impl Files {
+/// Answers the calls on the handles of ordinary files.
+pub struct FileContent {
+    tree: Arc<Tree>,
+    committer: Arc<Committer>,
+    open_files: Arc<OpenFiles>,
+    notifier: Arc<Notifier>,
+    leases: Arc<Leases>,
+    publisher: Arc<Publisher>,
+    writeback: Arc<Writeback>,
+}
+
+impl FileContent {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        committer: &Arc<Committer>,
+        open_files: &Arc<OpenFiles>,
+        notifier: &Arc<Notifier>,
+        leases: &Arc<Leases>,
+        publisher: &Arc<Publisher>,
+        writeback: &Arc<Writeback>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            committer: Arc::clone(committer),
+            open_files: Arc::clone(open_files),
+            notifier: Arc::clone(notifier),
+            leases: Arc::clone(leases),
+            publisher: Arc::clone(publisher),
+            writeback: Arc::clone(writeback),
+        }
+    }
+
     /// Whether a program that looked the name up again would get another instance.
     pub fn is_superseded(&self, instance: Instance) -> Result<bool> {
         let Some(entry) = self.tree.named(instance.file)? else { return Ok(true) };
@@ -66,14 +101,15 @@ impl Files {
     }
 
     /// Whether the kernel need not report each `close` of a reader of this file. That would release the process's record
-    /// locks, which no program has now, and for which no other node waits in this directory (Rule 127).
+    /// locks, which no program has now, and for which no other node waits in this directory. Rule 127: a conflicting
+    /// request waits for the RELEASE, so that it does not find a closed file locked.
     pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
         let Ok(Some((entry, _))) = self.tree.version(file) else { return false };
         // The handle would stay when the file becomes a database, and SQLite relies on what `close` does.
         let may_be_database = may_be_sqlite && entry.size.is_multiple_of(PAGE_BYTES_MIN);
         !may_be_database
             && self.tree.is_sole_writer(entry.parent)
-            && !self.leases.has_lock(|locker, _| locker.file == file)
+            && !self.leases.held().has_lock(|locker, _| locker.file == file)
     }
 
     pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Vec<u8>> {
@@ -93,8 +129,8 @@ impl Files {
             };
             match read {
                 Err(FileError::PieceGone) if std::mem::take(&mut may_follow) => {
-                    let _writer = open.writer.lock().await;
-                    follow_packing(&self.tree, &open)?;
+                    let writer = open.writer.lock().await;
+                    follow_packing(&self.tree, &writer, &open)?;
                 }
                 Err(error) => Box::pin(self.tree.fetch_missing(error, &mut fetched)).await?,
                 read => return read,
@@ -115,12 +151,7 @@ impl Files {
         }
         let draft = open.draft.lock();
         let size = draft.state.entry.size;
-        let mut rest = draft.pieces.iter().enumerate().skip((offset / PIECE_BYTES) as usize);
-        rest.find(|(_, id)| (**id == HOLE) == wants_hole)
-            .map(|(index, _)| offset.max(index as u64 * PIECE_BYTES))
-            .or(wants_hole.then_some(size))
-            .filter(|_| offset < size)
-            .ok_or(FileError::Errno(libc::ENXIO))
+        seek_in(&draft.pieces, size, offset, wants_hole).ok_or(FileError::Errno(libc::ENXIO))
     }
 
     /// `thread` is the thread that makes the change.
@@ -133,7 +164,7 @@ impl Files {
         let open = self.open_files.get(instance)?;
         let mut fetched = Vec::new();
         let writer = open.writer.lock().await;
-        self.throttle(&writer, &open).await;
+        self.writeback.throttle(&writer, &open).await;
         // An edit reads all that it needs before it changes anything.
         while let Err(error) = self.try_edit(&open, thread, &edit) {
             let fetching = self.tree.fetch_missing(error, &mut fetched);
@@ -155,7 +186,7 @@ impl Files {
             return Err(FileError::Errno(libc::ESTALE));
         }
         self.tree.check_grant(&draft.state.users.path)?;
-        self.leases.note_guards(&mut draft, thread)?;
+        self.leases.held().note_guards(&mut draft, thread)?;
         draft.split_append = None;
         let done = edit(open, &mut draft);
         if draft.state.change == Change::None {
@@ -315,6 +346,15 @@ impl Files {
     }
 }
 
+/// The next hole or the next data from `offset` on, in a file with these pieces.
+fn seek_in(pieces: &[PieceId], size: u64, offset: u64, wants_hole: bool) -> Option<u64> {
+    let mut rest = pieces.iter().enumerate().skip((offset / PIECE_BYTES) as usize);
+    rest.find(|(_, id)| (**id == HOLE) == wants_hole)
+        .map(|(index, _)| offset.max(index as u64 * PIECE_BYTES))
+        .or(wants_hole.then_some(size))
+        .filter(|_| offset < size)
+}
+
 /// As on a disk, the next `close` or `fsync` reports a writeback that failed.
 fn report_lost_writes(open: &OpenFile) -> Result<()> {
     let mut draft = open.draft.lock();
@@ -324,4 +364,32 @@ fn report_lost_writes(open: &OpenFile) -> Result<()> {
     draft.state.users.has_lost_writes = draft.state.is_fenced;
     draft.note();
     Err(FileError::Errno(libc::EIO))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::open::new_open_file;
+
+    #[test]
+    fn the_end_of_a_file_is_a_hole_and_nothing_follows_it() {
+        let size = 2 * PIECE_BYTES + 9;
+        let seek = |wants_hole| {
+            [7, PIECE_BYTES + 7, size - 1, size]
+                .map(|at| seek_in(&[5, HOLE, 6], size, at, wants_hole))
+        };
+        assert_eq!(seek(true), [Some(PIECE_BYTES), Some(PIECE_BYTES + 7), Some(size), None]);
+        assert_eq!(seek(false), [Some(7), Some(2 * PIECE_BYTES), Some(size - 1), None]);
+    }
+
+    #[test]
+    fn lost_writes_are_reported_once_unless_the_file_is_fenced() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = new_open_file(directory.path());
+        for is_fenced in [false, true] {
+            open.draft.lock().state.users.has_lost_writes = true;
+            open.draft.lock().state.is_fenced = is_fenced;
+            assert_eq!([(); 2].map(|()| report_lost_writes(&open).is_err()), [true, is_fenced]);
+        }
+    }
 }

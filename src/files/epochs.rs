@@ -4,13 +4,17 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
+use super::caching::KernelCache;
 use super::error::Result;
 use super::instance::Instance;
 use super::open::OpenFile;
-use super::publish::Cause;
-use super::queue::Kind;
-use super::state::Files;
+use super::open_files::OpenFiles;
+use super::pool::Pool;
+use super::publish::{Cause, Publisher};
+use super::queue::{CommitQueue, Kind};
+use super::records::Committer;
 use super::tables::{Entry, FileId, Tables};
+use super::tree::Tree;
 use litefs_py_base::applications::is_within;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
@@ -18,7 +22,48 @@ fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
         && is_within(&tables.entries().path(file)?, directory.as_bytes()))
 }
 
-impl Files {
+/// It changes the tree even if there are no locks.
+fn free_locks_in(tables: &Tables<'_>, directory: &str) -> Result<()> {
+    for file in tables.locks().locked_files()? {
+        if lies_in(tables, file, directory)? {
+            tables.locks().unlock_file(file)?;
+        }
+    }
+    tables.next_number().map(drop)
+}
+
+/// Keeps what an application's former instance has open or locked from reaching into the next epoch.
+pub struct Epochs {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    committer: Arc<Committer>,
+    open_files: Arc<OpenFiles>,
+    cache: Arc<KernelCache>,
+    publisher: Arc<Publisher>,
+    slow_pool: Pool,
+}
+
+impl Epochs {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        committer: &Arc<Committer>,
+        open_files: &Arc<OpenFiles>,
+        cache: &Arc<KernelCache>,
+        publisher: &Arc<Publisher>,
+        slow_pool: &Pool,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            committer: Arc::clone(committer),
+            open_files: Arc::clone(open_files),
+            cache: Arc::clone(cache),
+            publisher: Arc::clone(publisher),
+            slow_pool: slow_pool.clone(),
+        }
+    }
+
     /// The files in a directory that programs on this node are writing.
     fn drafts_in(&self, directory: &str) -> Result<Vec<Arc<OpenFile>>> {
         let mut drafts = Vec::new();
@@ -44,8 +89,8 @@ impl Files {
         self.committer.commit_all().await
     }
 
-    /// Rule 54: what is unpublished now goes to `lost+found`, and the handles that are open now never write again.
-    /// Blocks.
+    /// Rule 54: what is unpublished now goes to `lost+found`, and the handles that are open now never write again. So an
+    /// old instance cannot overwrite the work of a later one. Blocks.
     pub fn fence_directory(&self, directory: &str) -> Result<()> {
         for open in self.drafts_in(directory)? {
             open.draft.lock().fence();
@@ -69,25 +114,50 @@ impl Files {
         Ok(())
     }
 
-    /// Rule 54: the handles of this instance never write again.
+    /// Rule 54: the handles of this instance never write again, so they cannot overwrite the work of a later epoch.
     pub fn fence(&self, instance: Instance) -> Result<()> {
         self.open_files.get(instance).map(|open| open.draft.lock().fence())
     }
 
     /// Rule 55: frees all locks in a directory, in a transaction that always changes the tree. The log then refuses
     /// every transaction that a node built before it knew of the present grant, because its base is outdated.
-    pub async fn begin_epoch(&self, directory: &str) -> Result<()> {
+    pub async fn begin_epoch(self: &Arc<Self>, directory: &str) -> Result<()> {
         let directory = directory.to_owned();
-        let begin = move |tables: &Tables<'_>| {
-            for file in tables.locks().locked_files()? {
-                if lies_in(tables, file, &directory)? {
-                    tables.locks().unlock_file(file)?;
-                }
-            }
-            tables.next_number().map(drop)
-        };
+        let begin = move |tables: &Tables<'_>| free_locks_in(tables, &directory);
         self.queue.submit(Kind::Locks, begin).await?;
-        self.blocking(Self::fence_lost_versions).await?;
+        let me = Arc::clone(self);
+        self.slow_pool.try_run(move || me.fence_lost_versions()).await?;
         self.cache.until_cache_is_current().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::Locker;
+    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use litefs_py_base::ports::{ByteRange, LockKind};
+
+    /// Rule 55: the new instance must not find its lock file held, and older transactions must be outdated.
+    #[test]
+    fn a_new_epoch_frees_only_the_locks_in_its_directory_and_always_changes_the_tree() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let [_, outside] = [&b"web"[..], b"web2"].map(|path| {
+            let directory = tables.entries().make_folders(path, FOLDER).unwrap();
+            let file = tables.entries().insert(directory, b"lock", FILE, b"").unwrap().id;
+            let locker = Locker { file, is_flock: true, owner: 9 };
+            on(&sql, 2, 0)
+                .locks()
+                .lock(locker, 1, ByteRange { start: 0, end: 9 }, LockKind::Shared)
+                .unwrap();
+            file
+        });
+        for _ in 0..2 {
+            let before = tables.transaction().last_number().unwrap();
+            free_locks_in(&tables, "web").unwrap();
+            assert_eq!(tables.locks().locked_files().unwrap(), [outside]);
+            assert!(tables.transaction().last_number().unwrap() > before);
+        }
     }
 }

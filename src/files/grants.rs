@@ -7,8 +7,9 @@ use litefs_py_base::applications::is_within;
 use litefs_py_logic::cluster::applications::Grant;
 
 impl Tree {
-    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write. `moves`: the
-    /// change also affects everything below the path. The path is only looked up if there are any applications.
+    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write, so that an old
+    /// instance changes no files. `moves`: the change also affects everything below the path. The path is only looked up
+    /// if there are any applications.
     fn check_grants<P: AsRef<[u8]>>(
         &self,
         path: impl FnOnce() -> Result<P>,

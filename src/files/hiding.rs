@@ -38,7 +38,7 @@ impl Tree {
         Ok((!is_outdated).then(|| database.name.clone()))
     }
 
-    /// Rule 50: whether the entry has gone with its database.
+    /// Rule 50: whether the entry has gone with its database, and must not show as an empty file.
     pub fn is_deleted(&self, tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
         Ok(entry.is_tombstone() && self.database_at(&tables.entries().path(entry.id)?)?.is_none())
     }

@@ -20,10 +20,12 @@ const LOST_FILE: &str = "lost-locks";
 /// The parents of both kinds of holders. Earlier versions can read the other two files only without them.
 const PARENTS_FILE: &str = "lock-parents";
 
-/// Rule 84: it stands for the time of the last renewal if the locks need no lease. No clock reaches it.
+/// Rule 84: it stands for the time of the last renewal if the locks need no lease. No clock reaches it, so such locks do
+/// not lapse for lack of a renewal.
 const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
 
-/// Rule 37: a node's locks hold for this time after it began its last renewal that succeeded.
+/// Rule 37: a node's locks hold for this time after it began its last renewal that succeeded. The others wait longer, so
+/// a paused node does not overwrite the work of the next holder.
 #[derive(Clone, Copy)]
 pub struct Lease {
     /// It must be the same on all nodes.

@@ -54,7 +54,7 @@ impl Notifier {
     }
 
     /// The draft has bytes now that did not come from the kernel. Rule 16: the kernel is told on a thread that nobody
-    /// waits for. `earlier`: the draft that it has replaced.
+    /// waits for, because it may wait for a request of the mount. `earlier`: the draft that it has replaced.
     pub(crate) fn changed_beneath_kernel(
         &self,
         open: &Arc<OpenFile>,

@@ -11,14 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
 use super::error::{FileError, Result};
-use super::holdings::{Holder, Holdings, Lease};
+use super::held_locks::HeldLocks;
+use super::holdings::{Holder, Lease};
 use super::instance::Instance;
-use super::open::{Draft, OpenFile};
+use super::open::OpenFile;
 use super::open_files::OpenFiles;
-use super::process::Lineage;
 use super::queue::{CommitQueue, Kind};
 use super::tables::{Locker, Tables};
 use super::tree::Tree;
@@ -30,14 +28,13 @@ pub struct LockChange<T> {
     pub granted: Option<(Locker, Holder)>,
 }
 
-/// Keeps the tree in step with the locks that programs on this node have. No method locks a draft while it has locked
-/// the holdings, so a caller may have one locked unless the method looks at the open files.
+/// Keeps the tree in step with the locks that programs on this node have.
 pub struct Leases {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
     open_files: Arc<OpenFiles>,
     lease: Lease,
-    holdings: Mutex<Holdings>,
+    held: HeldLocks,
     /// When the last renewal began. It stays locked while the tree's locks are changed.
     last_renewal: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -51,14 +48,12 @@ impl Leases {
         lease: Lease,
         is_resumed: bool,
     ) -> Self {
-        let mut holdings = Holdings::load(&tree.folder, is_resumed);
-        holdings.confirmed = (lease.clock)();
         Self {
             tree: Arc::clone(tree),
             queue: Arc::clone(queue),
             open_files: Arc::clone(open_files),
             lease,
-            holdings: Mutex::new(holdings),
+            held: HeldLocks::load(&tree.folder, lease, is_resumed),
             last_renewal: tokio::sync::Mutex::default(),
         }
     }
@@ -68,31 +63,14 @@ impl Leases {
         self.lease.time * 2 / 15
     }
 
-    /// Whether some locker of this node holds a lock, or believes so.
-    pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
-        let holdings = self.holdings.lock();
-        holdings.holders.iter().chain(&holdings.lost).any(|(locker, holder)| which(locker, holder))
-    }
-
-    pub fn holder(&self, locker: Locker) -> Option<Holder> {
-        self.holdings.lock().holders.get(&locker).copied()
-    }
-
-    pub fn holders(&self, which: impl Fn(&Locker, &Holder) -> bool) -> Vec<(Locker, Holder)> {
-        let holdings = self.holdings.lock();
-        let chosen = holdings.holders.iter().filter(|(locker, holder)| which(locker, holder));
-        chosen.map(|(locker, holder)| (*locker, *holder)).collect()
-    }
-
-    /// The tree follows with the next renewal.
-    pub fn release(&self, which: impl Fn(&Locker, &Holder) -> bool) {
-        self.holdings.lock().release(which, &self.tree.folder);
+    pub fn held(&self) -> &HeldLocks {
+        &self.held
     }
 
     /// An open file that is not fenced, and whose lock no other node may have.
     pub fn usable(&self, instance: Instance) -> Result<Arc<OpenFile>> {
-        // Rule 37.
-        if self.holdings.lock().has_lapsed(instance.file, self.lease) {
+        // Rule 37: after a pause, the holder must not overwrite the work of the next one.
+        if self.held.has_lapsed(instance.file) {
             return Err(FileError::refused(
                 libc::EIO,
                 "the file's lock could not be renewed, and another node may have it",
@@ -108,42 +86,11 @@ impl Leases {
         Ok(open)
     }
 
-    /// Rule 45: notes the locks under which a thread changes a draft. These are the locks on the file itself, and those
-    /// of the thread's process and its ancestors. Fails if that process may have lost a lock.
-    pub fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
-        {
-            let holdings = self.holdings.lock();
-            let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
-            let is_noted = draft.guarded == Some((thread, holdings.generation));
-            if !has_locks || (is_noted && !holdings.is_expired(self.lease)) {
-                return Ok(());
-            }
-        }
-        let writer = Lineage::of(thread);
-        let file = draft.instance().file;
-        let holdings = self.holdings.lock();
-        let is_expired = holdings.is_expired(self.lease);
-        let doubtful = holdings.holders.values().filter(|_| is_expired);
-        if holdings.lost.values().chain(doubtful).any(|holder| holder.acts_for(&writer)) {
-            return Err(FileError::refused(
-                libc::EIO,
-                "the program's lock could not be renewed, and another node may have it; close the locked file, and lock it again",
-            ));
-        }
-        let guards = holdings
-            .holders
-            .iter()
-            .filter(|(locker, holder)| locker.file == file || holder.acts_for(&writer));
-        draft.state.edits.guards.extend(guards.map(|(locker, _)| *locker));
-        draft.guarded = Some((thread, holdings.generation));
-        Ok(())
-    }
-
     /// Makes the tree agree with the holdings. Returns whether it removed a lock.
     fn reconcile(&self, tables: &Tables<'_>) -> Result<bool> {
         let mut unneeded: BTreeSet<Locker> = tables.locks().lockers()?.into_iter().collect();
         let in_tree = unneeded.clone();
-        let lost = self.holdings.lock().lose_all_but(&in_tree, &self.tree.folder);
+        let lost = self.held.lose_all_but(&in_tree);
         for (_, holder) in &lost {
             tracing::warn!(
                 pid = holder.pid,
@@ -151,9 +98,7 @@ impl Leases {
             );
         }
         // In this order: a draft gets no new guard from a locker that has left the holdings.
-        for locker in self.holdings.lock().holders.keys() {
-            unneeded.remove(locker);
-        }
+        self.held.subtract_from(&mut unneeded);
         for open in self.open_files.all() {
             let mut draft = open.draft.lock();
             let guards = &draft.state.edits.guards;
@@ -199,7 +144,7 @@ impl Leases {
         let (LockChange { value, granted }, has_renewed, needs_lease) = change.await?;
         if has_renewed {
             *last_renewal = Some(began);
-            self.holdings.lock().renew((began_since_boot, needs_lease), granted, &self.tree.folder);
+            self.held.renew((began_since_boot, needs_lease), granted);
         }
         Ok(value)
     }
@@ -233,17 +178,17 @@ impl Leases {
             return Ok(());
         }
         // What these processes wrote is published by the writeback, and their locks stay until then.
-        self.release(|_, holder| holder.has_ended());
+        self.held.release(|_, holder| holder.has_ended());
         let (leases, unleased, in_tree) = self.tree.read(|tables| {
             let lockers: BTreeSet<_> = tables.locks().lockers()?.into_iter().collect();
             Ok((tables.leases().all()?, self.nodes_without_a_lease(tables)?, lockers))
         })?;
         let me = self.tree.node();
-        let is_as_in_tree = self.holdings.lock().is_without_lease_for(&in_tree);
+        let is_as_in_tree = self.held.is_without_lease_for(&in_tree);
         if !is_as_in_tree || unleased.contains(&me) || leases.iter().any(|(node, _)| *node == me) {
             self.renew_lease().await?;
         } else {
-            self.holdings.lock().confirmed = began;
+            self.held.confirm(began);
         }
         if unleased.iter().any(|node| *node != me) {
             let leases = Arc::clone(self);

@@ -8,23 +8,27 @@
 //! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
 //! the other.
 //!
-//! [`Files`] lists the parts that own this state, and the order in which they use each other.
+//! [`Files`] builds the parts that own this state and answer the calls, and [`upkeep`] runs their background jobs.
 //!
 //! Calls that wait for other nodes are `async`, and run on any executor. Their changes go through one [`queue`].
 #![forbid(unsafe_code)]
 
-mod adoption;
 mod attributes;
 mod cached_entries;
 mod caching;
+mod commit_times;
 mod content;
 mod creating;
+mod database_entries;
 mod epochs;
 mod error;
 mod extent;
 mod fetched;
 mod fetching;
+mod finding;
+mod forwarding;
 mod grants;
+mod held_locks;
 mod hiding;
 mod holdings;
 mod instance;
@@ -53,7 +57,9 @@ mod scrubbing;
 mod sending;
 mod space;
 mod state;
+mod sweeping;
 mod tables;
+mod tidying;
 mod to_database;
 mod to_file;
 mod tree;
@@ -66,27 +72,34 @@ mod waiting;
 mod writeback;
 mod xattrs;
 
-pub use attributes::{Stat, database_mtime_ns};
+pub use attributes::{Attributes, Stat, database_mtime_ns};
 pub use caching::{Asked, CacheTimes, KernelCache};
-pub use content::Writing;
+pub use content::{FileContent, Writing};
+pub use creating::Creator;
+pub use database_entries::DatabaseEntries;
+pub use epochs::Epochs;
 pub use error::FileError;
 pub use extent::Extent;
 pub use fetching::Fetcher;
+pub use finding::Found;
 pub use holdings::{Holder, Lease};
 pub use instance::Instance;
 pub use kernel::{Kernel, Notifier};
+pub use links::Links;
 pub use locking::{FileLocks, LockRequest};
-pub use names::{Found, NewEntry, Renaming, RequestId};
+pub use names::{Names, NewEntry, Renaming, RequestId};
 pub use open::Opener;
 pub use open_files::OpenFiles;
+pub use packing::Packer;
 pub use publish::Publisher;
-pub use retention::BlockRows;
+pub use retention::{BlockRows, Retention};
 pub use revision::Revision;
 pub use space::{SizeLimit, content_reserve_bytes};
 pub use state::{Files, Timing};
 pub use tables::{Entry, FileId, Locker, NewAttributes, Permissions, ROOT, Subject};
-pub use to_database::Caller;
-pub use to_file::CLOSE_TIMEOUT;
+pub use to_database::{Caller, ToDatabase};
+pub use to_file::{CLOSE_TIMEOUT, ToFile};
 pub use tree_copy::{BlockSource, TreeCopy};
 pub use unpack::{remove_other_xattrs, set_attributes, set_permissions, set_xattrs, unpack};
-pub use xattrs::is_stored_xattr;
+pub use writeback::Writeback;
+pub use xattrs::{ExtendedAttributes, is_stored_xattr};

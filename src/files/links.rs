@@ -1,55 +1,48 @@
-//! Hard links, and files that are created without a name (`O_TMPFILE`).
+//! Hard links, and the first name of a file that was created without one (`O_TMPFILE`).
 
 use std::sync::Arc;
 
 use super::error::FileError::{self, Errno};
 use super::error::Result;
+use super::finding::{Found, find_to_change};
 use super::instance::Instance;
-use super::names::{Found, RequestId};
-use super::open::{OpenFile, Opener, Sent};
-use super::publish::Cause;
-use super::queue::Kind;
-use super::records::Scope;
-use super::state::Files;
-use super::tables::{Action, Entry, FileId, Name, Permissions, Tables};
+use super::names::RequestId;
+use super::open::{OpenFile, Sent};
+use super::open_files::OpenFiles;
+use super::publish::{Cause, Publisher};
+use super::queue::{CommitQueue, Kind};
+use super::records::{Recorder, Scope};
+use super::sending::Sender;
+use super::tables::{Action, Entry, FileId, Name, Tables};
+use super::tree::Tree;
 
-impl Files {
-    /// The file that the previous daemon has created and opened for this request.
-    pub(super) fn created_before(&self, request: RequestId, handle: u64) -> Option<Instance> {
-        let has_handle =
-            |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
-        let open_files = request.is_resent.then(|| self.open_files.all())?;
-        open_files.into_iter().find(has_handle).map(|open| open.instance)
-    }
+/// Gives files further names.
+pub struct Links {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    recorder: Arc<Recorder>,
+    open_files: Arc<OpenFiles>,
+    sender: Arc<Sender>,
+    publisher: Arc<Publisher>,
+}
 
-    /// Makes a file that only this node has, and opens it. The tree only gives it an id.
-    pub async fn make_unnamed(
-        &self,
-        folder: FileId,
-        permissions: Permissions,
-        (handle, opener): (u64, Opener),
-        request: RequestId,
-    ) -> Result<Instance> {
-        if let Some(instance) = self.created_before(request, handle) {
-            return Ok(instance);
+impl Links {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        recorder: &Arc<Recorder>,
+        open_files: &Arc<OpenFiles>,
+        sender: &Arc<Sender>,
+        publisher: &Arc<Publisher>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            recorder: Arc::clone(recorder),
+            open_files: Arc::clone(open_files),
+            sender: Arc::clone(sender),
+            publisher: Arc::clone(publisher),
         }
-        let draw = move |files: &Self, tables: &Tables<'_>| {
-            files.tree.check_grant(&tables.entries().path(folder)?)?;
-            let id = tables.next_number()?;
-            let permissions = tables.entries().inherit(folder, permissions)?;
-            let mtime_ns = tables.now_ns();
-            let ctime_ns = tables.now_ns();
-            Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
-        };
-        let entry = self.change(Kind::NewName, draw).await?;
-        let instance = Instance { file: entry.id, number: 0 };
-        let mut draft = self.open_files.new_draft(self.tree.format(), instance, entry);
-        draft.state.is_nameless = true;
-        draft.state.handles.insert(handle, true);
-        draft.state.users.openers.insert(handle, opener);
-        draft.note();
-        self.open_files.insert(draft);
-        Ok(instance)
     }
 
     /// link(2). Returns the file under its new name.
@@ -70,15 +63,16 @@ impl Files {
             self.publisher.publish(&open, Cause::Call(thread)).await?;
         }
         let name = name.to_vec();
-        let link = move |files: &Self, tables: &Tables<'_>| {
+        let tree = Arc::clone(&self.tree);
+        let link = move |tables: &Tables<'_>| {
             let file = tables.entries().named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
-            files.tree.check_grant_of(tables, file.id)?;
+            tree.check_grant_of(tables, file.id)?;
             if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
-                || files.tree.database_at(&tables.entries().path(file.id)?)?.is_some()
+                || tree.database_at(&tables.entries().path(file.id)?)?.is_some()
             {
                 return Err(Self::no_link());
             }
-            match files.find_to_change(tables, parent, &name)? {
+            match find_to_change(&tree, tables, parent, &name)? {
                 Found::Nothing => {
                     let name = Name::new(parent, &name);
                     tables.perform(Action::Link {
@@ -92,7 +86,7 @@ impl Files {
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
-        self.perform(Scope::of(&[parent, instance.file], Kind::NewName), link).await
+        self.recorder.change(Scope::of(&[parent, instance.file], Kind::NewName), link).await
     }
 
     pub fn no_link() -> FileError {
@@ -115,21 +109,16 @@ impl Files {
             let own = own.clone();
             let name = name.to_vec();
             let kind = Kind::Content(upload.bytes());
-            let insert = move |files: &Self, tables: &Tables<'_>| {
-                let mut entry = match files.find_to_change(tables, parent, &name)? {
-                    Found::Nothing if tables.entries().get(own.id)?.is_none() => {
-                        tables.entries().insert_as(own.id, parent, &name, own.permissions, b"")?
-                    }
-                    // An earlier attempt was committed after all.
-                    Found::Entry(entry) if entry.id == own.id => entry,
-                    _ => return Err(Errno(libc::EEXIST)),
-                };
+            let tree = Arc::clone(&self.tree);
+            let insert = move |tables: &Tables<'_>| {
+                let found = find_to_change(&tree, tables, parent, &name)?;
+                let mut entry = insert_once(tables, found, &own, (parent, &name))?;
                 let pieces = upload.store(tables)?;
                 (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
                 tables.contents().set(&mut entry, &pieces, own.size)?;
                 Ok((entry, pieces, tables.entries().path(own.id)?))
             };
-            match self.change(kind, insert).await {
+            match self.queue.change(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
                     if attempts.next().is_some() =>
                 {
@@ -142,5 +131,42 @@ impl Files {
         draft.state.users.path = path;
         draft.rebase(entry.clone(), pieces);
         Ok(entry)
+    }
+}
+
+/// Gives the file `own` its first name, which now stands for `found`.
+fn insert_once(
+    tables: &Tables<'_>,
+    found: Found,
+    own: &Entry,
+    (parent, name): (FileId, &[u8]),
+) -> Result<Entry> {
+    match found {
+        Found::Nothing if tables.entries().get(own.id)?.is_none() => {
+            tables.entries().insert_as(own.id, parent, name, own.permissions, b"")
+        }
+        // An earlier attempt was committed after all.
+        Found::Entry(entry) if entry.id == own.id => Ok(entry),
+        _ => Err(Errno(libc::EEXIST)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::ROOT;
+    use crate::tables::fixtures::{FILE, on, tree};
+
+    #[test]
+    fn a_repeated_attempt_finds_the_first_name_and_no_other_file_takes_it() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let insert = |id, found| {
+            let own = Entry { id, permissions: FILE, ..Entry::default() };
+            insert_once(&tables, found, &own, (ROOT, b"a")).map_err(|error| error.errno())
+        };
+        let named = insert(9, Found::Nothing).unwrap();
+        assert_eq!(insert(9, Found::Entry(named.clone())), Ok(named.clone()));
+        assert_eq!(insert(10, Found::Entry(named)), Err(libc::EEXIST));
     }
 }

@@ -120,7 +120,7 @@ impl FileLocks {
 
     /// Whether some locker of this node holds a lock, or believes so.
     pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
-        self.leases.has_lock(which)
+        self.leases.held().has_lock(which)
     }
 
     /// The conflicting lock, as far as this node knows. One that a program here has released does not count, although its
@@ -131,7 +131,7 @@ impl FileLocks {
         range: ByteRange,
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
-        let is_released = |other| self.leases.holder(other).is_none();
+        let is_released = |other| self.leases.held().holder(other).is_none();
         self.tree.read(|tables| tables.locks().held_conflict((locker, range, kind), is_released))
     }
 
@@ -147,7 +147,7 @@ impl FileLocks {
             other.file == locker.file && earlier.is_left_by(&holder)
         };
         self.unlock(is_its_own, thread).await?;
-        let held = self.leases.holder(locker);
+        let held = self.leases.held().holder(locker);
         if let Some(held) = held.filter(|_| request.kind == LockKind::Shared) {
             self.publish_under(&[(locker, held)], thread).await?;
         }
@@ -175,11 +175,11 @@ impl FileLocks {
         mut give_up: Pin<&mut impl Future<Output = i32>>,
     ) -> Result<()> {
         let LockRequest { locker, range, kind, .. } = request;
-        let place = request.waits.then(|| self.waiters.join(request.wanted(), request.number));
+        let waiter = request.waits.then(|| self.waiters.join(request.wanted(), request.number));
         let mut free_since: Option<Instant> = None;
         loop {
-            if let Some(place) = &place {
-                unless(give_up.as_mut(), place.until_first()).await?;
+            if let Some(waiter) = &waiter {
+                unless(give_up.as_mut(), waiter.until_first()).await?;
             }
             let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
             let attempt =
@@ -283,7 +283,7 @@ impl FileLocks {
 
     /// Releases a part of a locker's record locks.
     pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
-        let holder = self.leases.holder(locker);
+        let holder = self.leases.held().holder(locker);
         let keeps_some = |tables: &Tables<'_>| tables.locks().has_lock_outside(locker, range);
         let Some(holder) = holder.filter(|_| self.tree.read(keeps_some).unwrap_or(true)) else {
             return self.unlock(|other, _| *other == locker, thread).await;
@@ -309,9 +309,9 @@ impl FileLocks {
         which: impl Fn(&Locker, &Holder) -> bool,
         thread: u32,
     ) -> Result<()> {
-        let held = self.leases.holders(&which);
+        let held = self.leases.held().holders(&which);
         let collected = if held.is_empty() { Ok(()) } else { self.collect_mappings(&held).await };
-        self.leases.release(which);
+        self.leases.held().release(which);
         if held.is_empty() {
             return Ok(());
         }
@@ -339,23 +339,23 @@ fn attempt(
     overtakes: bool,
 ) -> Result<LockChange<Attempt>> {
     let LockRequest { locker, holder, range, kind, waits, .. } = *request;
-    // Shared locks do not take turns.
+    // Shared locks do not wait in line.
     let wanted = request.wanted();
-    let takes_turns = waits && kind == LockKind::Exclusive;
+    let joins_line = waits && kind == LockKind::Exclusive;
     let value = if is_mapped_elsewhere(tables, request)? {
         Attempt::MappedElsewhere
     } else if tables.locks().conflict(locker, range, kind)?.is_some() {
         Attempt::Conflict
-    } else if takes_turns && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
+    } else if joins_line && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
         Attempt::NotYet
     } else {
         tables.locks().lock(locker, holder.pid, range, kind)?;
-        if takes_turns {
+        if joins_line {
             tables.lock_waiters().leave(wanted, overtakes)?;
         }
         return Ok(LockChange { value: Attempt::Granted, granted: Some((locker, holder)) });
     };
-    if takes_turns {
+    if joins_line {
         tables.lock_waiters().join(wanted)?;
     }
     Ok(LockChange { value, granted: None })

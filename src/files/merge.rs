@@ -1,4 +1,5 @@
-//! Rule 43: puts what programs on this node have written onto a version that came while they wrote.
+//! Rule 43: puts what programs on this node have written onto a version that came while they wrote, so that the second
+//! close does not undo the first.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -199,7 +200,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Rule 43, newest-wins.
+        /// Rule 43, newest-wins: the second of two writers must not undo what the first has written elsewhere in the
+        /// file.
         #[test]
         fn the_merge_is_what_a_disk_has_after_both_edits(ours in edit(), theirs in edit()) {
             let sql = Connection::open_in_memory().unwrap();

@@ -1,31 +1,23 @@
-//! Finds, makes, removes and renames the names of the mount. Rule 31: a quorum has each change before it returns,
-//! unless its application has write-behind.
+//! Finds, makes, removes and renames the names of the mount. Rule 31: a quorum has each change before it returns, unless
+//! its application has write-behind. So two nodes never both take one name.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::error::FileError::{self, Errno};
 use super::error::Result;
+use super::finding::{Found, POSITION, find_at, find_to_change, last_name_of, remove_entry};
 use super::hiding::COMPANIONS;
-use super::publish::Cause;
+use super::open_files::OpenFiles;
+use super::publish::{Cause, Publisher};
 use super::queue::Kind;
-use super::records::Scope;
+use super::records::{Committer, Recorder, Scope};
 use super::revision::Revision;
-use super::state::Files;
 use super::tables::{Action, Entry, FileId, Name, Permissions, Tables, join};
+use super::to_file::ToFile;
+use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
-
-/// The mount shows a database's position under this name, unless an ordinary file has it.
-const POSITION: &str = "-pos";
-
-/// What a name stands for.
-pub enum Found {
-    Database(DatabaseName),
-    /// A file that belongs to a database, whether it is there or not: the database, and the suffix.
-    Companion(DatabaseName, &'static str),
-    Entry(Entry),
-    Nothing,
-}
 
 /// The kernel's number of a request, and whether the previous daemon has seen it.
 #[derive(Clone, Copy)]
@@ -48,9 +40,37 @@ pub enum Renaming {
     Exchange(RequestId),
 }
 
-impl Files {
+/// Answers the calls on the names in directories.
+pub struct Names {
+    tree: Arc<Tree>,
+    recorder: Arc<Recorder>,
+    committer: Arc<Committer>,
+    open_files: Arc<OpenFiles>,
+    publisher: Arc<Publisher>,
+    to_file: Arc<ToFile>,
+}
+
+impl Names {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        recorder: &Arc<Recorder>,
+        committer: &Arc<Committer>,
+        open_files: &Arc<OpenFiles>,
+        publisher: &Arc<Publisher>,
+        to_file: &Arc<ToFile>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            recorder: Arc::clone(recorder),
+            committer: Arc::clone(committer),
+            open_files: Arc::clone(open_files),
+            publisher: Arc::clone(publisher),
+            to_file: Arc::clone(to_file),
+        }
+    }
+
     pub fn find(&self, parent: FileId, name: &[u8]) -> Result<Found> {
-        self.find_at(&join(&self.tree.path(parent)?, name), || self.tree.child(parent, name))
+        self.find_by_path(&join(&self.tree.path(parent)?, name), parent, name)
     }
 
     /// Like [`Self::find`], for an answer that a program will see. Rule 50: it is never the entry that a deleted database
@@ -61,69 +81,16 @@ impl Files {
             let last_deletion = databases.last_deletion();
             let path = join(&self.tree.path(parent)?, name);
             databases.until_tree_shows_deletion(&path).await?;
-            let revision = self.revision();
-            let found = self.find_at(&path, || self.tree.child(parent, name))?;
+            let revision = self.tree.revision();
+            let found = self.find_by_path(&path, parent, name)?;
             if databases.last_deletion() == last_deletion {
                 return Ok((found, revision));
             }
         }
     }
 
-    pub(super) fn find_in(
-        &self,
-        tables: &Tables<'_>,
-        parent: FileId,
-        name: &[u8],
-    ) -> Result<Found> {
-        self.find_at(&join(&tables.entries().path(parent)?, name), || {
-            tables.entries().child(parent, name)
-        })
-    }
-
-    /// `entry` reads the entry of this path. The databases of the root directory are found without it.
-    fn find_at(&self, path: &[u8], entry: impl Fn() -> Result<Option<Entry>>) -> Result<Found> {
-        let entry = || entry().map(|entry| entry.filter(|entry| !entry.is_tombstone()));
-        Ok(match self.find_database(path)? {
-            Some(found @ Found::Companion(_, POSITION)) => {
-                entry().ok().flatten().map_or(found, Found::Entry)
-            }
-            Some(found) => found,
-            None => entry()?.map_or(Found::Nothing, Found::Entry),
-        })
-    }
-
-    fn find_database(&self, path: &[u8]) -> Result<Option<Found>> {
-        let base = |suffix: &'static str| Some((path.strip_suffix(suffix.as_bytes())?, suffix));
-        Ok(match COMPANIONS.into_iter().chain([POSITION]).find_map(base) {
-            Some((base, suffix)) => {
-                self.tree.database_at(base)?.map(|name| Found::Companion(name, suffix))
-            }
-            None => self.tree.database_at(path)?.map(Found::Database),
-        })
-    }
-
-    /// Like [`Self::find_in`], for a transaction that may take the name.
-    pub(super) fn find_to_change(
-        &self,
-        tables: &Tables<'_>,
-        parent: FileId,
-        name: &[u8],
-    ) -> Result<Found> {
-        self.tree.check_grant_of_name(tables, parent, name)?;
-        match self.find_in(tables, parent, name)? {
-            Found::Nothing | Found::Companion(_, POSITION) => {
-                if let Some(tombstone) = tables.entries().child(parent, name)? {
-                    remove_entry(tables, &tombstone, false)?;
-                }
-                Ok(Found::Nothing)
-            }
-            found => Ok(found),
-        }
-    }
-
-    /// The stamp by which a request finds again what it has done.
-    pub(super) fn stamp_of(&self, request: RequestId) -> i64 {
-        request.number.cast_signed() ^ self.tree.node().rotate_right(16)
+    fn find_by_path(&self, path: &[u8], parent: FileId, name: &[u8]) -> Result<Found> {
+        find_at(&self.tree, path, || self.tree.child(parent, name))
     }
 
     /// The entries of a directory, and the databases in it. Most databases have an entry, too.
@@ -133,13 +100,7 @@ impl Files {
         })?;
         let mut databases = self.tree.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
-        let names: BTreeSet<_> = databases.iter().map(|name| name.split().1.as_bytes()).collect();
-        let is_hidden = |name: &[u8]| {
-            COMPANIONS.iter().any(|suffix| {
-                name.strip_suffix(suffix.as_bytes()).is_some_and(|base| names.contains(base))
-            })
-        };
-        entries.retain(|entry| !entry.is_tombstone() && !is_hidden(&entry.name));
+        drop_hidden(&mut entries, &databases);
         Ok((entries, databases))
     }
 
@@ -155,36 +116,9 @@ impl Files {
 
     pub async fn make(&self, parent: FileId, name: &[u8], new: NewEntry) -> Result<Entry> {
         let name = name.to_vec();
-        let make =
-            move |files: &Self, tables: &Tables<'_>| files.make_in(tables, parent, &name, &new);
-        self.perform(Scope::of(&[parent], Kind::NewName), make).await
-    }
-
-    pub(super) fn make_in(
-        &self,
-        tables: &Tables<'_>,
-        parent: FileId,
-        name: &[u8],
-        new: &NewEntry,
-    ) -> Result<Entry> {
-        let stamp = self.stamp_of(new.request);
-        match self.find_to_change(tables, parent, name)? {
-            Found::Nothing => {
-                let id = tables.next_number()?;
-                let name = Name::new(parent, name);
-                let permissions = tables.entries().inherit(parent, new.permissions)?;
-                tables.perform(Action::Make {
-                    id,
-                    name,
-                    permissions,
-                    target: new.target.clone(),
-                    stamp,
-                })?;
-                tables.entries().get(id)?.ok_or(Errno(libc::EIO))
-            }
-            Found::Entry(entry) if new.request.is_resent && entry.stamp == stamp => Ok(entry),
-            _ => Err(Errno(libc::EEXIST)),
-        }
+        let tree = Arc::clone(&self.tree);
+        let make = move |tables: &Tables<'_>| make_in(&tree, tables, parent, &name, &new);
+        self.recorder.change(Scope::of(&[parent], Kind::NewName), make).await
     }
 
     /// fsync(2) of a directory.
@@ -196,38 +130,17 @@ impl Files {
         }
     }
 
-    /// The entry of a name that is to be removed or renamed. `errno`: the answer if databases lie below it.
-    fn movable(
-        &self,
-        tables: &Tables<'_>,
-        parent: FileId,
-        name: &[u8],
-        errno: i32,
-    ) -> Result<Option<Entry>> {
-        match self.find_to_change(tables, parent, name)? {
-            Found::Nothing => Ok(None),
-            Found::Entry(entry)
-                if self.tree.databases_below(&tables.entries().path(entry.id)?)?.is_empty() =>
-            {
-                Ok(Some(entry))
-            }
-            Found::Entry(_) => Err(Errno(errno)),
-            Found::Database(_) | Found::Companion(..) => Err(FileError::refused(
-                libc::EBUSY,
-                "the name belongs to a database; close that, and move or remove its main file alone",
-            )),
-        }
-    }
-
     pub async fn remove(&self, parent: FileId, name: &[u8], as_folder: bool) -> Result<()> {
         let name = name.to_vec();
-        let remove = move |files: &Self, tables: &Tables<'_>| {
-            let entry = files
-                .movable(tables, parent, &name, libc::ENOTEMPTY)?
+        let tree = Arc::clone(&self.tree);
+        let remove = move |tables: &Tables<'_>| {
+            let entry = movable(&tree, tables, parent, &name, libc::ENOTEMPTY)?
                 .ok_or(Errno(libc::ENOENT))?;
             remove_entry(tables, &entry, as_folder).map(|()| last_name_of(&entry))
         };
-        if let Some(removed) = self.perform(Scope::of(&[parent], Kind::Small), remove).await? {
+        if let Some(removed) =
+            self.recorder.change(Scope::of(&[parent], Kind::Small), remove).await?
+        {
             self.forget_drafts(removed);
         }
         Ok(())
@@ -271,23 +184,26 @@ impl Files {
                             if *suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
                     }
                     if let Found::Database(name) | Found::Companion(name, _) = found {
-                        self.check_unused(&name, Except::Nobody).await?;
+                        self.to_file.check_unused(&name, Except::Nobody).await?;
                         databases.push(name);
                     }
                 }
             }
         }
-        self.turn_into_files(&databases, Except::Process(process), companions).await?;
-        // Rule 87: the kernel moves what it has cached along with the name.
-        let leaves_own_epoch = self.tree.is_sole_writer(from.0) != self.tree.is_sole_writer(to.0)
-            && (self.tree.is_sole_writer(from.0) || matches!(how, Renaming::Exchange(_)));
+        self.to_file.turn_into_files(&databases, Except::Process(process), companions).await?;
+        // Rule 87: the kernel moves what it has cached along with the name, and must not show that in another writer's
+        // directory.
+        let is_from_own = self.tree.is_sole_writer(from.0);
+        let leaves_own_epoch = is_from_own != self.tree.is_sole_writer(to.0)
+            && (is_from_own || matches!(how, Renaming::Exchange(_)));
         let parents = [from.0, to.0];
         let from = (from.0, from.1.to_vec());
         let to = (to.0, to.1.to_vec());
-        let rename = move |files: &Self, tables: &Tables<'_>| {
+        let tree = Arc::clone(&self.tree);
+        let rename = move |tables: &Tables<'_>| {
             let entry =
-                files.movable(tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
-            let other = files.movable(tables, to.0, &to.1, libc::ENOTEMPTY)?;
+                movable(&tree, tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
+            let other = movable(&tree, tables, to.0, &to.1, libc::ENOTEMPTY)?;
             let rename = Action::Rename { from: Name::of(&entry), to: Name::new(to.0, &to.1) };
             match (how, other) {
                 // rename(2): two names of one file both stay.
@@ -298,7 +214,7 @@ impl Files {
                 }
                 (Renaming::Exchange(request), other) => {
                     let other = other.ok_or(Errno(libc::ENOENT))?;
-                    let stamp = files.stamp_of(request);
+                    let stamp = stamp_of(&tree, request);
                     if !request.is_resent || other.stamp != stamp {
                         tables.perform(Action::Exchange {
                             one: Name::of(&entry),
@@ -315,7 +231,7 @@ impl Files {
                 _ => tables.perform(rename).map(|()| None),
             }
         };
-        let replaced = self.perform(Scope::of(&parents, Kind::Small), rename).await?;
+        let replaced = self.recorder.change(Scope::of(&parents, Kind::Small), rename).await?;
         if leaves_own_epoch {
             self.tree.databases.shared().outlast_kernel_cache();
         }
@@ -326,15 +242,83 @@ impl Files {
     }
 }
 
-/// The file that is gone if this name is removed.
-fn last_name_of(entry: &Entry) -> Option<FileId> {
-    (entry.hard_links == 0).then_some(entry.id)
+/// The stamp by which a request finds again what it has done.
+fn stamp_of(tree: &Tree, request: RequestId) -> i64 {
+    request.number.cast_signed() ^ tree.node().rotate_right(16)
 }
 
-fn remove_entry(tables: &Tables<'_>, entry: &Entry, as_directory: bool) -> Result<()> {
-    tables.perform(Action::Remove {
-        name: Name::of(entry),
-        as_directory,
-        last_of: last_name_of(entry),
-    })
+pub fn make_in(
+    tree: &Tree,
+    tables: &Tables<'_>,
+    parent: FileId,
+    name: &[u8],
+    new: &NewEntry,
+) -> Result<Entry> {
+    let stamp = stamp_of(tree, new.request);
+    match find_to_change(tree, tables, parent, name)? {
+        Found::Nothing => {
+            let id = tables.next_number()?;
+            let name = Name::new(parent, name);
+            let permissions = tables.entries().inherit(parent, new.permissions)?;
+            tables.perform(Action::Make {
+                id,
+                name,
+                permissions,
+                target: new.target.clone(),
+                stamp,
+            })?;
+            tables.entries().get(id)?.ok_or(Errno(libc::EIO))
+        }
+        Found::Entry(entry) if new.request.is_resent && entry.stamp == stamp => Ok(entry),
+        _ => Err(Errno(libc::EEXIST)),
+    }
+}
+
+/// The entry of a name that is to be removed or renamed. `errno`: the answer if databases lie below it.
+fn movable(
+    tree: &Tree,
+    tables: &Tables<'_>,
+    parent: FileId,
+    name: &[u8],
+    errno: i32,
+) -> Result<Option<Entry>> {
+    match find_to_change(tree, tables, parent, name)? {
+        Found::Nothing => Ok(None),
+        Found::Entry(entry)
+            if tree.databases_below(&tables.entries().path(entry.id)?)?.is_empty() =>
+        {
+            Ok(Some(entry))
+        }
+        Found::Entry(_) => Err(Errno(errno)),
+        Found::Database(_) | Found::Companion(..) => Err(FileError::refused(
+            libc::EBUSY,
+            "the name belongs to a database; close that, and move or remove its main file alone",
+        )),
+    }
+}
+
+/// Drops the tombstones of a directory, and the entries that the companions of its databases hide.
+fn drop_hidden(entries: &mut Vec<Entry>, databases: &[DatabaseName]) {
+    let names: BTreeSet<_> = databases.iter().map(|name| name.split().1.as_bytes()).collect();
+    let is_hidden = |name: &[u8]| {
+        COMPANIONS.iter().any(|suffix| {
+            name.strip_suffix(suffix.as_bytes()).is_some_and(|base| names.contains(base))
+        })
+    };
+    entries.retain(|entry| !entry.is_tombstone() && !is_hidden(&entry.name));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::TOMBSTONE;
+
+    #[test]
+    fn a_listing_lacks_tombstones_and_what_the_companions_of_a_database_hide() {
+        let entry = |name: &str, stamp| Entry { name: name.into(), stamp, ..Entry::default() };
+        let shown = [entry("db", 0), entry("db-pos", 0), entry("other-wal", 0)];
+        let mut entries = [&shown[..], &[entry("db-wal", 0), entry("gone", TOMBSTONE)]].concat();
+        drop_hidden(&mut entries, &[DatabaseName::of_path("web/db").unwrap()]);
+        assert_eq!(entries, shown);
+    }
 }

@@ -27,7 +27,7 @@ pub struct OpenFiles {
     all: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
     folder: Arc<DraftFolder>,
     /// The version that the kernel may have cached of each closed instance. Only the same version may use those pages
-    /// again (Rule 70).
+    /// again, or readers would get old content (Rule 70).
     cached_versions: Mutex<BTreeMap<Instance, i64>>,
 }
 
@@ -62,7 +62,8 @@ impl OpenFiles {
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
-    /// The instance that a program gets if it opens the file now (Rule 32).
+    /// The instance that a program gets if it opens the file now. Rule 32: each version has its own, so that no reader
+    /// gets a mixture.
     pub fn instance_of(
         &self,
         entry: &Entry,
@@ -144,7 +145,8 @@ impl OpenFiles {
     }
 
     /// Gives up the instance that is the database from now on: `preferred`, or else the newest one that is open. `take`
-    /// gets it with its handles, and with whether each may write. Rule 54: a fenced instance never becomes a database.
+    /// gets it with its handles, and with whether each may write. Rule 54: a fenced instance never becomes a database,
+    /// through which its handles could write again.
     pub fn hand_over(
         &self,
         entry: &Entry,

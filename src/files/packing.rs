@@ -1,12 +1,14 @@
 //! The leader moves ranges into blocks that appends, small writes or format 1 have left in the tree.
 
+use std::sync::Arc;
+
 use futures::executor::block_on;
 
 use super::error::{FileError, Result};
 use super::open::SentBlock;
-use super::queue::Kind;
-use super::sending::{WINDOW_RANGES, outcome};
-use super::state::Files;
+use super::pool::Pool;
+use super::queue::{CommitQueue, Kind};
+use super::sending::{Sender, WINDOW_RANGES, outcome};
 use super::tables::{
     FileId, Format, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose,
     pieces_of_range,
@@ -21,7 +23,8 @@ const REBUILD_BYTES_MAX: u64 = 512 << 20;
 /// One range of a file, with the pieces that it had and the block that was made of them.
 type Packed = (usize, Vec<PieceId>, SentBlock);
 
-/// Rule 67: replaces only ranges that are unchanged, and keeps the file's version.
+/// Rule 67: replaces only ranges that are unchanged, so that no write is lost. It keeps the file's version, so that
+/// writers see no conflict.
 fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Result<()> {
     if tables.entries().named(file)?.is_none() {
         return Ok(());
@@ -41,7 +44,29 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
     tables.contents().set_pieces(file, &pieces)
 }
 
-impl Files {
+/// Packs loose files, and brings a tree to the latest format.
+pub struct Packer {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    sender: Arc<Sender>,
+    slow_pool: Pool,
+}
+
+impl Packer {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        sender: &Arc<Sender>,
+        slow_pool: &Pool,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            sender: Arc::clone(sender),
+            slow_pool: slow_pool.clone(),
+        }
+    }
+
     /// Packs the files that are due. One that fails does not keep the others waiting. Blocks.
     pub(super) fn pack(&self) -> Result<()> {
         if !self.tree.leads() || self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
@@ -121,8 +146,11 @@ impl Files {
             return Ok(FilesUpgrade::Done);
         }
         if self.tree.read(|tables| Ok(tables.format()))? < Format::Three {
-            let (earlier, silent) =
-                self.blocking(|files| Ok(files.tree.databases.members_without_records()?)).await?;
+            let tree = Arc::clone(&self.tree);
+            let (earlier, silent) = self
+                .slow_pool
+                .try_run(move || Ok(tree.databases.members_without_records()?))
+                .await?;
             let why = match (earlier.first(), silent.first()) {
                 (Some(node), _) => {
                     Some(format!("{node} runs an earlier version; upgrade it first"))
@@ -130,7 +158,9 @@ impl Files {
                 (_, Some(node)) => Some(format!("{node} does not answer; start it, or remove it")),
                 (None, None) => None,
             };
-            why.map_or(Ok(()), |why| Err(FileError::refused(libc::EPERM, why)))?;
+            if let Some(why) = why {
+                return Err(FileError::refused(libc::EPERM, why));
+            }
             self.queue.submit(Kind::Alone, |tables| tables.schema().upgrade(Format::Three)).await?;
         }
         let look = |tables: &Tables<'_>| {
@@ -147,7 +177,8 @@ impl Files {
                 (used_bytes > REBUILD_BYTES_MAX).then_some(FilesUpgrade::Expiring)
             })
         };
-        if let Some(progress) = self.blocking(move |files| files.tree.read(look)).await? {
+        let tree = Arc::clone(&self.tree);
+        if let Some(progress) = self.slow_pool.try_run(move || tree.read(look)).await? {
             return Ok(progress);
         }
         let rebuild = |tables: &Tables<'_>| {
@@ -162,7 +193,7 @@ mod tests {
     use super::*;
     use crate::tables::{Permissions, Piece, ROOT};
 
-    /// Rule 67.
+    /// Rule 67: a write during the packing must not be lost.
     #[test]
     fn a_range_that_has_changed_during_the_packing_stays_as_it_is() {
         let sql = rusqlite::Connection::open_in_memory().unwrap();

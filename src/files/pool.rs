@@ -1,4 +1,5 @@
-//! A bounded number of threads for work that blocks. Rule 46: whoever waits for one of them occupies no thread.
+//! A bounded number of threads for work that blocks. Rule 46: whoever waits for one of them occupies no thread, so
+//! waiters cannot use the threads up.
 
 use std::sync::Arc;
 
@@ -30,6 +31,14 @@ impl Pool {
             work()
         };
         self.runtime.spawn_blocking(run).await.map_err(|_| FileError::stopping())
+    }
+
+    /// Like [`Self::run`], for work that may fail.
+    pub async fn try_run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.run(work).await?
     }
 
     /// Like [`Self::run`], for work that nobody waits for.

@@ -6,14 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::MutexGuard;
-
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::kernel::Notifier;
 use super::leases::Leases;
 use super::merge::{Difference, Upload};
-use super::open::{Change, Draft, DraftState, OpenFile, Sent};
+use super::open::{Change, Draft, DraftState, OpenFile, Sent, WriterGuard};
 use super::open_files::OpenFiles;
 use super::process::is_killed;
 use super::queue::{CommitQueue, Kind};
@@ -30,7 +28,8 @@ use super::tree::Tree;
 const APPEND_BYTES_MAX: u64 = 2 << 20;
 
 /// Rule 44: a draft is late if its writeback begins this long after its first change. Whatever else publishes it, it is
-/// late if its transaction runs this long after its last change. Then its node was paused, or had no daemon.
+/// late if its transaction runs this long after its last change. Then its node was paused, or had no daemon, and the
+/// draft must not replace what others have written since.
 const LATE_WRITEBACK_NS: i64 = 5_000_000_000;
 const LATE_TRANSACTION_NS: i64 = 30_000_000_000;
 
@@ -93,14 +92,15 @@ impl Attempt {
         }
     }
 
-    /// Rule 44.
+    /// Rule 44: a late draft must not replace a version that was acknowledged since its first change.
     fn loses_against(&self, entry: &Entry, now_ns: i64) -> bool {
         self.is_overtaken_by(entry)
             && (self.is_late || now_ns - self.state.edits.last_ns > LATE_TRANSACTION_NS)
     }
 }
 
-/// Whether a program has removed the file. Rule 133: one whose record was lost has never been in the tree.
+/// Whether a program has removed the file. Rule 133: one whose record was lost has never been in the tree, and its draft
+/// must not be dropped as if it were removed.
 fn was_removed(tree: &Tree, tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<bool> {
     let may_be_lost = has_new_name || tree.own_records.has_lost_file(file);
     Ok(tables.entries().get(file)?.map_or(!may_be_lost, |entry| entry.is_removed()))
@@ -139,7 +139,8 @@ impl Publisher {
         }
     }
 
-    /// Returns when a quorum has what was written. Rule 34: after an error the draft stays, and is tried again.
+    /// Returns when a quorum has what was written. Rule 34: after an error the draft stays, and is tried again, because
+    /// programs ignore the errors of `close`.
     pub(crate) async fn publish(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
@@ -180,7 +181,7 @@ impl Publisher {
     }
 
     /// Takes the writer's lock at a moment when the draft ends with a whole `write`.
-    async fn between_writes<'a>(&self, open: &'a OpenFile, cause: Cause) -> MutexGuard<'a, ()> {
+    async fn between_writes<'a>(&self, open: &'a OpenFile, cause: Cause) -> WriterGuard<'a> {
         loop {
             let writer = open.writer.lock().await;
             let split = open.draft.lock().split_append;
@@ -198,7 +199,7 @@ impl Publisher {
     /// Like [`Self::publish`], for whoever has the writer's lock.
     pub(crate) async fn publish_as(
         self: &Arc<Self>,
-        _writer: &MutexGuard<'_, ()>,
+        writer: &WriterGuard<'_>,
         open: &Arc<OpenFile>,
         cause: Cause,
     ) -> Result<()> {
@@ -218,7 +219,10 @@ impl Publisher {
             }
         });
         let outcome = self
-            .send(Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late, is_alone }))
+            .send(
+                writer,
+                Arc::new(Attempt { open: Arc::clone(open), state, cause, is_late, is_alone }),
+            )
             .await;
         if outcome.as_ref().is_err_and(|error| error.errno() == libc::ENOSPC) {
             // A name needs less room, and with it the file can be removed on any node.
@@ -263,7 +267,7 @@ impl Publisher {
             }
             Err(error) => {
                 // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
-                let is_released = |guard: &Locker| self.leases.holder(*guard).is_none();
+                let is_released = |guard: &Locker| self.leases.held().holder(*guard).is_none();
                 let is_waited_for = draft.state.edits.guards.iter().any(is_released);
                 let is_temporary =
                     error.is_unavailable() || matches!(error, FileError::VotersChanged);
@@ -281,7 +285,11 @@ impl Publisher {
         }
     }
 
-    async fn send(self: &Arc<Self>, attempt: Arc<Attempt>) -> Result<Outcome> {
+    async fn send(
+        self: &Arc<Self>,
+        writer: &WriterGuard<'_>,
+        attempt: Arc<Attempt>,
+    ) -> Result<Outcome> {
         let open = &attempt.open;
         let state = &attempt.state;
         let file = state.entry.id;
@@ -317,7 +325,7 @@ impl Publisher {
                 outcome => return outcome,
             }
             open.draft.lock().sent = Sent::default();
-            follow_packing(&self.tree, open)?;
+            follow_packing(&self.tree, writer, open)?;
             let tree = Arc::clone(&self.tree);
             let open = Arc::clone(open);
             lost = self.tree.block_pool.run(move || salvage(&tree, &open)).await??;
@@ -335,7 +343,8 @@ impl Publisher {
 
     /// The entry that may take the draft as its next version.
     fn target(&self, tables: &Tables<'_>, attempt: &Attempt) -> Result<Option<Entry>> {
-        // Rule 45: this very transaction finds the locks that the draft was written under.
+        // Rule 45: this very transaction finds the locks that the draft was written under, so a paused node cannot
+        // publish under a lock that it has lost.
         for guard in &attempt.state.edits.guards {
             if !tables.locks().has_lock(*guard)? {
                 return Ok(None);
@@ -503,7 +512,8 @@ impl Publisher {
             (merged.pieces, merged.size)
         } else {
             let mut pieces = upload.store(tables)?;
-            // Rule 67: what the program has not changed stays in the blocks into which it was packed meanwhile.
+            // Rule 67: what the program has not changed stays in the blocks into which it was packed meanwhile, because
+            // its old pieces expire.
             let base = difference.base.iter().flatten();
             for ((piece, base), packed) in pieces.iter_mut().zip(base).zip(&theirs) {
                 if piece == base && *piece != HOLE {

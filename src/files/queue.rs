@@ -1,7 +1,7 @@
 //! The changes of the tree that wait for their commit.
 //!
-//! Rule 46: one thread commits all that are waiting in one transaction, each under a savepoint. A request that waits
-//! for its change occupies no thread.
+//! Rule 46: one thread commits all that are waiting in one transaction, each under a savepoint. A request that waits for
+//! its change occupies no thread, so waiters cannot use the threads up.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ pub enum Kind {
     NewName,
     /// It stores about this many bytes.
     Content(u64),
-    /// Rule 47: it renews the lease, so it goes ahead of all others.
+    /// Rule 47: it renews the lease, so it goes ahead of all others. Otherwise a busy node would lose its locks.
     Locks,
     /// It changes the format, or rebuilds the tree. It has a transaction to itself, and no savepoint.
     Alone,
@@ -224,7 +224,7 @@ impl Shared {
 mod tests {
     use super::*;
 
-    /// Rule 47.
+    /// Rule 47: a busy node must not lose the locks that its programs hold.
     #[test]
     fn a_change_of_locks_does_not_wait_for_content() {
         let mut waiting = VecDeque::new();

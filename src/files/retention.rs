@@ -1,21 +1,23 @@
-//! Which blocks this node, the voters and the backup have to keep, and the removal of the others from this node's disk.
+//! Which content this node, the voters and the backup have to keep.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::executor::block_on;
 
 use super::error::Result;
-use super::queue::Kind;
-use super::salvage::blocks_of_drafts;
-use super::state::Files;
-use super::tables::{Format, Tables};
+use super::open::OpenFile;
+use super::open_files::OpenFiles;
+use super::pool::Pool;
+use super::queue::{CommitQueue, Kind};
+use super::salvage::follow_packing;
+use super::sending::Sender;
+use super::tables::{Format, HOLE, Tables, block_of};
+use super::tree::Tree;
 use litefs_py_base::NodeId;
-use litefs_py_blocks::{Block, BlockId, GROUP_IDS};
-
-/// A block that arrives after its row has expired is found by a sweep after this time at the latest.
-const FULL_SWEEP_PERIOD: Duration = Duration::from_hours(1);
-
-/// How many blocks the tree had removed at the last complete sweep, and when that was.
-pub(super) type LastSweep = Option<(i64, Instant)>;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_blocks::{Block, BlockId};
 
 /// What the tree says of its blocks at one position.
 pub struct BlockRows {
@@ -25,58 +27,46 @@ pub struct BlockRows {
     pub last_number: i64,
 }
 
-impl Files {
-    /// Removes the blocks that have expired in the tree. Blocks.
-    pub(super) fn sweep_blocks(&self, last: &mut LastSweep) -> Result<()> {
-        if !self.tree.exists() {
-            return Ok(());
+impl BlockRows {
+    fn read(tables: &Tables<'_>, published_after: Option<i64>) -> Result<Option<Self>> {
+        let blocks = match published_after {
+            Some(number) => tables.blocks().published_after(number, i64::MAX)?,
+            None => tables.blocks().with_ids(0..BlockId::MAX, i64::MAX)?,
+        };
+        let last_number = tables.transaction().last_number()?;
+        Ok(tables.transaction().has_blocks().then_some(Self { blocks, last_number }))
+    }
+}
+
+/// Keeps content from being lost while it expires, is backed up, or gets other voters.
+pub struct Retention {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    open_files: Arc<OpenFiles>,
+    sender: Arc<Sender>,
+    slow_pool: Pool,
+}
+
+impl Retention {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        open_files: &Arc<OpenFiles>,
+        sender: &Arc<Sender>,
+        slow_pool: &Pool,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            open_files: Arc::clone(open_files),
+            sender: Arc::clone(sender),
+            slow_pool: slow_pool.clone(),
         }
-        let blocks = &self.tree.blocks;
-        let removed = self.tree.read(|tables| tables.blocks().totals())?.removed;
-        if last.is_some_and(|(then, at)| then == removed && at.elapsed() < FULL_SWEEP_PERIOD) {
-            return Ok(());
-        }
-        let mut is_complete = true;
-        let of_drafts = blocks_of_drafts(&self.open_files);
-        for group in blocks.store.groups()? {
-            let mut names = blocks.store.list(group)?;
-            let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
-            let (rows, last_number) = self.tree.read(|tables| {
-                Ok((
-                    tables.blocks().with_ids(ids.clone(), GROUP_IDS)?,
-                    tables.transaction().last_number()?,
-                ))
-            })?;
-            let needed: BTreeSet<_> = rows.iter().map(|(_, block)| block.file_name()).collect();
-            // Rule 65: a block with a higher id may have a row that this node has not applied yet.
-            names.retain(|name| !needed.contains(name) && Block::id_in(name) <= Some(last_number));
-            if !names.is_empty() {
-                self.tree.databases.shared().group.sync_committed_mark()?;
-            }
-            for name in names {
-                if Block::id_in(&name)
-                    .is_some_and(|id| blocks.is_pinned(id) || of_drafts.contains(&id))
-                {
-                    is_complete = false;
-                } else {
-                    blocks.store.remove(group, &name)?;
-                }
-            }
-        }
-        *last = is_complete.then(|| (removed, Instant::now()));
-        Ok(())
     }
 
     /// For the backup: all blocks, or those that were published after a number. `None`: the tree has format 1.
     pub fn block_rows(&self, published_after: Option<i64>) -> Result<Option<BlockRows>> {
-        self.tree.read(|tables| {
-            let blocks = match published_after {
-                Some(number) => tables.blocks().published_after(number, i64::MAX)?,
-                None => tables.blocks().with_ids(0..BlockId::MAX, i64::MAX)?,
-            };
-            let last_number = tables.transaction().last_number()?;
-            Ok(tables.transaction().has_blocks().then_some(BlockRows { blocks, last_number }))
-        })
+        self.tree.read(|tables| BlockRows::read(tables, published_after))
     }
 
     /// Whether the block has not expired yet.
@@ -96,7 +86,8 @@ impl Files {
             .transpose()
     }
 
-    /// Rule 66: makes the writers of all nodes count these voters, too. Returns the [`Self::last_published`] of that moment.
+    /// Rule 66: makes the writers of all nodes count these voters, too, so that they lack no block when they take over.
+    /// Returns the [`Self::last_published`] of that moment.
     pub async fn announce_voters(&self, voters: &BTreeSet<NodeId>) -> Result<Option<i64>> {
         if !self.has_format_two()? {
             return Ok(None);
@@ -121,7 +112,8 @@ impl Files {
         self.queue.submit(Kind::Small, move |tables| tables.voters().set(&voters)).await
     }
 
-    /// Rule 97: blocks that were sent so far have to be sent again before they are published.
+    /// Rule 97: blocks that were sent so far have to be sent again before they are published, because one that was sent
+    /// during a loan may be on one node only.
     pub async fn outdate_sent_blocks(&self) -> Result<()> {
         if !self.has_format_two()? {
             return Ok(());
@@ -132,5 +124,118 @@ impl Files {
     fn has_format_two(&self) -> Result<bool> {
         let read = || self.tree.read(|tables| Ok(tables.format() >= Format::Two));
         Ok(self.tree.exists() && (self.tree.format() >= Format::Two || read()?))
+    }
+
+    /// Saves the blocks that the tree needs from data that was set aside, before that is deleted.
+    ///
+    /// `id` names what was set aside. If that has blocks, this needs a quorum, because a node that has just joined does
+    /// not know yet which ones are in use. It has to run on the node's runtime.
+    pub async fn adopt_blocks(&self, id: String) -> Result<()> {
+        let tree = Arc::clone(&self.tree);
+        let asides = self.slow_pool.try_run(move || Ok(tree.blocks.store.asides()?)).await?;
+        let Some((_, aside)) = asides.into_iter().find(|(one, _)| *one == id) else {
+            return Ok(());
+        };
+        let databases = &self.tree.databases;
+        let timeout = databases.shared().settings.now().commit_timeout;
+        databases
+            .barrier(timeout)
+            .await
+            .map_err(|error| TransferError::Unavailable(error.to_string()))?;
+        let tree = Arc::clone(&self.tree);
+        self.slow_pool
+            .try_run(move || {
+                let mut bytes = 0;
+                for (_, block) in
+                    tree.read(|tables| tables.blocks().with_ids(0..BlockId::MAX, i64::MAX))?
+                {
+                    if tree.blocks.store.adopt(&aside, &block)? {
+                        bytes += block.bytes;
+                    }
+                }
+                if bytes > 0 {
+                    tracing::info!(
+                        id,
+                        bytes,
+                        "blocks that were set aside are in use, and are kept"
+                    );
+                }
+                Ok(())
+            })
+            .await
+    }
+
+    /// Keeps the content that only programs on this node still read. It copies pieces before they expire, and postpones
+    /// the expiry of blocks.
+    pub(super) fn keep_open_versions(&self) -> Result<()> {
+        let keep = |open: &OpenFile| {
+            let sent = {
+                let draft = open.draft.lock();
+                let is_slow = draft.changed_at.is_none_or(|at| at.elapsed() > self.tree.expiry / 4);
+                if is_slow && !draft.state.is_overdue {
+                    draft.sent.blocks()
+                } else {
+                    BTreeSet::new()
+                }
+            };
+            if !sent.is_empty() {
+                block_on(self.sender.renew_blocks(sent))?;
+            }
+            let Ok(writer) = open.writer.try_lock() else { return Ok(()) };
+            if follow_packing(&self.tree, &writer, open)?
+                && self.tree.named(open.instance.file)?.is_some()
+            {
+                return Ok(());
+            }
+            let pieces = open.draft.lock().pieces.clone();
+            let mut blocks: BTreeMap<_, _> =
+                pieces.iter().filter_map(|id| Some((block_of(*id)?.0, *id))).collect();
+            blocks.retain(|_, id| {
+                self.tree.read(|tables| tables.pieces().uses(*id)).is_ok_and(|uses| uses == Some(0))
+            });
+            // A learner cannot change the tree, so it copies blocks, too.
+            let renews = self.tree.check_writable().is_ok();
+            for (index, id) in pieces.into_iter().enumerate().filter(|(_, id)| *id > HOLE) {
+                let expires = match block_of(id) {
+                    Some((block, _)) => !renews && blocks.contains_key(&block),
+                    None => self.tree.read(|tables| tables.pieces().uses(id))? == Some(0),
+                };
+                if expires {
+                    self.tree.fetch_piece(id)?;
+                    open.draft.lock().make_local(&self.tree, index)?;
+                }
+            }
+            drop(writer);
+            if renews && !blocks.is_empty() {
+                block_on(self.sender.renew_blocks(blocks.into_keys().collect()))?;
+            }
+            Ok(())
+        };
+        let kept: Vec<Result<()>> = self.open_files.all().iter().map(|open| keep(open)).collect();
+        kept.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, on, tree};
+    use crate::tables::{ROOT, in_block};
+
+    #[test]
+    fn the_backup_gets_all_blocks_or_only_those_that_were_published() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let [used, unused] = [1, 2].map(|byte| tables.blocks().register([byte; 32], 9).unwrap().0);
+        let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
+        tables.contents().set(&mut file, &[in_block(used.id, 0)], 9).unwrap();
+        let blocks = |after| -> Vec<_> {
+            let rows = BlockRows::read(&tables, after).unwrap().unwrap();
+            rows.blocks.into_iter().map(|(_, block)| block).collect()
+        };
+        assert_eq!(
+            [None, Some(0), Some(file.version)].map(blocks),
+            [vec![used, unused], vec![used], vec![]]
+        );
     }
 }

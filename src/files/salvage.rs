@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::Result;
-use super::open::{Draft, OpenFile};
+use super::open::{Draft, OpenFile, WriterGuard};
 use super::open_files::OpenFiles;
 use super::tables::{HOLE, PieceId, block_of};
 use super::tree::Tree;
@@ -27,16 +27,18 @@ pub fn blocks_of_drafts(open_files: &OpenFiles) -> BTreeSet<BlockId> {
     blocks
 }
 
-/// Rule 67: lets a draft use the blocks into which its version was packed. Returns false if that version is not the
-/// newest one any more. The caller has the writer's lock.
-pub fn follow_packing(tree: &Tree, open: &OpenFile) -> Result<bool> {
+/// Rule 67: lets a draft use the blocks into which its version was packed, because the old pieces expire. Returns false
+/// if that version is not the newest one any more.
+pub fn follow_packing(tree: &Tree, _writer: &WriterGuard<'_>, open: &OpenFile) -> Result<bool> {
     let file = open.instance.file;
     let version = open.draft.lock().state.entry.version;
     let pieces = tree.read(|tables| {
         let entry = tables.entries().get(file)?.filter(|entry| entry.version == version);
         entry.map(|_| tables.entries().pieces(file)).transpose()
     })?;
-    Ok(pieces.map(|pieces| open.draft.lock().follow_packing(pieces)).transpose()?.is_some())
+    let Some(pieces) = pieces else { return Ok(false) };
+    open.draft.lock().follow_packing(pieces)?;
+    Ok(true)
 }
 
 /// Copies the pieces that a draft shares with the tree into its spool, as far as that is possible.

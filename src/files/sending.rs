@@ -78,7 +78,8 @@ impl Sender {
         })
     }
 
-    /// Rule 64: the row comes first. Rule 63: then a quorum syncs the block, even if the row was there already.
+    /// Rule 64: the row comes first, so that no sweep takes the block. Rule 63: then a quorum syncs the block, even if
+    /// the row was there already, because its first writer may have died before it sent anything.
     async fn send_block(&self, content: Content) -> Result<SentBlock> {
         let sha256 = content.sha256;
         let bytes = content.bytes();

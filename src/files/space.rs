@@ -36,7 +36,7 @@ pub struct SizeLimit {
 }
 
 impl SizeLimit {
-    /// Rule 52.
+    /// Rule 52: an upload through this node must not fill a smaller disk of another one.
     pub(crate) fn check(&self, tree_bytes: u64) -> Result<()> {
         let Self { bytes, node } = self;
         if tree_bytes > *bytes {

@@ -2,29 +2,40 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use super::attributes::Attributes;
 use super::caching::KernelCache;
-use super::error::{FileError, Result};
+use super::content::FileContent;
+use super::creating::Creator;
+use super::database_entries::DatabaseEntries;
+use super::epochs::Epochs;
+use super::error::Result;
 use super::fetching::Fetcher;
 use super::holdings::Lease;
 use super::kernel::Notifier;
 use super::leases::Leases;
-use super::link_counts::LinkCounts;
+use super::links::Links;
 use super::locking::FileLocks;
+use super::names::Names;
 use super::open_files::OpenFiles;
+use super::packing::Packer;
 use super::pool::Pool;
 use super::publish::Publisher;
-use super::queue::{CommitQueue, Kind};
-use super::records::{Committer, OwnRecords, Recorder, Scope};
+use super::queue::CommitQueue;
+use super::records::{Committer, OwnRecords, Recorder};
+use super::retention::Retention;
 use super::revision::Revision;
 use super::sending::Sender;
 use super::space::SizeLimit;
-use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject, Tables};
+use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject};
+use super::to_database::ToDatabase;
+use super::to_file::ToFile;
 use super::tree::Tree;
-use super::unfit::LastUnfit;
+use super::writeback::Writeback;
+use super::xattrs::ExtendedAttributes;
 use litefs_py_base::durable;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
@@ -44,29 +55,49 @@ impl Default for Timing {
     }
 }
 
-/// The directories and ordinary files of a node. It answers the calls on names and content, and owns no lock itself: all
-/// that changes is in its parts. Each part uses only parts that are listed before it.
+/// The directories and ordinary files of a node. It builds the parts that answer the calls, and runs their background
+/// jobs.
 ///
-/// The node [loads](Self::load) it before the mount, and [starts](Self::start) its background jobs, which end with the node.
+/// # Life cycle
+///
+/// 1. The node [loads](Self::load) it before the mount, with the drafts, locks and records of the previous daemon. From
+///    then on changes of the tree are committed.
+/// 2. The node [starts](Self::start) its background jobs, and the mount [attaches](Notifier::attach) the kernel.
+/// 3. Before the mount ends, the node has it [write back](Writeback::write_back_all) all drafts. What is not published
+///    stays in the data directory for the next daemon.
+/// 4. The jobs end when the node has stopped, or when this is dropped.
+///
+/// # Invariants
+///
+/// - It has no lock, and no state that changes. All of that is in its parts.
+/// - A part gets the parts that it uses when it is built, so it uses only earlier ones. No part can reach `Files`.
+/// - A background job keeps it alive only during one round.
 pub struct Files {
     pub(super) tree: Arc<Tree>,
     pub(super) queue: Arc<CommitQueue>,
     pub(super) committer: Arc<Committer>,
-    pub(super) recorder: Arc<Recorder>,
+    recorder: Arc<Recorder>,
     pub open_files: Arc<OpenFiles>,
     pub notifier: Arc<Notifier>,
     pub cache: Arc<KernelCache>,
     pub fetcher: Fetcher,
-    pub(super) sender: Arc<Sender>,
     pub(super) leases: Arc<Leases>,
     pub publisher: Arc<Publisher>,
     pub locks: FileLocks,
-    pub(super) link_counts: LinkCounts,
-    pub(super) unfit: LastUnfit,
-    /// For calls that copy databases, or ask other nodes.
-    slow_pool: Pool,
+    pub writeback: Arc<Writeback>,
+    pub to_file: Arc<ToFile>,
+    pub to_database: Arc<ToDatabase>,
+    pub database_entries: DatabaseEntries,
+    pub content: Arc<FileContent>,
+    pub names: Names,
+    pub creator: Creator,
+    pub links: Links,
+    pub attributes: Attributes,
+    pub xattrs: ExtendedAttributes,
+    pub epochs: Arc<Epochs>,
+    pub retention: Retention,
+    pub packer: Packer,
     pub listing_pool: Pool,
-    me: Weak<Self>,
 }
 
 impl fmt::Debug for Files {
@@ -116,7 +147,47 @@ impl Files {
         ));
         let locks =
             FileLocks::new(&tree, &queue, &open_files, &leases, &publisher, &cache, &notifier);
-        let files = Arc::new_cyclic(|me| Self {
+        // For calls that copy databases, or ask other nodes.
+        let slow_pool = Pool::new(&runtime);
+        let writeback = Arc::new(Writeback::new(
+            &tree,
+            &recorder,
+            &committer,
+            &open_files,
+            &notifier,
+            &sender,
+            &publisher,
+        ));
+        let to_file = Arc::new(ToFile::new(&tree, &queue, &sender, &slow_pool));
+        let to_database =
+            Arc::new(ToDatabase::new(&tree, &queue, &open_files, &leases, &publisher, &slow_pool));
+        let database_entries = DatabaseEntries::new(&tree, &queue);
+        let content = Arc::new(FileContent::new(
+            &tree,
+            &committer,
+            &open_files,
+            &notifier,
+            &leases,
+            &publisher,
+            &writeback,
+        ));
+        let names = Names::new(&tree, &recorder, &committer, &open_files, &publisher, &to_file);
+        let creator = Creator::new(&tree, &queue, &recorder, &committer, &open_files, &content);
+        let links = Links::new(&tree, &queue, &recorder, &open_files, &sender, &publisher);
+        let attributes = Attributes::new(&tree, &queue, &recorder, &open_files);
+        let xattrs = ExtendedAttributes::new(&tree, &recorder);
+        let epochs = Arc::new(Epochs::new(
+            &tree,
+            &queue,
+            &committer,
+            &open_files,
+            &cache,
+            &publisher,
+            &slow_pool,
+        ));
+        let retention = Retention::new(&tree, &queue, &open_files, &sender, &slow_pool);
+        let packer = Packer::new(&tree, &queue, &sender, &slow_pool);
+        let files = Arc::new(Self {
             tree,
             queue,
             committer,
@@ -125,42 +196,28 @@ impl Files {
             notifier,
             cache,
             fetcher,
-            sender,
             leases,
             publisher,
             locks,
-            link_counts: LinkCounts::default(),
-            unfit: LastUnfit::default(),
-            slow_pool: Pool::new(&runtime),
+            writeback,
+            to_file,
+            to_database,
+            database_entries,
+            content,
+            names,
+            creator,
+            links,
+            attributes,
+            xattrs,
+            epochs,
+            retention,
+            packer,
             listing_pool: Pool::new(&runtime),
-            me: Weak::clone(me),
         });
         // Best effort: the previous daemon may have ended while it converted a file.
-        let _ = fs::remove_dir_all(files.scratch());
-        fs::create_dir_all(files.scratch())?;
+        let _ = fs::remove_dir_all(files.tree.scratch());
+        fs::create_dir_all(files.tree.scratch())?;
         Ok(files)
-    }
-
-    /// Runs `work` on the newest tree, and returns when a quorum has what it changed. It runs again if another node
-    /// came first, or if it needs a block that has to be fetched.
-    pub(super) async fn change<T: Send + 'static>(
-        &self,
-        kind: Kind,
-        work: impl Fn(&Self, &Tables<'_>) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let me = self.shared()?;
-        self.queue.change(kind, move |tables| work(&me, tables)).await
-    }
-
-    /// Like [`Self::change`], for `work` that uses only [`Tables::perform`]. In the directory of a running application it
-    /// makes a record, and with write-behind it returns before a quorum has that.
-    pub(super) async fn perform<T: Send + 'static>(
-        &self,
-        scope: Scope<'_>,
-        work: impl Fn(&Self, &Tables<'_>) -> Result<T> + Send + Sync + 'static,
-    ) -> Result<T> {
-        let me = self.shared()?;
-        self.recorder.change(scope, move |tables| work(&me, tables)).await
     }
 
     /// Whether changes in the directory of this application return before a quorum has them.
@@ -193,19 +250,8 @@ impl Files {
         self.tree.sleep(time).await;
     }
 
-    fn shared(&self) -> Result<Arc<Self>> {
-        self.me.upgrade().ok_or_else(FileError::stopping)
-    }
-
-    pub(super) async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let me = self.shared()?;
-        self.slow_pool.run(move || work(&me)).await?
-    }
-
-    /// Rule 49: waits for a change of this that another node has announced.
+    /// Rule 49: waits for a change of this that another node has announced, so that a program does not find the old
+    /// state.
     pub async fn await_announced(&self, subject: Subject<'_>) {
         if let Some((change, timeout)) = self.tree.announced(subject) {
             self.tree.databases.until_announced_is_shown(change, timeout).await;
@@ -223,20 +269,11 @@ impl Files {
         *self.tree.size_limit.lock() = limit;
     }
 
-    pub(super) fn scratch(&self) -> PathBuf {
-        self.tree.folder.join("scratch")
-    }
-
     pub fn revision(&self) -> Revision {
         self.tree.revision()
     }
 
     pub fn entry_at(&self, path: &[u8]) -> Result<Option<Entry>> {
-        self.tree.read(|tables| tables.entries().at(path))
-    }
-
-    pub(super) fn folder_defaults(&self) -> Permissions {
-        let mode = self.tree.defaults.mode & 0o666;
-        Permissions { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self.tree.defaults }
+        self.tree.entry_at(path)
     }
 }

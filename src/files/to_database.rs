@@ -7,16 +7,20 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::database_entries::part;
 use super::error::{FileError, Result};
 use super::instance::Instance;
-use super::publish::Cause;
-use super::queue::Kind;
+use super::leases::Leases;
+use super::open_files::OpenFiles;
+use super::pool::Pool;
+use super::publish::{Cause, Publisher};
+use super::queue::{CommitQueue, Kind};
 use super::space::check_room;
-use super::state::Files;
 use super::tables::{Entry, FileId, ROOT, Tables};
+use super::tree::Tree;
 use super::tree_copy::write_out;
+use super::unfit::LastUnfit;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::file_api::{Databases, is_of_sqlite};
 use litefs_py_store::{
@@ -35,9 +39,6 @@ const POSITION_BYTES: u64 = 34;
 /// A journal that names a super-journal ends with this (`writeSuperJournal`, pager.c).
 const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 
-/// How long a lookup waits until a new database has its content.
-const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The entries of [`PARTS`].
 type Parts = Vec<Option<Entry>>;
 
@@ -52,8 +53,11 @@ pub struct Caller {
 /// Why a file cannot be a database. SQLite then uses it as an ordinary file, and gives its own answers.
 struct Unfit(String);
 
-fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
-    tables.entries().file_at(format!("{name}{suffix}").as_bytes())
+fn name_of(path: &[u8]) -> std::result::Result<DatabaseName, Unfit> {
+    let Ok(path) = str::from_utf8(path) else {
+        return Err(Unfit("its path is not UTF-8".to_owned()));
+    };
+    DatabaseName::of_path(path).map_err(|why| Unfit(why.to_string()))
 }
 
 fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
@@ -106,11 +110,41 @@ fn size_in_header(first_page: &[u8]) -> Option<u64> {
     Some(u64::from(header.pages?) * u64::from(header.page_size))
 }
 
-impl Files {
-    /// Rule 35: SQLite has asked for a lock in this file. Returns the database that it is from now on. `None`: it stays
-    /// an ordinary file.
+/// Makes a database of a file when SQLite first locks it, and remembers the last file that cannot be one.
+pub struct ToDatabase {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    open_files: Arc<OpenFiles>,
+    leases: Arc<Leases>,
+    publisher: Arc<Publisher>,
+    slow_pool: Pool,
+    unfit: LastUnfit,
+}
+
+impl ToDatabase {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        open_files: &Arc<OpenFiles>,
+        leases: &Arc<Leases>,
+        publisher: &Arc<Publisher>,
+        slow_pool: &Pool,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            open_files: Arc::clone(open_files),
+            leases: Arc::clone(leases),
+            publisher: Arc::clone(publisher),
+            slow_pool: slow_pool.clone(),
+            unfit: LastUnfit::default(),
+        }
+    }
+
+    /// Rule 35: SQLite has asked for a lock in this file. At an earlier moment, a copy of a database may still lack its
+    /// WAL. Returns the database that it is from now on. `None`: it stays an ordinary file.
     pub async fn turn_into_database(
-        &self,
+        self: &Arc<Self>,
         instance: Instance,
         caller: Caller,
     ) -> Result<Option<DatabaseName>> {
@@ -120,7 +154,7 @@ impl Files {
         let is_locked = move |tables: &Tables<'_>| {
             Ok(tables.locks().locked_ranges(file)?.into_iter().any(is_of_sqlite))
         };
-        if self.leases.has_lock(|locker, _| locker.file == file && !locker.is_flock)
+        if self.leases.held().has_lock(|locker, _| locker.file == file && !locker.is_flock)
             && self.tree.read(is_locked)?
         {
             return Ok(None);
@@ -129,8 +163,8 @@ impl Files {
         let path = move |tables: &Tables<'_>| {
             tables.entries().named(file)?.map(|_| tables.entries().path(file)).transpose()
         };
-        if let Some(name) =
-            self.tree.read(path)?.map(|path| self.tree.database_at(&path)).transpose()?.flatten()
+        if let Some(path) = self.tree.read(path)?
+            && let Some(name) = self.tree.database_at(&path)?
         {
             return Ok(Some(name));
         }
@@ -139,36 +173,35 @@ impl Files {
         if self.tree.check_grant(&path).is_err() {
             return Ok(None);
         }
-        let name = str::from_utf8(&path).map_err(|_| "its path is not UTF-8".to_owned());
-        let name = match name
-            .and_then(|path| DatabaseName::of_path(path).map_err(|why| why.to_string()))
-        {
+        let name = match name_of(&path) {
             Ok(name) => name,
-            Err(why) => return Ok(self.leave_ordinary(file, &path, &Unfit(why))),
+            Err(unfit) => return Ok(self.leave_ordinary(file, &path, &unfit)),
         };
         self.publish_parts(&name, caller.thread).await?;
         let _writer = open.writer.lock().await;
         let writes = open.draft.lock().state.handles.get(&caller.handle) == Some(&true);
         let asked = name.clone();
-        let look = move |files: &Self, tables: &Tables<'_>| {
+        let tree = Arc::clone(&self.tree);
+        let look = move |tables: &Tables<'_>| {
             let parts = parts(tables, &asked)?;
             let Some(main) = parts[0].clone().filter(|main| main.id == file) else {
                 return Err(FileError::Errno(libc::EAGAIN));
             };
-            if files.tree.database_at(asked.as_str().as_bytes())?.is_some() {
+            if tree.database_at(asked.as_str().as_bytes())?.is_some() {
                 return Ok(None);
             }
-            files.tree.check_grant_of(tables, file)?;
+            tree.check_grant_of(tables, file)?;
             let in_use = is_locked(tables)?
                 .then(|| Unfit("another connection is using it as an ordinary file".to_owned()));
             let unfit = in_use.or(check_fitness(tables, &main, &parts, caller.uid, writes)?);
             let is_own = writes && caller.uid == main.permissions.uid;
             if unfit.is_none() && main.size == 0 {
-                files.drop_parts(tables, &asked, &parts, is_own)?;
+                drop_parts(&tree, tables, &asked, &parts, is_own)?;
             }
             Ok(Some((unfit, main.size == 0, is_own, Arc::new(parts))))
         };
-        let Some((unfit, is_empty, is_own, parts)) = self.change(Kind::Small, look).await? else {
+        let Some((unfit, is_empty, is_own, parts)) = self.queue.change(Kind::Small, look).await?
+        else {
             return Ok(Some(name));
         };
         if let Some(unfit) = unfit {
@@ -180,19 +213,20 @@ impl Files {
         }
         let imported = name.clone();
         let taken = Arc::clone(&parts);
-        match self.blocking(move |files| files.import(&imported, &taken)).await {
+        let me = Arc::clone(self);
+        match self.slow_pool.try_run(move || me.import(&imported, &taken)).await {
             Ok(Some(unfit)) => return Ok(self.leave_ordinary(file, &path, &unfit)),
             // The error does not count if another node has imported the database first.
             Err(error) if self.tree.database_at(&path)?.is_none() => return Err(error),
             _ => {}
         }
         let dropped = name.clone();
-        let drop_parts =
-            move |files: &Self, tables: &Tables<'_>| match files.tree.databases.find(&dropped) {
-                Some(_) => files.drop_parts(tables, &dropped, &parts, is_own),
-                None => Ok(()),
-            };
-        self.change(Kind::Small, drop_parts).await.map(|()| Some(name))
+        let tree = Arc::clone(&self.tree);
+        let tidy_up = move |tables: &Tables<'_>| match tree.databases.find(&dropped) {
+            Some(_) => drop_parts(&tree, tables, &dropped, &parts, is_own),
+            None => Ok(()),
+        };
+        self.queue.change(Kind::Small, tidy_up).await.map(|()| Some(name))
     }
 
     /// Publishes what programs on this node have written to the parts. Fails while a program elsewhere copies them.
@@ -203,15 +237,14 @@ impl Files {
             }
         }
         let asked = name.clone();
-        let writer = self.blocking(move |files| {
-            Ok(files.tree.databases.user_elsewhere(&asked, |usage| usage.is_written_as_file)?)
+        let tree = Arc::clone(&self.tree);
+        let writer = self.slow_pool.try_run(move || {
+            Ok(tree.databases.user_elsewhere(&asked, |usage| usage.is_written_as_file)?)
         });
-        writer.await?.map_or(Ok(()), |node| {
-            let why = format!(
-                "a program on {node} is writing {name} without SQLite; let it close the file"
-            );
-            Err(FileError::refused(libc::EAGAIN, why))
-        })
+        let Some(node) = writer.await? else { return Ok(()) };
+        let why =
+            format!("a program on {node} is writing {name} without SQLite; let it close the file");
+        Err(FileError::refused(libc::EAGAIN, why))
     }
 
     fn leave_ordinary(
@@ -244,19 +277,21 @@ impl Files {
         }
         // Two copies here, the transaction, and the database.
         check_room(
-            &self.scratch(),
+            &self.tree.scratch(),
             4 * parts.iter().flatten().map(|entry| entry.size).sum::<u64>(),
         )?;
-        let folder = self.scratch().join(format!("{:016x}", rand::random::<u64>()));
+        let folder = self.tree.scratch().join(format!("{:016x}", rand::random::<u64>()));
         fs::create_dir(&folder)?;
-        let imported =
-            self.copy_out(parts, &folder.join("database")).and_then(|copied| match copied {
-                Ok(file) => Ok(self.tree.databases.import_file(name, &file).map(|()| None)?),
-                Err(unfit) => {
-                    self.unfit.note(versions, &unfit.0);
-                    Ok(Some(unfit))
-                }
-            });
+        let imported = match self.copy_out(parts, &folder.join("database")) {
+            Ok(Ok(file)) => {
+                self.tree.databases.import_file(name, &file).map(|()| None).map_err(FileError::from)
+            }
+            Ok(Err(unfit)) => {
+                self.unfit.note(versions, &unfit.0);
+                Ok(Some(unfit))
+            }
+            Err(error) => Err(error),
+        };
         fs::remove_dir_all(&folder)?;
         imported
     }
@@ -300,109 +335,64 @@ impl Files {
             Err(error) => Err(Unfit(error.to_string())),
         })
     }
+}
 
-    /// The main file's entry stays, for the database's mode, owner, times and inode number. `is_own`: the caller owns
-    /// the file, and has opened it for writing.
-    fn drop_parts(
-        &self,
-        tables: &Tables<'_>,
-        name: &DatabaseName,
-        taken: &Parts,
-        is_own: bool,
-    ) -> Result<()> {
-        let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
-        let last_commit =
-            self.tree.databases.find(name).and_then(|database| database.commit_time());
-        if id(&part(tables, name, "")?) != id(&taken[0]) {
+/// The main file's entry stays, for the database's mode, owner, times and inode number. `is_own`: the caller owns
+/// the file, and has opened it for writing.
+fn drop_parts(
+    tree: &Tree,
+    tables: &Tables<'_>,
+    name: &DatabaseName,
+    taken: &Parts,
+    is_own: bool,
+) -> Result<()> {
+    let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
+    let last_commit = tree.databases.find(name).and_then(|database| database.commit_time());
+    if id(&part(tables, name, "")?) != id(&taken[0]) {
+        return Ok(());
+    }
+    for (suffix, taken) in PARTS.iter().zip(taken) {
+        let Some(mut entry) = part(tables, name, suffix)? else { continue };
+        let is_newer = taken.as_ref().is_none_or(|taken| taken.version != entry.version);
+        // The database is about to be a file again, and this is its copy.
+        if is_newer
+            && suffix.is_empty()
+            && last_commit.is_some_and(|time| time.unix_ms == entry.stamp)
+        {
             return Ok(());
         }
-        for (suffix, taken) in PARTS.iter().zip(taken) {
-            let Some(mut entry) = part(tables, name, suffix)? else { continue };
-            let is_newer = taken.as_ref().is_none_or(|taken| taken.version != entry.version);
-            // The database is about to be a file again, and this is its copy.
-            if is_newer
-                && suffix.is_empty()
-                && last_commit.is_some_and(|time| time.unix_ms == entry.stamp)
-            {
-                return Ok(());
-            }
-            if entry.size > 0 && is_newer && *suffix != "-shm" {
-                let path = tables.contents().set_aside(
-                    &entry,
-                    &tables.entries().pieces(entry.id)?,
-                    &tables.entries().path(entry.id)?,
-                    self.tree.defaults,
-                )?;
-                tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
-            }
-            if !suffix.is_empty() {
-                tables.entries().remove(&entry, false)?;
-            } else if entry.size > 0 {
-                if let Some(import) = last_commit.filter(|time| time.is_copy) {
-                    entry.stamp = import.unix_ms;
-                }
-                let ctime_ns = entry.ctime_ns;
-                tables.contents().set(&mut entry, &[], 0)?;
-                tables.entries().set_ctime(entry.id, ctime_ns)?;
-            } else if is_own
-                && !is_newer
-                && entry.parent == ROOT
-                && entry.ctime_ns == entry.mtime_ns
-            {
-                // The settings decide on a new database of the root directory, unless somebody has run chmod or chown.
-                entry.permissions = self.tree.defaults;
-                tables.entries().update(&mut entry)?;
-            }
+        if entry.size > 0 && is_newer && *suffix != "-shm" {
+            let path = tables.contents().set_aside(
+                &entry,
+                &tables.entries().pieces(entry.id)?,
+                &tables.entries().path(entry.id)?,
+                tree.defaults,
+            )?;
+            tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
         }
-        let owner = taken[0].as_ref().map(|main| main.permissions.uid);
-        match part(tables, name, "-pos")? {
-            Some(entry)
-                if is_own
-                    && Some(entry.permissions.uid) == owner
-                    && is_position(tables, &entry)? =>
-            {
-                tables.entries().remove(&entry, false)
+        if !suffix.is_empty() {
+            tables.entries().remove(&entry, false)?;
+        } else if entry.size > 0 {
+            if let Some(import) = last_commit.filter(|time| time.is_copy) {
+                entry.stamp = import.unix_ms;
             }
-            _ => Ok(()),
+            let ctime_ns = entry.ctime_ns;
+            tables.contents().set(&mut entry, &[], 0)?;
+            tables.entries().set_ctime(entry.id, ctime_ns)?;
+        } else if is_own && !is_newer && entry.parent == ROOT && entry.ctime_ns == entry.mtime_ns {
+            // The settings decide on a new database of the root directory, unless somebody has run chmod or chown.
+            entry.permissions = tree.defaults;
+            tables.entries().update(&mut entry)?;
         }
     }
-
-    /// A database has its name as soon as the log has its first transaction. It looks empty until that is applied, which
-    /// waits for the tree (Rule 73).
-    pub async fn await_first_commit(&self, name: &DatabaseName) {
-        let databases = &self.tree.databases;
-        if databases
-            .find(name)
-            .is_some_and(|new| new.incarnation().is_none() && !new.shows(u64::MAX))
+    let owner = taken[0].as_ref().map(|main| main.permissions.uid);
+    match part(tables, name, "-pos")? {
+        Some(entry)
+            if is_own && Some(entry.permissions.uid) == owner && is_position(tables, &entry)? =>
         {
-            databases.until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
+            tables.entries().remove(&entry, false)
         }
-    }
-
-    /// The entry that a database hides. One that was imported, or is older than the tree, gets it now.
-    pub(super) fn entry_beneath(
-        &self,
-        tables: &Tables<'_>,
-        database: &DatabaseName,
-    ) -> Result<Entry> {
-        if let Some(entry) = part(tables, database, "")? {
-            return Ok(entry);
-        }
-        let (folder, name) = database.split();
-        let folder = tables.entries().make_folders(folder.as_bytes(), self.folder_defaults())?;
-        tables.entries().insert(folder, name.as_bytes(), self.tree.defaults, b"")
-    }
-
-    /// The id by which all nodes `flock` a database.
-    pub async fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
-        if let Some(entry) = self.tree.read(|tables| part(tables, database, ""))? {
-            return Ok(entry.id);
-        }
-        let database = database.clone();
-        self.change(Kind::Small, move |files, tables| {
-            Ok(files.entry_beneath(tables, &database)?.id)
-        })
-        .await
+        _ => Ok(()),
     }
 }
 
@@ -410,4 +400,41 @@ impl Files {
 fn is_position(tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
     let [piece] = tables.entries().pieces(entry.id)?[..] else { return Ok(false) };
     Ok(entry.size == POSITION_BYTES && tables.pieces().read(piece)?.get(16) == Some(&b'/'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, on, tree};
+
+    fn file_with(tables: &Tables<'_>, name: &[u8], bytes: &[u8]) -> Entry {
+        let mut file = tables.entries().insert(ROOT, name, FILE, b"").unwrap();
+        tables.contents().append(&mut file, bytes, (1, bytes.len() as u64)).unwrap();
+        file
+    }
+
+    fn is_fit(tables: &Tables<'_>, main: &Entry, writes: bool) -> bool {
+        let Ok(name) = name_of(&main.name) else { return false };
+        let parts = parts(tables, &name).unwrap();
+        check_fitness(tables, main, &parts, 1000, writes).unwrap().is_none()
+    }
+
+    #[test]
+    fn only_an_empty_file_or_one_of_sqlite_becomes_a_database() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let fits = |name, bytes| is_fit(&tables, &file_with(&tables, name, bytes), true);
+        assert!(fits(b"empty", b"") && fits(b"db", MAGIC));
+        assert!(!fits(b"text", b"text") && !fits(b"\xff", MAGIC));
+    }
+
+    #[test]
+    fn a_reader_does_not_absorb_a_wal() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let main = file_with(&tables, b"db", MAGIC);
+        assert!(is_fit(&tables, &main, false));
+        file_with(&tables, b"db-wal", b"frames");
+        assert_eq!([true, false].map(|writes| is_fit(&tables, &main, writes)), [true, false]);
+    }
 }

@@ -11,11 +11,14 @@ use futures::executor::block_on;
 use tokio::sync::oneshot;
 
 use super::attributes::database_mtime_ns;
+use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
 use super::hiding::COMPANIONS;
-use super::queue::Kind;
-use super::state::Files;
-use super::tables::{TOMBSTONE, Tables};
+use super::pool::Pool;
+use super::queue::{CommitQueue, Kind};
+use super::sending::Sender;
+use super::tables::{Entry, TOMBSTONE, Tables};
+use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
@@ -29,14 +32,37 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: u32 = 3;
 
-impl Files {
-    /// Rule 36: fails if a program on any node has the database open.
+/// Ends databases: it leaves their content as an ordinary file, or nothing.
+pub struct ToFile {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    sender: Arc<Sender>,
+    slow_pool: Pool,
+}
+
+impl ToFile {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        queue: &Arc<CommitQueue>,
+        sender: &Arc<Sender>,
+        slow_pool: &Pool,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            sender: Arc::clone(sender),
+            slow_pool: slow_pool.clone(),
+        }
+    }
+
+    /// Rule 36: fails if a program on any node has the database open, because a copy could lack its next COMMIT.
     pub async fn check_unused(&self, name: &DatabaseName, except: Except) -> Result<()> {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         loop {
             let asked = name.clone();
-            let user = self.blocking(move |files| {
-                Ok(files.tree.databases.user_of(&asked, |usage| usage.is_open, except)?)
+            let tree = Arc::clone(&self.tree);
+            let user = self.slow_pool.try_run(move || {
+                Ok(tree.databases.user_of(&asked, |usage| usage.is_open, except)?)
             });
             let Some(node) = user.await? else { return Ok(()) };
             if Instant::now() >= deadline {
@@ -52,7 +78,7 @@ impl Files {
     /// Makes ordinary files of databases. `companions`: the suffixes of the files beside each that the caller has seen.
     /// They are there afterwards, empty.
     pub async fn turn_into_files(
-        &self,
+        self: &Arc<Self>,
         names: &[DatabaseName],
         except: Except,
         companions: &'static [&'static str],
@@ -78,7 +104,7 @@ impl Files {
 
     /// Returns false if the database has moved on meanwhile.
     async fn turn_into_file(
-        &self,
+        self: &Arc<Self>,
         name: &DatabaseName,
         except: Except,
         companions: &'static [&'static str],
@@ -90,7 +116,8 @@ impl Files {
         // A program that moves its open database has seen a WAL in the directory, and moves that next.
         let companions =
             if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
-        let copied = self.blocking(move |files| files.copy_into_entry(&database, companions));
+        let me = Arc::clone(self);
+        let copied = self.slow_pool.try_run(move || me.copy_into_entry(&database, companions));
         let position = match copied.await {
             Ok(None) | Err(FileError::VotersChanged) => return Ok(false),
             Ok(Some(position)) => position,
@@ -98,10 +125,10 @@ impl Files {
         };
         self.check_unused(name, except).await?;
         let name = name.clone();
-        self.blocking(move |files| {
-            Ok(files.tree.databases.delete_at(&name, incarnation, position)?)
-        })
-        .await
+        let tree = Arc::clone(&self.tree);
+        self.slow_pool
+            .try_run(move || Ok(tree.databases.delete_at(&name, incarnation, position)?))
+            .await
     }
 
     /// Returns the position of the copy, unless the database has moved on. Blocks.
@@ -110,17 +137,21 @@ impl Files {
         database: &Arc<Database>,
         companions: &'static [&'static str],
     ) -> Result<Option<litefs_py_base::Position>> {
-        let export =
-            match self.tree.databases.export(&database.name, &self.scratch(), EXPORT_TIMEOUT) {
-                Err(TransferError::Missing(_)) => return Ok(None),
-                export => export?,
-            };
+        let export = match self.tree.databases.export(
+            &database.name,
+            &self.tree.scratch(),
+            EXPORT_TIMEOUT,
+        ) {
+            Err(TransferError::Missing(_)) => return Ok(None),
+            export => export?,
+        };
         let position = export.position.unwrap_or_default();
         let size = export.bytes;
         self.tree.read(|tables| tables.format().check_size(size))?;
         let upload = self.sender.send_stream(export.file, size)?;
         let database = Arc::clone(database);
-        block_on(self.change(Kind::Content(upload.bytes()), move |files, tables| {
+        let tree = Arc::clone(&self.tree);
+        block_on(self.queue.change(Kind::Content(upload.bytes()), move |tables| {
             if database.is_deleted()
                 || !database.shows(u64::MAX)
                 || database.store().position() != position
@@ -128,24 +159,9 @@ impl Files {
                 return Ok(None);
             }
             let name = &database.name;
-            files.tree.check_grant(name.as_str().as_bytes())?;
-            let mut entry = files.entry_beneath(tables, name)?;
-            // SQLite must find no old WAL or journal beside the file.
-            for suffix in COMPANIONS {
-                if let Some(hidden) =
-                    tables.entries().file_at(format!("{name}{suffix}").as_bytes())?
-                {
-                    tables.entries().remove(&hidden, false)?;
-                }
-                if companions.contains(&suffix) {
-                    tables.entries().insert(
-                        entry.parent,
-                        &[&entry.name, suffix.as_bytes()].concat(),
-                        entry.permissions,
-                        b"",
-                    )?;
-                }
-            }
+            tree.check_grant(name.as_str().as_bytes())?;
+            let mut entry = entry_beneath(tree.defaults, tables, name)?;
+            reset_companions(tables, name, &entry, companions)?;
             entry.mtime_ns = database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
             entry.stamp = database.committed_ms().unwrap_or_default();
             tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
@@ -161,28 +177,74 @@ impl Files {
         };
         let marked = name.clone();
         let removed = name.clone();
-        let mark = move |files: &Self, tables: &Tables<'_>| match entry(&marked, tables)? {
+        let tree = Arc::clone(&self.tree);
+        let mark = move |tables: &Tables<'_>| match entry(&marked, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
-                files.tree.check_grant_of(tables, entry.id)?;
+                tree.check_grant_of(tables, entry.id)?;
                 entry.stamp = TOMBSTONE;
                 tables.entries().update(&mut entry)
             }
             _ => Ok(()),
         };
-        self.change(Kind::Small, mark).await?;
+        self.queue.change(Kind::Small, mark).await?;
         let (tell, told) = oneshot::channel();
         self.tree.databases.unlink(name, Box::new(move |deleted| _ = tell.send(deleted)));
-        told.await
-            .map_err(|_| FileError::stopping())?
-            .map_err(|error| FileError::Errno(error.0))?;
-        let remove = move |files: &Self, tables: &Tables<'_>| match entry(&removed, tables)? {
-            Some(entry) if files.tree.is_deleted(tables, &entry)? => {
+        let deleted = told.await.map_err(|_| FileError::stopping())?;
+        deleted.map_err(|error| FileError::Errno(error.0))?;
+        let tree = Arc::clone(&self.tree);
+        let remove = move |tables: &Tables<'_>| match entry(&removed, tables)? {
+            Some(entry) if tree.is_deleted(tables, &entry)? => {
                 tables.entries().remove(&entry, false)
             }
             _ => Ok(()),
         };
         // If this fails, the mark stays until the name or its directory is changed again.
-        let _ = self.change(Kind::Small, remove).await;
+        let _ = self.queue.change(Kind::Small, remove).await;
         Ok(())
+    }
+}
+
+/// SQLite must find no old WAL or journal beside the file `entry`. Those with the suffixes `companions` are there
+/// afterwards, empty.
+fn reset_companions(
+    tables: &Tables<'_>,
+    name: &DatabaseName,
+    entry: &Entry,
+    companions: &[&str],
+) -> Result<()> {
+    for suffix in COMPANIONS {
+        if let Some(hidden) = tables.entries().file_at(format!("{name}{suffix}").as_bytes())? {
+            tables.entries().remove(&hidden, false)?;
+        }
+        if companions.contains(&suffix) {
+            tables.entries().insert(
+                entry.parent,
+                &[&entry.name, suffix.as_bytes()].concat(),
+                entry.permissions,
+                b"",
+            )?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::ROOT;
+    use crate::tables::fixtures::{FILE, on, tree};
+
+    #[test]
+    fn only_the_companions_that_the_caller_has_seen_are_left_and_they_are_empty() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let main = tables.entries().insert(ROOT, b"db", FILE, b"").unwrap();
+        for name in ["db-wal", "db-journal"] {
+            let mut old = tables.entries().insert(ROOT, name.as_bytes(), FILE, b"").unwrap();
+            tables.contents().append(&mut old, b"old", (1, 3)).unwrap();
+        }
+        reset_companions(&tables, &DatabaseName::of_path("db").unwrap(), &main, &["-wal"]).unwrap();
+        let size_of = |name: &str| tables.entries().at(name.as_bytes()).unwrap().map(|it| it.size);
+        assert_eq!(["db-wal", "db-journal", "db-shm"].map(size_of), [Some(0), None, None]);
     }
 }

@@ -16,7 +16,7 @@ use super::records::{
 };
 use super::revision::Revision;
 use super::space::{CONTENT_RESERVE_BYTES, SizeLimit, check_reserve};
-use super::tables::{Format, Permissions, Tables, Transaction, now_ns};
+use super::tables::{Entry, Format, Permissions, Tables, Transaction, now_ns};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
@@ -42,7 +42,23 @@ const BEGIN_ATTEMPTS_MAX: usize = 8;
 /// With a larger overlay, a change is a transaction, which folds the records. That still fits into an entry of the log.
 const OVERLAY_BYTES_MAX: u64 = 768 << 10;
 
-/// Reads see the stored tree with all records on top of it. A transaction is built on the same, and so folds them.
+/// Reads and changes the database that has all directories, files and locks. Reads see the stored tree with all records
+/// on top of it. A transaction is built on the same, and so folds them.
+///
+/// # Life cycle
+///
+/// There is one for each daemon, which all parts of [`Files`](crate::Files) share. The database exists only from its first
+/// commit on, and until then reads find an empty root directory. Each [read](Self::read), [record](Self::record) or
+/// [commit](Self::commit) borrows a connection for one transaction of SQLite. What that writes stays in the connection,
+/// and reaches the database only through the Raft log.
+///
+/// # Invariants
+///
+/// - What was read stays valid as long as the [`Revision`] is the same.
+/// - `work` may run more than once: after another node's commit, a change of the grants, or the repair of a page.
+/// - `work` runs without the lock of the overlay, so it may read the tree itself.
+/// - A record is in the journal before anybody sees it, and is dropped only when the stored tree has it.
+/// - The format never goes back.
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     pub blocks: Arc<Blocks>,
@@ -56,11 +72,9 @@ pub struct Tree {
     pub size_limit: Mutex<Option<SizeLimit>>,
     /// The permissions from the settings, for entries that no program has created.
     pub defaults: Permissions,
-    /// The format never goes back.
     format: Mutex<Format>,
     failed_commits: AtomicU64,
     idle: Mutex<Vec<OwnConnection>>,
-    /// It is locked while a connection begins, and while it takes a new record. No `work` runs meanwhile.
     overlay: Mutex<Overlay>,
     pub(super) own_records: OwnRecords,
     pub(super) recent: Recent,
@@ -95,6 +109,11 @@ impl Tree {
 
     pub fn node(&self) -> i64 {
         self.databases.shared().group.me().0.cast_signed()
+    }
+
+    /// The directory for copies that are needed only during a conversion.
+    pub fn scratch(&self) -> PathBuf {
+        self.folder.join("scratch")
     }
 
     pub fn position(&self) -> Position {
@@ -147,6 +166,10 @@ impl Tree {
         off_worker(|| self.with_connection(&read))
     }
 
+    pub fn entry_at(&self, path: &[u8]) -> Result<Option<Entry>> {
+        self.read(|tables| tables.entries().at(path))
+    }
+
     /// The marks of the tree without the records on top of it.
     pub fn stored_marks(&self) -> Result<Marks> {
         let read = |connection: &mut OwnConnection| {
@@ -159,7 +182,7 @@ impl Tree {
 
     /// Makes a record of what `work` performs, and shows it from now on. It takes its numbers from `numbers`. Returns the
     /// record's number too. `None`: nothing has happened, and the change needs a transaction. That also reports a lack of
-    /// `reserve_bytes` on the disk (Rule 52).
+    /// `reserve_bytes` on the disk, which content must leave to the log (Rule 52).
     pub fn record<T>(
         &self,
         writer: &Writer,
@@ -201,7 +224,7 @@ impl Tree {
                 }
                 let own = OwnRecord::new(writer.clone(), &record, promise, keys)?;
                 let mut overlay = self.overlay.lock();
-                // Rule 131: the journal comes first.
+                // Rule 131: the journal comes first, so that a killed daemon forgets no change that it has shown.
                 if self.own_records.add(own).is_err() {
                     return Ok(None);
                 }

@@ -1,4 +1,5 @@
-//! Rule 46: the programs on this node that wait for the same lock form a line. Only the first of them watches the tree.
+//! Rule 46: the programs on this node that wait for the same lock form a line. Only the first of them watches the tree,
+//! so that they do not use up the processor.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,8 +15,8 @@ type Line = BTreeMap<u64, Arc<Notify>>;
 #[derive(Default)]
 pub struct Waiters(Mutex<HashMap<Wanted, Line>>);
 
-/// A place in a line. It is given up when this is dropped.
-pub struct Place<'a> {
+/// One request in a line. It leaves the line when this is dropped.
+pub struct Waiter<'a> {
     waiters: &'a Waiters,
     wanted: Wanted,
     number: u64,
@@ -23,14 +24,14 @@ pub struct Place<'a> {
 }
 
 impl Waiters {
-    pub fn join(&self, wanted: Wanted, number: u64) -> Place<'_> {
+    pub fn join(&self, wanted: Wanted, number: u64) -> Waiter<'_> {
         let moved_up =
             Arc::clone(self.0.lock().entry(wanted).or_default().entry(number).or_default());
-        Place { waiters: self, wanted, number, moved_up }
+        Waiter { waiters: self, wanted, number, moved_up }
     }
 }
 
-impl Place<'_> {
+impl Waiter<'_> {
     fn is_first(&self) -> bool {
         let lines = self.waiters.0.lock();
         lines
@@ -47,7 +48,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut lines = self.waiters.0.lock();
         let Some(line) = lines.get_mut(&self.wanted) else { return };
@@ -66,14 +67,14 @@ mod tests {
 
     use super::*;
 
-    /// Rule 46.
+    /// Rule 46: only the first waiter watches the lock, so that many do not use up the processor.
     #[test]
     fn waiters_move_up_in_the_order_of_their_requests() {
         let waiters = Waiters::default();
         let wanted =
             Wanted { file: 2, is_flock: true, first_byte: 0, last_byte: 9, is_exclusive: true };
         let [third, first, second] = [30, 10, 20].map(|number| waiters.join(wanted, number));
-        let is_served = |place: &Place<'_>| place.until_first().now_or_never().is_some();
+        let is_served = |waiter: &Waiter<'_>| waiter.until_first().now_or_never().is_some();
         assert_eq!([&first, &second, &third].map(is_served), [true, false, false]);
         drop(first);
         assert_eq!([&second, &third].map(is_served), [true, false]);

@@ -2,23 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::executor::block_on;
 use futures::future::{Either, join_all, select};
 use futures::stream::FuturesUnordered;
-use tokio::sync::MutexGuard;
 
 use super::error::Result;
 use super::instance::Instance;
-use super::open::{Change, Draft, OpenFile};
-use super::publish::Cause;
+use super::kernel::Notifier;
+use super::open::{Change, Draft, OpenFile, WriterGuard};
+use super::open_files::OpenFiles;
+use super::publish::{Cause, Publisher};
 use super::recording::is_sparse;
-use super::records::Uncommitted;
-use super::state::Files;
+use super::records::{Committer, Recorder, Uncommitted};
+use super::sending::Sender;
 use super::tables::{Format, now_ns};
+use super::tree::Tree;
 
 /// Rule 48: a draft is published this long after its first change. With the two periods below, that leaves more than a
 /// second of the promised five for the commit.
@@ -44,22 +46,53 @@ fn is_due(draft: &Draft) -> bool {
     state.is_unpublished() && (is_old || state.is_overdue || !state.has_writer())
 }
 
-impl Files {
+/// Decides when a draft is published without a call, and knows what only this node has.
+pub struct Writeback {
+    tree: Arc<Tree>,
+    recorder: Arc<Recorder>,
+    committer: Arc<Committer>,
+    open_files: Arc<OpenFiles>,
+    notifier: Arc<Notifier>,
+    sender: Arc<Sender>,
+    publisher: Arc<Publisher>,
+}
+
+impl Writeback {
+    pub(crate) fn new(
+        tree: &Arc<Tree>,
+        recorder: &Arc<Recorder>,
+        committer: &Arc<Committer>,
+        open_files: &Arc<OpenFiles>,
+        notifier: &Arc<Notifier>,
+        sender: &Arc<Sender>,
+        publisher: &Arc<Publisher>,
+    ) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            recorder: Arc::clone(recorder),
+            committer: Arc::clone(committer),
+            open_files: Arc::clone(open_files),
+            notifier: Arc::clone(notifier),
+            sender: Arc::clone(sender),
+            publisher: Arc::clone(publisher),
+        }
+    }
+
     /// Publishes the drafts that are due, until the node stops. A large file delays no other one.
-    pub(super) async fn write_back(me: std::sync::Weak<Self>) {
+    pub(super) async fn write_back(me: Weak<Self>) {
         let mut running = FuturesUnordered::new();
         let mut busy = BTreeSet::new();
-        while let Some(files) = me.upgrade().filter(|files| !files.tree.is_stopped()) {
-            let mut period = pin!(files.tree.sleep(WRITEBACK_PERIOD));
-            let mut waiting = files.open_files.all();
+        while let Some(writeback) = me.upgrade().filter(|writeback| !writeback.tree.is_stopped()) {
+            let mut period = pin!(writeback.tree.sleep(WRITEBACK_PERIOD));
+            let mut waiting = writeback.open_files.all();
             loop {
                 while busy.len() < RUNNING_MAX
                     && let Some(open) = waiting.pop()
                 {
                     if !is_due(&open.draft.lock()) {
-                        files.open_files.close_if_unused(open.instance);
+                        writeback.open_files.close_if_unused(open.instance);
                     } else if busy.insert(open.instance) {
-                        running.push(Arc::clone(&files).write_back_one(open));
+                        running.push(Arc::clone(&writeback).write_back_one(open));
                     }
                 }
                 match select(period.as_mut(), running.next()).await {
@@ -113,7 +146,7 @@ impl Files {
     }
 
     /// Lets the tree catch up with a fast writer. If that fails, the draft takes the write all the same.
-    pub(super) async fn throttle(&self, writer: &MutexGuard<'_, ()>, open: &Arc<OpenFile>) {
+    pub(super) async fn throttle(&self, writer: &WriterGuard<'_>, open: &Arc<OpenFile>) {
         let (publishes, filled) = {
             let mut draft = open.draft.lock();
             let mut filled = std::mem::take(&mut draft.sent.filled);
@@ -174,5 +207,27 @@ impl Files {
         of_drafts
             .max(self.committer.age())
             .map_or(Duration::ZERO, |age| age.max(Duration::from_millis(1)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::open::new_open_file;
+
+    /// Rule 48: a file that stays open must not keep its writes on one machine.
+    #[test]
+    fn a_draft_is_due_when_it_is_old_or_has_lost_its_writer() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = new_open_file(directory.path());
+        let mut draft = open.draft.lock();
+        assert!(!is_due(&draft), "it has no changes");
+        draft.state.change = Change::Rewritten;
+        draft.changed_at = Some(Instant::now() + Duration::from_hours(1));
+        assert!(is_due(&draft), "it has no writer");
+        draft.state.handles.insert(1, true);
+        assert!(!is_due(&draft));
+        draft.changed_at = Instant::now().checked_sub(WRITEBACK_DELAY);
+        assert!(is_due(&draft));
     }
 }

@@ -1,10 +1,12 @@
 //! Extended attributes (xattr(7)).
 
+use std::sync::Arc;
+
 use super::error::{FileError, Result};
 use super::queue::Kind;
-use super::records::Scope;
-use super::state::Files;
+use super::records::{Recorder, Scope};
 use super::tables::{Action, FileId, Tables};
+use super::tree::Tree;
 
 /// Whether the mount stores attributes of this name. It has no access control lists, capabilities or security labels,
 /// because the kernel would not enforce them.
@@ -12,7 +14,17 @@ pub fn is_stored_xattr(name: &[u8]) -> bool {
     name.starts_with(b"user.") || name.starts_with(b"trusted.")
 }
 
-impl Files {
+/// Answers the calls on extended attributes.
+pub struct ExtendedAttributes {
+    tree: Arc<Tree>,
+    recorder: Arc<Recorder>,
+}
+
+impl ExtendedAttributes {
+    pub(crate) fn new(tree: &Arc<Tree>, recorder: &Arc<Recorder>) -> Self {
+        Self { tree: Arc::clone(tree), recorder: Arc::clone(recorder) }
+    }
+
     pub fn xattr(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>> {
         self.tree
             .read(|tables| tables.xattrs().get(file, name))?
@@ -40,10 +52,11 @@ impl Files {
         let kind = value.map_or(Kind::Small, |value| Kind::Content(value.len() as u64));
         let name = name.to_vec();
         let value = value.map(<[u8]>::to_vec);
-        let set = move |files: &Self, tables: &Tables<'_>| {
+        let tree = Arc::clone(&self.tree);
+        let set = move |tables: &Tables<'_>| {
             let why = "a file without a name has no extended attributes; link it first";
             tables.entries().get(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
-            files.tree.check_grant_of(tables, file)?;
+            tree.check_grant_of(tables, file)?;
             tables.perform(Action::Xattr {
                 id: file,
                 name: name.clone(),
@@ -51,6 +64,21 @@ impl Files {
                 must_exist,
             })
         };
-        self.perform(Scope::of(&[file], kind), set).await
+        self.recorder.change(Scope::of(&[file], kind), set).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attributes_that_the_kernel_would_have_to_enforce_are_not_stored() {
+        let names =
+            ["user.a", "trusted.a", "security.capability", "system.posix_acl_access", "user"];
+        assert_eq!(
+            names.map(|name| is_stored_xattr(name.as_bytes())),
+            [true, true, false, false, false]
+        );
     }
 }

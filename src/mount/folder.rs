@@ -12,9 +12,10 @@ use crate::nodes::caching::NO_CACHING;
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{BadName, Name, Part, Special};
 use crate::nodes::table::KnownDatabase;
-use litefs_py_base::{NameError, Position};
+use litefs_py_base::{DatabaseName, NameError, Position};
 use litefs_py_fuse::{
-    Errno, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply, Request,
+    Errno, FileAttr, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply,
+    Request,
 };
 
 /// The errno for an invalid name.
@@ -37,25 +38,10 @@ impl Shared {
                 .ownership
                 .special(which, &self.inodes)
                 .map(|attributes| (attributes, NO_CACHING, None)),
+            // Another node may have deleted the name: it is looked up each time.
             Ok(Name::File(base, part)) => self
-                .inodes
-                .find(&base)
-                .filter(|known| self.is_there(known, part))
-                // With `mount.files`, the database that was just found may be an ordinary file by now.
-                .ok_or(if part == Part::Database && self.inodes.files.is_some() {
-                    Errno::ESTALE
-                } else {
-                    Errno::ENOENT
-                })
-                .and_then(|known| {
-                    let mut attributes = self.ownership.part(&known, part, &self.inodes)?;
-                    if part == Part::Wal {
-                        attributes.node = known.wal_number().ok_or(Errno::EOVERFLOW)?;
-                        attributes.ino = attributes.node;
-                    }
-                    // Another node may have deleted the name: it is looked up each time.
-                    Ok((attributes, NO_CACHING, Some(known)))
-                }),
+                .find_part(&base, part)
+                .map(|(attributes, known)| (attributes, NO_CACHING, Some(known))),
             Err(why @ BadName::Name(NameError::TooLong(_))) => {
                 self.refusals.log("a name that is too long", &name, &why);
                 Err(refusal(&why))
@@ -72,6 +58,25 @@ impl Shared {
             }
             Err(error) => reply.error(error),
         }
+    }
+
+    fn find_part(
+        &self,
+        database: &DatabaseName,
+        part: Part,
+    ) -> Result<(FileAttr, Arc<KnownDatabase>), Errno> {
+        let Some(known) = self.inodes.find(database).filter(|known| self.is_there(known, part))
+        else {
+            // With `mount.files`, the database that was just found may be an ordinary file by now.
+            let may_be_file = part == Part::Database && self.inodes.files.is_some();
+            return Err(if may_be_file { Errno::ESTALE } else { Errno::ENOENT });
+        };
+        let mut attributes = self.ownership.part(&known, part, &self.inodes)?;
+        if part == Part::Wal {
+            attributes.node = known.wal_number().ok_or(Errno::EOVERFLOW)?;
+            attributes.ino = attributes.node;
+        }
+        Ok((attributes, known))
     }
 
     /// Without passthrough, the shm exists as soon as its database does. [`shm`](crate::nodes::shm) explains

@@ -170,11 +170,14 @@ impl Shared {
         }
         let shared = self.clone();
         let opened = known.clone();
-        let then = move |ready: Result<(), Errno>| match ready
-            .and_then(|()| shared.open_file(&opened, FileKind::Shm, write))
-        {
-            Ok(handle) => reply.opened(&Opened::new(handle, open_flags(Part::Shm))),
-            Err(error) => reply.error(error),
+        let then = move |ready: Result<(), Errno>| {
+            if let Err(error) = ready {
+                return reply.error(error);
+            }
+            match shared.open_file(&opened, FileKind::Shm, write) {
+                Ok(handle) => reply.opened(&Opened::new(handle, open_flags(Part::Shm))),
+                Err(error) => reply.error(error),
+            }
         };
         shm_opener::when_opened(self, &known, Box::new(then));
     }

@@ -144,7 +144,8 @@ impl Draft {
         old
     }
 
-    /// Rule 67: the version that it began with has these pieces now, with the same content.
+    /// Rule 67: the version that it began with has these pieces now, with the same content. The old ones would expire
+    /// beneath the draft.
     pub fn follow_packing(&mut self, packed: Vec<PieceId>) -> io::Result<()> {
         if self.base.as_ref() == Some(&packed) {
             return Ok(());
@@ -257,7 +258,8 @@ impl Draft {
         self.state.edits.last_range = if last.is_empty() {
             range
         } else if count == RANGES_MAX || (range.start <= last.end && last.start <= range.end) {
-            // The spool only fills up while the draft is overdue. Such a draft is never merged (Rule 44).
+            // The spool only fills up while the draft is overdue. Such a draft is never merged, because it must not
+            // replace newer versions (Rule 44).
             last.start.min(range.start)..last.end.max(range.end)
         } else {
             self.spool()?.write_range(count, &last)?;

@@ -1,5 +1,5 @@
 //! Which bytes of a draft programs have changed. Rule 43: only those are published onto a version that has come
-//! meanwhile.
+//! meanwhile, so that its changes are not undone.
 
 use std::ops::Range;
 

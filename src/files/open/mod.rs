@@ -15,9 +15,12 @@ pub use draft::{Draft, DraftFolder, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
 pub use state::{Change, DraftState, Opener};
 
+/// The writer's lock of an [`OpenFile`]. A function that needs the content to stay as it is takes this.
+pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
+
 pub struct OpenFile {
     pub instance: Instance,
-    /// Held while the content is changed or published, which may take long. It is taken before the draft.
+    /// Held while the content is changed or published, which may take long.
     pub(super) writer: tokio::sync::Mutex<()>,
     pub(super) draft: Mutex<Draft>,
     pub(super) cache: Mutex<KernelView>,
@@ -53,7 +56,8 @@ impl KernelView {
         self.told < self.changes
     }
 
-    /// Rule 70: whether a program that opens the file may use the pages that the kernel has.
+    /// Rule 70: whether a program that opens the file may use the pages that the kernel has. Those of another version
+    /// would show old content for ever.
     pub fn may_be_kept(&self) -> bool {
         self.is_of_draft && !self.has_failed_write && !self.is_behind()
     }
@@ -76,4 +80,15 @@ impl OpenFile {
         open.cache.lock().changes = 1;
         open
     }
+}
+
+/// An empty file without handles, whose draft is kept in `directory`.
+#[cfg(test)]
+pub fn new_open_file(directory: &std::path::Path) -> OpenFile {
+    use crate::tables::{Entry, Format};
+
+    let (drafts, _) = Draft::load_all(directory, false).unwrap();
+    let instance = Instance { file: 5, number: 0 };
+    let entry = Entry { id: instance.file, ..Entry::default() };
+    OpenFile::new(Draft::new(&drafts, Format::Two, instance, entry, Vec::new()))
 }

@@ -12,7 +12,8 @@ use litefs_py_blocks::BlockId;
 #[derive(Debug, Clone, Copy)]
 pub struct SentBlock {
     pub id: BlockId,
-    /// Rule 66: the version of the set of voters that this quorum belongs to.
+    /// Rule 66: the version of the set of voters that this quorum belongs to. It keeps a block that new voters may lack
+    /// from being published.
     pub voters_number: i64,
 }
 

@@ -55,7 +55,8 @@ pub struct DraftState {
     /// An attempt to publish it has failed with ENOSPC. It follows that one.
     #[serde(skip)]
     pub has_found_no_room: bool,
-    /// Rule 86: the file's name was not committed when the draft began. It comes last in the spool.
+    /// Rule 86: the file's name was not committed when the draft began, so a missing entry does not mean that the file
+    /// was removed. It comes last in the spool.
     #[serde(skip)]
     pub has_new_name: bool,
 }
@@ -83,7 +84,7 @@ pub struct Edits {
     pub last_ns: i64,
     /// The newest version of the file that this node knew at the first change.
     pub seen_version: i64,
-    /// Rule 45: the locks under which the changes were made.
+    /// Rule 45: the locks under which the changes were made. Without them, the draft must not be published.
     pub guards: BTreeSet<Locker>,
 }
 

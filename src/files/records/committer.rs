@@ -180,7 +180,8 @@ impl Committer {
         all
     }
 
-    /// Rule 134: returns when a quorum has all changes that came before a sync of this path.
+    /// Rule 134: returns when a quorum has all changes that came before a sync of this path, so that what is synced does
+    /// not outlive another process's earlier change.
     pub async fn commit_before(&self, path: &[u8]) -> Result<()> {
         for earlier in self.uncommitted_before(path) {
             self.settle(&earlier.writer, earlier.last_number()).await?;

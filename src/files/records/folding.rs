@@ -39,7 +39,7 @@ impl FoldTimer {
             return Ok(());
         }
         block_on(queue.fold())?;
-        // Rule 135: only the stored tree can say what the state may drop.
+        // Rule 135: only the stored tree can say what the state may drop. Otherwise a record could be in neither.
         let unfolded = tree.stored_marks()?.first_unfolded(batches.iter());
         let index = unfolded.map_or(last.index, |index| index - 1);
         Ok(block_on(tree.databases.commit_folded(index, VERDICT_TIMEOUT))?)

@@ -1,5 +1,5 @@
-//! Rule 133: records that are not committed when their epoch ends never take effect. Their content goes to `lost+found`
-//! (nothing-discarded), unless a draft still has it.
+//! Rule 133: records that are not committed when their epoch ends never take effect, because they could replace newer
+//! work. Their content goes to `lost+found` (nothing-discarded), unless a draft still has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

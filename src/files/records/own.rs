@@ -50,7 +50,8 @@ impl Uncommitted {
         keys.copied().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Rule 132: it begins with the first record that may be missing from the log.
+    /// Rule 132: it begins with the first record that may be missing from the log, so a batch that died with a leader
+    /// leaves no gap.
     pub fn batch(&self) -> Batch {
         let records: Vec<&[u8]> = self.records.iter().map(|record| &record.bytes[..]).collect();
         let Writer { directory, epoch } = self.writer.clone();
@@ -153,7 +154,7 @@ impl OwnRecords {
         }
     }
 
-    /// Rule 34: makes the records survive a power loss.
+    /// Rule 34: makes the records survive a power loss, because their programs may have ignored the error.
     pub fn sync(&self) -> io::Result<()> {
         let sync = self.state.lock().journal.as_ref().map(Journal::sync_later).transpose()?;
         sync.map_or(Ok(()), |sync| sync())

@@ -22,7 +22,8 @@ pub enum Promise {
     Awaited,
     /// Within 100 ms. Nothing else has its content, which goes to `lost+found` if it is lost.
     Behind,
-    /// Rule 86: with the next record. It is the name of a new file, whose draft is published in any case.
+    /// Rule 86: with the next record. It is the name of a new file, whose draft is published in any case. A sync commits
+    /// it at once, so a synced name is never lost.
     Later,
 }
 
@@ -33,7 +34,7 @@ pub struct OwnRecord {
     pub promise: Promise,
     /// The encoded [`Record`].
     pub bytes: Bytes,
-    /// What it changes, for the other nodes (Rule 49).
+    /// What it changes, so that the other nodes do not show the old state (Rule 49).
     #[serde(skip)]
     pub keys: Vec<u64>,
     #[serde(skip, default = "Instant::now")]

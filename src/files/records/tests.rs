@@ -65,7 +65,7 @@ fn load(folder: &tempfile::TempDir, is_resumed: bool) -> OwnRecords {
     OwnRecords::load(folder.path(), is_resumed, |epoch| (epoch == 7).then(|| "web".into())).unwrap()
 }
 
-/// Rule 131.
+/// Rule 131: a killed daemon must not forget a change whose call it has answered.
 #[test]
 fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal() {
     let folder = tempfile::tempdir().unwrap();
@@ -98,7 +98,7 @@ fn the_new_names_of_version_0_3_become_records() {
     assert_eq!(Record::decode_all(&batch.records).unwrap(), [record(9, make(9, "f"))]);
 }
 
-/// Rule 132.
+/// Rule 132: a batch that dies with a leader must leave no gap.
 #[test]
 fn a_batch_has_all_records_that_the_log_may_lack() {
     let folder = tempfile::tempdir().unwrap();
@@ -140,7 +140,7 @@ fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
     assert_eq!((entry.version, entry.ctime_ns), (104, 5));
 }
 
-/// Rule 133.
+/// Rule 133: the records of an ended epoch must not replace newer work, and their content is kept.
 #[test]
 fn the_last_version_of_each_lost_file_is_set_aside() {
     let sql = Connection::open_in_memory().unwrap();

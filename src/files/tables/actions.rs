@@ -153,7 +153,8 @@ impl<'a> Actions<'a> {
             }
             Action::Remove { name, as_directory, .. } => {
                 let entry = self.entries.existing(name)?;
-                // Rule 50: a directory goes with the tombstones that deleted databases have left in it.
+                // Rule 50: a directory goes with the tombstones that deleted databases have left in it. No program sees
+                // them, so they must not keep it from being removed.
                 while let Some(tombstone) =
                     self.entries.any_child(entry.id)?.filter(Entry::is_tombstone)
                 {

@@ -86,7 +86,8 @@ impl<'a> BlockTable<'a> {
         Ok(totals.pop().unwrap_or_default())
     }
 
-    /// Rule 64: a block gets its row before any node stores it. Also returns whether the row is new.
+    /// Rule 64: a block gets its row before any node stores it, so that no sweep takes it for expired. Also returns
+    /// whether the row is new.
     pub fn register(&self, sha256: [u8; 32], bytes: u64) -> Result<(Block, bool)> {
         let known = self.select("sha256 = ?", [sha256])?.pop().map(|(_, block)| block);
         let id = known.map_or_else(|| self.transaction.next_number(), |block| Ok(block.id))?;
@@ -115,7 +116,7 @@ impl<'a> BlockTable<'a> {
         Ok(self.uses(id)?.is_some_and(|uses| uses > 0))
     }
 
-    /// Rule 64: fails if the block has expired.
+    /// Rule 64: fails if the block has expired, because the nodes may have removed it.
     pub(super) fn add_uses(&self, id: BlockId, change: i64) -> Result<()> {
         let (published, block) = self.select("id = ?", [id])?.pop().ok_or(FileError::PieceGone)?;
         if published == 0 {

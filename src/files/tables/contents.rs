@@ -37,7 +37,7 @@ impl<'a> Contents<'a> {
         }
     }
 
-    /// Gives the file a new version. Rule 33: fails if one of its pieces has expired.
+    /// Gives the file a new version. Rule 33: fails if one of its pieces has expired, because nobody has that content.
     pub fn set(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
         self.transaction.format().check_size(size)?;
         self.set_pieces(entry.id, pieces)?;

@@ -10,7 +10,8 @@ pub const ROOT: FileId = 1;
 /// The parent of removed entries. They stay for a moment, for programs that have just looked them up.
 pub(super) const REMOVED: FileId = 0;
 
-/// Rule 50: the stamp of an entry whose database is being deleted.
+/// Rule 50: the stamp of an entry whose database is being deleted. It keeps an interrupted `rm` from leaving an empty
+/// file.
 pub const TOMBSTONE: i64 = i64::MIN;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

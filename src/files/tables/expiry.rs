@@ -1,8 +1,8 @@
 //! Deletes the rows that nothing uses any more.
 //!
-//! Rule 74: a row expires when one node has seen it unused and unchanged for long enough, by its own monotonic clock.
-//! The time in the row comes from the writer's clock, and serves only as a *stamp* that shows a renewal. It is still a
-//! time, because a leader of version 0.2.0 reads it as one.
+//! Rule 74: a row expires when one node has seen it unused and unchanged for long enough, by its own monotonic clock. So
+//! a wrong clock deletes no block of a running upload. The time in the row comes from the writer's clock, and serves only
+//! as a *stamp* that shows a renewal. It is still a time, because a leader of version 0.2.0 reads it as one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -141,7 +141,8 @@ impl<'a> Pieces<'a> {
         (self.transaction.now_ns() + self.transaction.expiry_ns()) | 1
     }
 
-    /// Rule 33: fails if the piece has expired. Rule 85: the first and the last use of a patch count for its base.
+    /// Rule 33: fails if the piece has expired, because nobody has its content. Rule 85: the first and the last use of a
+    /// patch count for its base, so that the base does not expire beneath a file.
     pub(super) fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
         if let Some((block, _)) = block_of(id) {
             return self.blocks.add_uses(block, change);

@@ -7,7 +7,7 @@ use super::transaction::Transaction;
 use crate::error::{FileError, Result};
 use litefs_py_base::NodeId;
 
-/// Rule 66: the nodes that vote, or are about to.
+/// Rule 66: the nodes that vote, or are about to. Writers count them, so that new voters do not lack a published block.
 #[derive(Debug, Clone, Default)]
 pub struct NextVoters {
     /// It is empty until the voters change for the first time.
@@ -36,7 +36,8 @@ impl<'a> VoterTable<'a> {
         Ok(found.pop().unwrap_or_default())
     }
 
-    /// Rule 66: fails if the voters have changed since a block was sent to a quorum of those with this number.
+    /// Rule 66: fails if the voters have changed since a block was sent to a quorum of those with this number. A quorum
+    /// of the new ones may lack it.
     pub fn check(&self, number: i64) -> Result<()> {
         if number == self.get()?.number { Ok(()) } else { Err(FileError::VotersChanged) }
     }

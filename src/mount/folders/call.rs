@@ -144,7 +144,7 @@ impl Call<'_> {
     fn stat(&self, entry: Entry) -> Result<(Instance, Stat)> {
         let instance =
             self.files.open_files.instance_of(&entry, |instance| self.is_database(instance))?;
-        Ok((instance, self.files.stat_of(instance, Some(entry))?))
+        Ok((instance, self.files.attributes.stat_of(instance, Some(entry))?))
     }
 
     /// The instance and the attributes that the kernel gets for an entry that it has looked up or created.
@@ -169,7 +169,7 @@ impl Call<'_> {
     }
 
     pub fn attributes(&self, instance: Instance) -> Result<FileAttr> {
-        let found = self.files.stat(instance).map(|stat| of_entry(instance, &stat));
+        let found = self.files.attributes.stat(instance).map(|stat| of_entry(instance, &stat));
         if instance.file != ROOT {
             return found;
         }

@@ -31,24 +31,24 @@ impl Call<'_> {
                     (false, true) => Writing::Append(self.request.number()),
                     (false, false) => Writing::AtOffset,
                 };
-                files.write(instance, offset, data, how, thread).await?;
+                files.content.write(instance, offset, data, how, thread).await?;
                 return Ok(Answer::Written(data.len() as u32));
             }
             Operation::Allocate { offset, len, mode } => {
                 self.allocate(instance, offset, len, mode).await
             }
             Operation::Seek { offset, wants_hole } => {
-                return files.seek(instance, offset, wants_hole).await.map(Answer::Offset);
+                return files.content.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
-            Operation::Sync => files.sync(instance, thread).await,
-            Operation::SyncFolder => files.sync_folder(instance.file).await,
+            Operation::Sync => files.content.sync(instance, thread).await,
+            Operation::SyncFolder => files.names.sync_folder(instance.file).await,
             Operation::Flush { handle, owner } => {
-                let flushed = files.flush(instance, handle.0, thread).await;
+                let flushed = files.content.flush(instance, handle.0, thread).await;
                 flushed.and(self.unlock_owner(instance.file, owner).await)
             }
             Operation::Release { handle, .. } => {
                 self.note_opened(instance);
-                let released = files.release(instance, handle.0).await;
+                let released = files.content.release(instance, handle.0).await;
                 released.and(self.unlock_handle(handle).await)
             }
             Operation::GetLock(asked) => return self.get_lock(instance.file, &asked).await,
@@ -64,7 +64,7 @@ impl Call<'_> {
             return self.attributes(instance).map(Answer::Attributes);
         }
         let revision = self.files.revision();
-        let stat = self.files.stat(instance)?;
+        let stat = self.files.attributes.stat(instance)?;
         let times =
             self.files.cache.allow_caching(instance, &stat.entry, revision, Asked::Attributes);
         Ok(Answer::CachedAttributes(of_entry(instance, &stat), times.attributes))
@@ -72,7 +72,7 @@ impl Call<'_> {
 
     pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Answer> {
         self.note_opened(instance);
-        self.files.read(instance, offset, len).await.map(Answer::Data)
+        self.files.content.read(instance, offset, len).await.map(Answer::Data)
     }
 
     fn note_opened(&self, instance: Instance) {
@@ -85,24 +85,26 @@ impl Call<'_> {
         let files = self.files;
         let is_retry = self.is_retry();
         let writes = flags.writes() || flags.truncates();
-        let is_unflushed = !writes && files.may_skip_flush(instance.file, is_like_sqlite(flags));
+        let is_unflushed =
+            !writes && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
         let (handle, opener) = if is_unflushed {
             // Nothing changes beneath this reader, so it is not worth reading `/proc` for its process.
             (self.new_unflushed_handle(), Opener { pid: self.request.thread, may_map: false })
         } else {
             (self.new_handle(), self.opener(flags))
         };
-        // Rule 43: a writer starts from the newest version. Appends and `O_TRUNC` do not depend on what the file holds.
+        // Rule 43: a writer starts from the newest version, so that it does not undo another node's changes. Appends and
+        // `O_TRUNC` do not depend on what the file holds.
         let needs_newest = flags.writes() && !flags.truncates() && !flags.appends();
         if needs_newest {
             files.catch_up_with(instance.file).await;
         }
         // file-before-row: a node that catches up has missed the announcements that end cached names.
         let checks_name = flags.writes() || files.cache.has_older_name_cached(instance.file);
-        if checks_name && !is_retry && files.is_superseded(instance)? {
+        if checks_name && !is_retry && files.content.is_superseded(instance)? {
             return self.retry_open();
         }
-        files.open(instance, handle.0, writes, opener)?;
+        files.content.open(instance, handle.0, writes, opener)?;
         if needs_newest {
             // Without a quorum the program gets what this node has, and its `close` fails.
             let _ = files.publisher.refresh(instance).await;
@@ -110,7 +112,7 @@ impl Call<'_> {
         if flags.truncates()
             && let Err(error) = self.empty(instance).await
         {
-            return files.release(instance, handle.0).await.and(Err(error));
+            return files.content.release(instance, handle.0).await.and(Err(error));
         }
         Ok(handle)
     }
@@ -118,14 +120,14 @@ impl Call<'_> {
     /// Clears the set-user-ID and set-group-ID bits, as the kernel would without `FUSE_HANDLE_KILLPRIV_V2`
     /// (`setattr_should_drop_suidgid`).
     async fn clear_set_id(&self, instance: Instance) -> Result<()> {
-        let mode = self.files.mode(instance)?;
+        let mode = self.files.attributes.mode(instance)?;
         let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
         let without = mode & !(libc::S_ISUID | group_bit);
         if without == mode {
             return Ok(());
         }
         let new = NewAttributes { mode: Some(without), ..NewAttributes::default() };
-        self.files.set_attributes(instance, new).await?;
+        self.files.attributes.set_attributes(instance, new).await?;
         self.files.notifier.drop_attributes(instance);
         Ok(())
     }
@@ -134,7 +136,7 @@ impl Call<'_> {
         if self.request.uid != 0 {
             self.clear_set_id(instance).await?;
         }
-        self.files.empty(instance, self.request.thread).await
+        self.files.content.empty(instance, self.request.thread).await
     }
 
     async fn allocate(&self, instance: Instance, offset: u64, len: u64, mode: u32) -> Result<()> {
@@ -149,6 +151,7 @@ impl Call<'_> {
         let range = offset..offset.saturating_add(len);
         let grows = !mode.contains(FallocateFlags::KEEP_SIZE);
         self.files
+            .content
             .allocate(instance, range, mode.intersects(zeroing), grows, self.request.thread)
             .await
     }
@@ -160,23 +163,26 @@ impl Call<'_> {
             self.clear_set_id(instance).await?;
         }
         match (wanted.size, wanted.handle) {
-            (Some(size), Some(_)) => files.truncate(instance, size, thread).await?,
+            (Some(size), Some(_)) => files.content.truncate(instance, size, thread).await?,
             // This is truncate(2), so no close follows that would publish the change.
             (Some(size), None) => {
                 let handle = self.new_handle().0;
                 files.catch_up_with(instance.file).await;
-                files.open(instance, handle, true, Opener::default())?;
+                files.content.open(instance, handle, true, Opener::default())?;
                 let truncate = async {
                     files.publisher.refresh(instance).await?;
-                    files.truncate(instance, size, thread).await?;
-                    files.sync(instance, thread).await
+                    files.content.truncate(instance, size, thread).await?;
+                    files.content.sync(instance, thread).await
                 };
-                truncate.await.and(files.release(instance, handle).await)?;
+                truncate.await.and(files.content.release(instance, handle).await)?;
             }
             (None, _) => {}
         }
         let Attributes { mode, owner: uid, group: gid, mtime_ns, .. } = wanted;
-        files.set_attributes(instance, NewAttributes { mode, uid, gid, mtime_ns }).await?;
+        files
+            .attributes
+            .set_attributes(instance, NewAttributes { mode, uid, gid, mtime_ns })
+            .await?;
         self.attributes(instance).map(Answer::Attributes)
     }
 }

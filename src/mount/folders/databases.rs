@@ -49,7 +49,7 @@ impl Call<'_> {
         if known.main.get().is_some() {
             return Ok(());
         }
-        self.files.await_first_commit(name).await;
+        self.files.database_entries.await_first_commit(name).await;
         let _alone = self.folders.binding.lock().await;
         if known.main.get().is_some() {
             return Ok(());
@@ -81,7 +81,10 @@ impl Call<'_> {
     /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends
     /// with ESTALE, so that the request is routed again.
     async fn unbind(&self, known: &KnownDatabase) -> Result<Answer> {
-        self.files.turn_into_files(from_ref(&known.name), Except::PlainHandles, &[]).await?;
+        self.files
+            .to_file
+            .turn_into_files(from_ref(&known.name), Except::PlainHandles, &[])
+            .await?;
         let _alone = self.folders.binding.lock().await;
         let node = self.request.node;
         let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
@@ -94,10 +97,13 @@ impl Call<'_> {
         )?;
         let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: true };
         let handles = known.files.main_handles();
-        handles.iter().try_for_each(|handle| self.files.open(instance, handle.0, true, opener))?;
-        // Rule 54. The handles of a file share one draft, so they are fenced together.
+        handles
+            .iter()
+            .try_for_each(|handle| self.files.content.open(instance, handle.0, true, opener))?;
+        // Rule 54: a fenced handle must not write again when its database becomes a file. The handles of a file share one
+        // draft, so they are fenced together.
         if known.files.has_fenced_handle() {
-            self.files.fence(instance)?;
+            self.files.epochs.fence(instance)?;
         }
         if own.is_none() {
             self.folders.aliases.write().insert(node, instance);
@@ -106,7 +112,7 @@ impl Call<'_> {
         for handle in handles {
             // It may have been closed meanwhile.
             if !known.files.release(FileKind::Database, handle, None) {
-                self.files.release(instance, handle.0).await?;
+                self.files.content.release(instance, handle.0).await?;
             }
         }
         errno(libc::ESTALE)
@@ -117,7 +123,7 @@ impl Call<'_> {
             return self.on_xattrs(self.id_for_xattrs(inode).await?).await;
         }
         let (known, part) = match (inode, &self.request.operation) {
-            // Rule 12: durability depends only on the daemon's own syncs.
+            // Rule 12: durability depends only on the daemon's own syncs, so that no pragma weakens it.
             (_, Operation::Sync) => return Ok(Answer::Done),
             (_, Operation::Release { handle, .. }) => {
                 // The kernel ignores the answer, and the database has to learn of the close in any case.
@@ -190,12 +196,15 @@ impl Call<'_> {
     async fn lock_id(&self, known: &KnownDatabase) -> Result<FileId> {
         match instance_of(self.request.node) {
             Some(instance) => Ok(instance.file),
-            None if self.shared.inodes.is_current(known) => self.files.id_of(&known.name).await,
+            None if self.shared.inodes.is_current(known) => {
+                self.files.database_entries.id_of(&known.name).await
+            }
             None => errno(libc::ESTALE),
         }
     }
 
-    /// Rule 16: no program may open or lock the database before the kernel has dropped its cached pages of the file.
+    /// Rule 16: no program may open or lock the database before the kernel has dropped its cached pages of the file,
+    /// which would be outdated.
     async fn check_bound(&self, known: &KnownDatabase) -> Result<()> {
         if known.main.get().is_none() {
             self.bind(&known.name, None).await?;
@@ -251,7 +260,7 @@ impl Call<'_> {
             Part::Shm => &["-shm"],
             Part::Database | Part::Position => &[],
         };
-        self.files.turn_into_files(from_ref(&known.name), Except::Nobody, companions).await
+        self.files.to_file.turn_into_files(from_ref(&known.name), Except::Nobody, companions).await
     }
 
     /// A program wants to create a companion file. Turns the database into an ordinary file if it is closed, and
@@ -259,7 +268,7 @@ impl Call<'_> {
     pub async fn turn_into_file_if_closed(&self, name: &DatabaseName) -> Result<bool> {
         let is_closed = self.is_closed(&*self.known(name)?).await;
         if is_closed {
-            self.files.turn_into_files(from_ref(name), Except::Nobody, &[]).await?;
+            self.files.to_file.turn_into_files(from_ref(name), Except::Nobody, &[]).await?;
         }
         Ok(is_closed)
     }
@@ -277,7 +286,7 @@ impl Call<'_> {
             && new != NewAttributes::default()
             && self.shared.inodes.is_current(known)
         {
-            self.files.set_database_attributes(known.name.clone(), new).await?;
+            self.files.attributes.set_database_attributes(known.name.clone(), new).await?;
         }
         let attributes = self.shared.ownership.part(known, part, &self.shared.inodes);
         attributes.map(Answer::Attributes).map_err(|error| FileError::Errno(error.code()))
@@ -286,7 +295,7 @@ impl Call<'_> {
     pub async fn delete(&self, name: &DatabaseName) -> Result<()> {
         let thread = self.request.thread;
         if let Some(known) = self.shared.inodes.find(name).filter(|_| is_copier(thread)) {
-            self.files.check_unused(name, Except::Nobody).await?;
+            self.files.to_file.check_unused(name, Except::Nobody).await?;
             let (reader, position) = *known.last_copy.lock();
             if reader == thread && position != Some(known.files.position()) {
                 return Err(FileError::refused(
@@ -295,7 +304,7 @@ impl Call<'_> {
                 ));
             }
         }
-        self.files.delete_database(name).await
+        self.files.to_file.delete_database(name).await
     }
 
     pub fn find_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {

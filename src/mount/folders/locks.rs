@@ -21,7 +21,8 @@ fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
 }
 
 impl Call<'_> {
-    /// Rule 127: whether another process has locked the file through a handle that it may have closed already.
+    /// Rule 127: whether another process has locked the file through a handle that it may have closed already. Such a
+    /// lock must not keep the next program out.
     fn may_await_release(&self, asking: Locker) -> bool {
         self.files.locks.has_lock(|locker, holder| {
             locker.file == asking.file
@@ -52,7 +53,7 @@ impl Call<'_> {
                 thread: self.request.thread,
                 handle: asked.handle.0,
             };
-            match self.files.turn_into_database(instance, caller).await {
+            match self.files.to_database.turn_into_database(instance, caller).await {
                 Ok(None) => {}
                 Ok(Some(name)) => return Err(FileError::IsDatabase(name)),
                 // SQLite's busy timeout waits for a quorum.

@@ -16,7 +16,7 @@ use crate::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_files::{
-    Asked, CacheTimes, FileError, FileId, Files, Found, Instance, NewEntry, Permissions, ROOT,
+    Asked, CacheTimes, FileError, FileId, Found, Instance, Links, NewEntry, Permissions, ROOT,
     Renaming, Subject,
 };
 use litefs_py_fuse::{
@@ -44,13 +44,13 @@ impl Call<'_> {
             return Ok(Answer::Database);
         }
         self.files.await_announced(Subject::Name(folder, name.as_bytes())).await;
-        let (mut found, mut revision) = self.files.look_up(folder, name.as_bytes()).await?;
+        let (mut found, mut revision) = self.files.names.look_up(folder, name.as_bytes()).await?;
         // The change of a file is announced under only one of its names.
         if let Found::Entry(entry) = &found
             && entry.hard_links > 0
         {
             self.files.await_announced(Subject::Entry(entry.id)).await;
-            (found, revision) = self.files.look_up(folder, name.as_bytes()).await?;
+            (found, revision) = self.files.names.look_up(folder, name.as_bytes()).await?;
         }
         match found {
             Found::Database(name) => {
@@ -73,7 +73,9 @@ impl Call<'_> {
     pub async fn change_name(&self, folder: FileId) -> Result<Answer> {
         match self.request.operation {
             Operation::Make { name, mode, target } => {
-                if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
+                if let Found::Companion(database, _) =
+                    self.files.names.find(folder, name.as_bytes())?
+                {
                     self.turn_into_file_if_closed(&database).await?;
                 }
                 let (instance, attributes) = self.make(folder, name, mode, target).await?;
@@ -92,12 +94,12 @@ impl Call<'_> {
 
     async fn link(&self, file: INodeNo, folder: FileId, name: &OsStr) -> Result<Answer> {
         check_name(folder, name)?;
-        let instance = instance_of(self.folders.resolve(file)).ok_or_else(Files::no_link)?;
-        if let Found::Companion(database, _) = self.files.find(folder, name.as_bytes())? {
+        let instance = instance_of(self.folders.resolve(file)).ok_or_else(Links::no_link)?;
+        if let Found::Companion(database, _) = self.files.names.find(folder, name.as_bytes())? {
             self.turn_into_file_if_closed(&database).await?;
         }
         let to = (folder, name.as_bytes());
-        self.files.link(instance, to, self.id(), self.request.thread).await?;
+        self.files.links.link(instance, to, self.id(), self.request.thread).await?;
         // The kernel expects the inode that it named in the request (`fuse_link`).
         let attributes = FileAttr { node: file, ..self.attributes(instance)? };
         Ok(Answer::Entry(attributes, CacheTimes::default()))
@@ -111,7 +113,8 @@ impl Call<'_> {
     ) -> Result<Answer> {
         let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
         let user = (self.new_handle().0, self.opener(flags));
-        let instance = self.files.make_unnamed(folder, permissions, user, self.id()).await?;
+        let instance =
+            self.files.creator.make_unnamed(folder, permissions, user, self.id()).await?;
         // The kernel takes one link away (`d_tmpfile`).
         Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, self.new_handle()))
     }
@@ -124,7 +127,7 @@ impl Call<'_> {
         target: &OsStr,
     ) -> Result<(Instance, FileAttr)> {
         let new = self.new_entry(folder, name, mode, target)?;
-        self.show(self.files.make(folder, name.as_bytes(), new).await?)
+        self.show(self.files.names.make(folder, name.as_bytes(), new).await?)
     }
 
     fn new_entry(
@@ -150,7 +153,8 @@ impl Call<'_> {
         mode: u32,
     ) -> Result<Answer> {
         self.is_retry();
-        if let Found::Companion(database, suffix) = self.files.find(folder, name.as_bytes())?
+        if let Found::Companion(database, suffix) =
+            self.files.names.find(folder, name.as_bytes())?
             && !self.turn_into_file_if_closed(&database).await?
         {
             if let Some(known) =
@@ -161,7 +165,7 @@ impl Call<'_> {
             return Ok(Answer::DatabaseAt(path_of(&database, suffix)));
         }
         if let Some(database) = name.to_str().and_then(database_of_super_journal)
-            && let Found::Database(_) = self.files.find(folder, database.as_bytes())?
+            && let Found::Database(_) = self.files.names.find(folder, database.as_bytes())?
         {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
@@ -170,7 +174,7 @@ impl Call<'_> {
         let user = (self.new_handle().0, self.opener(flags));
         if flags.writes()
             && let Some(instance) =
-                self.files.create_ahead(place, &new, user, self.request.thread).await?
+                self.files.creator.create_ahead(place, &new, user, self.request.thread).await?
         {
             return Ok(Answer::Created(self.attributes(instance)?, self.new_handle()));
         }
@@ -179,7 +183,7 @@ impl Call<'_> {
             Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => self.retry_open(),
             made => made,
         }?;
-        match self.files.open(instance, user.0, flags.writes(), user.1) {
+        match self.files.content.open(instance, user.0, flags.writes(), user.1) {
             // SQLite on another node has already found the new file.
             Err(FileError::IsDatabase(_)) => self.retry_open(),
             opened => opened.map(|()| Answer::Created(attributes, self.new_handle())),
@@ -187,7 +191,7 @@ impl Call<'_> {
     }
 
     async fn unlink(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
-        match self.files.find(folder, name.as_bytes())? {
+        match self.files.names.find(folder, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
             Found::Database(database) => self.unless_done_before(self.delete(&database).await),
             Found::Entry(_) | Found::Nothing => self.remove(folder, name, false).await,
@@ -196,7 +200,7 @@ impl Call<'_> {
 
     async fn remove(&self, folder: FileId, name: &OsStr, as_folder: bool) -> Result<Answer> {
         check_name(folder, name)?;
-        self.unless_done_before(self.files.remove(folder, name.as_bytes(), as_folder).await)
+        self.unless_done_before(self.files.names.remove(folder, name.as_bytes(), as_folder).await)
     }
 
     async fn rename(
@@ -218,7 +222,7 @@ impl Call<'_> {
         let from = (from.0, from.1.as_bytes());
         let to = (folder, to.1.as_bytes());
         self.unless_done_before(
-            self.files.rename(from, to, how, (thread, process::of_thread(thread))).await,
+            self.files.names.rename(from, to, how, (thread, process::of_thread(thread))).await,
         )
     }
 
@@ -252,7 +256,8 @@ impl Call<'_> {
         let mut answer = FolderListing::new(len);
         let names: Vec<_> = part.iter().map(|entry| entry.name.as_bytes()).collect();
         // The names are listed even if the tree cannot be read now.
-        let mut found = self.files.entries_named(folder, &names).unwrap_or_default().into_iter();
+        let mut found =
+            self.files.names.entries_named(folder, &names).unwrap_or_default().into_iter();
         for (listed, next) in part.into_iter().zip(offset.saturating_add(1)..) {
             let entry = found.next().flatten();
             let entry =
@@ -277,8 +282,14 @@ impl Call<'_> {
         // A large directory takes long, and the FUSE workers are needed for commits.
         let files = Arc::clone(&self.folders.files);
         let (entries, databases) =
-            self.files.listing_pool.run(move || files.list(folder)).await??;
-        let parent = self.files.stat(Instance { file: folder, number: 0 })?.entry.parent.max(ROOT);
+            self.files.listing_pool.run(move || files.names.list(folder)).await??;
+        let parent = self
+            .files
+            .attributes
+            .stat(Instance { file: folder, number: 0 })?
+            .entry
+            .parent
+            .max(ROOT);
         let dots = [(".", folder), ("..", parent)];
         let mut listing = Vec::from(dots.map(|(name, id)| Entry {
             inode: number_of(id),

@@ -82,7 +82,8 @@ impl Folders {
     fn log(&self, node: INodeNo, request: &Request<'_>, error: &FileError) {
         if !matches!(error, FileError::Errno(_) | FileError::IsDatabase(_)) {
             let (what, name) = request.operation.describe();
-            let stat = instance_of(node).and_then(|instance| self.files.stat(instance).ok());
+            let stat =
+                instance_of(node).and_then(|instance| self.files.attributes.stat(instance).ok());
             let own_name = stat.map(|stat| stat.entry.name).unwrap_or_default();
             self.shared.refusals.log(what, &name.unwrap_or(OsStr::from_bytes(&own_name)), error);
         }
@@ -136,7 +137,7 @@ impl Call<'_> {
             Operation::Lookup { name } => self.lookup(folder, name).await,
             Operation::GetAttributes => self.get_attributes(instance).await,
             Operation::Read { offset, len, .. } => self.read(instance, offset, len).await,
-            Operation::ReadLink => self.files.read_link(instance.file).map(Answer::Data),
+            Operation::ReadLink => self.files.names.read_link(instance.file).map(Answer::Data),
             Operation::ReadFolder { handle, offset, len, is_plus: true } => {
                 Box::pin(self.list_plus(folder, handle, offset, len)).await
             }

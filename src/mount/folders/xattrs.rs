@@ -39,10 +39,10 @@ impl Call<'_> {
         self.files.await_announced(Subject::Entry(file)).await;
         match self.request.operation {
             Operation::GetXattr { name, len } => {
-                Ok(Answer::Xattr(self.files.xattr(file, name.as_bytes())?, len))
+                Ok(Answer::Xattr(self.files.xattrs.xattr(file, name.as_bytes())?, len))
             }
             Operation::ListXattrs { len } => {
-                let mut names = self.files.xattr_names(file)?;
+                let mut names = self.files.xattrs.xattr_names(file)?;
                 // xattr(7): only privileged processes see these.
                 names.retain(|name| self.request.uid == 0 || !name.starts_with(b"trusted."));
                 let ended = names.into_iter().flat_map(|name| name.into_iter().chain([0]));
@@ -57,7 +57,7 @@ impl Call<'_> {
                 };
                 // The previous daemon may have done it already.
                 let must_exist = must_exist.filter(|_| !self.request.is_resent());
-                let set = self.files.set_xattr(file, name.as_bytes(), value, must_exist);
+                let set = self.files.xattrs.set_xattr(file, name.as_bytes(), value, must_exist);
                 set.await.map(|()| Answer::Done)
             }
             _ => errno(libc::EINVAL),

@@ -1,4 +1,5 @@
-//! Databases that began as ordinary files, and keep the inode that programs have open (Rule 35).
+//! Databases that began as ordinary files, and keep the inode that programs have open, so that SQLite's handles stay
+//! valid (Rule 35).
 //!
 //! Each binding is also an empty file `INODE-SLOT` in the data directory, for the next daemon.
 

@@ -220,7 +220,8 @@ fn a_recreated_database_is_a_different_file() {
     assert!(!names(&fixture).contains(&"app.db".to_owned()));
 }
 
-/// Rule 50. `stat` reads the size twice: for the lookup, and for the attributes.
+/// Rule 50: a deleted database must not show as an empty file. `stat` reads the size twice: for the lookup, and for the
+/// attributes.
 #[test]
 fn a_database_that_is_deleted_during_a_stat_is_gone() {
     let fixture = Fixture::start(true);

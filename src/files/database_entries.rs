@@ -1,0 +1,125 @@
+//! The entry beneath a database, which has its mode, owner, times and inode number, and the directories that lead to it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::executor::block_on;
+
+use super::error::Result;
+use super::queue::{CommitQueue, Kind};
+use super::tables::{Entry, FileId, Permissions, Tables};
+use super::tree::Tree;
+use litefs_py_base::DatabaseName;
+
+/// How long a lookup waits until a new database has its content.
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The file whose path is that of the database with this suffix.
+pub fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
+    tables.entries().file_at(format!("{name}{suffix}").as_bytes())
+}
+
+/// The entry that a database hides. One that was imported, or is older than the tree, gets it now.
+pub fn entry_beneath(
+    defaults: Permissions,
+    tables: &Tables<'_>,
+    database: &DatabaseName,
+) -> Result<Entry> {
+    if let Some(entry) = part(tables, database, "")? {
+        return Ok(entry);
+    }
+    let (folder, name) = database.split();
+    let folder = tables.entries().make_folders(folder.as_bytes(), defaults.for_directory())?;
+    tables.entries().insert(folder, name.as_bytes(), defaults, b"")
+}
+
+/// Fits the databases into the tree, including those that no program has created on the mount.
+pub struct DatabaseEntries {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+}
+
+impl DatabaseEntries {
+    pub(crate) fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Self {
+        Self { tree: Arc::clone(tree), queue: Arc::clone(queue) }
+    }
+
+    /// A database has its name as soon as the log has its first transaction. It looks empty until that is applied, which
+    /// waits for the tree, so that no row is shown before its file (Rule 73).
+    pub async fn await_first_commit(&self, name: &DatabaseName) {
+        let databases = &self.tree.databases;
+        if databases
+            .find(name)
+            .is_some_and(|new| new.incarnation().is_none() && !new.shows(u64::MAX))
+        {
+            databases.until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
+        }
+    }
+
+    /// The id by which all nodes `flock` a database.
+    pub async fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
+        if let Some(entry) = self.tree.read(|tables| part(tables, database, ""))? {
+            return Ok(entry.id);
+        }
+        let database = database.clone();
+        let tree = Arc::clone(&self.tree);
+        self.queue
+            .change(Kind::Small, move |tables| {
+                Ok(entry_beneath(tree.defaults, tables, &database)?.id)
+            })
+            .await
+    }
+
+    /// Makes the directories of a database that no program has created. Blocks.
+    pub fn make_folder_of(&self, database: &DatabaseName) -> Result<()> {
+        let folder = database.split().0.as_bytes();
+        if folder.is_empty() || self.tree.entry_at(folder)?.is_some_and(|entry| entry.is_folder()) {
+            return Ok(());
+        }
+        let database = database.clone();
+        let tree = Arc::clone(&self.tree);
+        block_on(self.queue.change(Kind::Small, move |tables| {
+            match tree.databases.find(&database) {
+                Some(_) => tables
+                    .entries()
+                    .make_folders(database.split().0.as_bytes(), tree.defaults.for_directory())
+                    .map(drop),
+                None => Ok(()),
+            }
+        }))
+    }
+
+    /// Whether an import under this name would hide a file, or lie below one.
+    pub fn is_in_the_way(&self, database: &DatabaseName) -> Result<bool> {
+        let path = database.as_str();
+        for (end, _) in path.match_indices('/') {
+            let folder = &path.as_bytes()[..end];
+            if self.tree.database_at(folder)?.is_some()
+                || self.tree.entry_at(folder)?.is_some_and(|entry| !entry.is_folder())
+            {
+                return Ok(true);
+            }
+        }
+        Ok(database.is_tree()
+            || self
+                .tree
+                .entry_at(path.as_bytes())?
+                .is_some_and(|entry| (entry.size > 0 && !entry.is_tombstone()) || !entry.is_file()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+
+    #[test]
+    fn an_imported_database_gets_its_entry_and_its_directories_once() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let name = DatabaseName::of_path("a/b/db").unwrap();
+        let [made, found] = [(); 2].map(|()| entry_beneath(FILE, &tables, &name).unwrap());
+        assert_eq!((made.id, made.permissions), (found.id, FILE));
+        assert_eq!(tables.entries().at(b"a/b").unwrap().unwrap().permissions, FOLDER);
+    }
+}
