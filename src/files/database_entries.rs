@@ -62,12 +62,9 @@ impl DatabaseEntries {
             return Ok(entry.id);
         }
         let database = database.clone();
-        let tree = Arc::clone(&self.tree);
-        self.queue
-            .change(Kind::Small, move |tables| {
-                Ok(entry_beneath(tree.defaults, tables, &database)?.id)
-            })
-            .await
+        let defaults = self.tree.defaults;
+        let make = move |tables: &Tables<'_>| Ok(entry_beneath(defaults, tables, &database)?.id);
+        self.queue.change(Kind::Small, make).await
     }
 
     /// Makes the directories of a database that no program has created. Blocks.

@@ -97,7 +97,8 @@ impl Recorder {
         Some(Writer { directory, epoch })
     }
 
-    /// Makes a change, for which `work` uses only [`Tables::perform`].
+    /// Makes a change, for which `work` uses only [`Tables::perform`]. In the directory of a running application it
+    /// becomes a record, and with write-behind this returns before a quorum has that.
     pub async fn change<T: Send + 'static>(
         &self,
         scope: Scope<'_>,
