@@ -13,8 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::consensus::rpc::Request;
 use super::database::Shared;
-use super::databases::AllDatabases;
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::NodeId;
 
 /// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
@@ -113,56 +112,11 @@ impl Announcements {
     }
 }
 
-impl AllDatabases {
-    /// The change of this key that a reader has to wait for, and for how much longer.
-    pub fn announced(&self, key: u64) -> Option<(Announced, Duration)> {
-        self.announcements.pending(key, |change| self.shows_announced(change), Instant::now())
-    }
-
-    /// The TXID that the tree needs for showing the change. `None`: its records have not arrived.
-    fn txid_of(&self, change: &Announced) -> Option<u64> {
-        match change {
-            Announced::Transaction(txid) => Some(*txid),
-            Announced::Records { node, directory, number } => {
-                let last = self.shared().batches.lock().last_of(*node, directory)?;
-                (last.number >= *number).then_some(last.tree_txid)
-            }
-        }
-    }
-
-    pub(super) fn shows_announced(&self, change: &Announced) -> bool {
-        let shown = self.position_of(&DatabaseName::of_tree()).txid.0;
-        self.txid_of(change).is_some_and(|txid| txid <= shown)
-    }
-
-    /// Waits until this node shows the change, but no longer than `timeout`.
-    pub async fn until_announced_is_shown(self: &Arc<Self>, change: Announced, timeout: Duration) {
-        let me = Arc::clone(self);
-        let shown = async move {
-            let mut applied = me.applied();
-            loop {
-                if let Some(txid) = me.txid_of(&change) {
-                    return me.until_at(&DatabaseName::of_tree(), txid, timeout).await;
-                }
-                if applied.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        // The caller reads what this node has, whatever the outcome is.
-        let _ = self
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::timeout(timeout, shown).await })
-            .await;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Rule 49.
+    /// Rule 49: a reader does not get an old value of what another node has just changed.
     #[test]
     fn only_what_was_announced_is_waited_for() {
         let announcements = Announcements::default();

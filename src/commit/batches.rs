@@ -7,7 +7,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use litefs_py_logic::cluster::{Command, ReceivedBatches, State};
 
-/// A batch is added before any database gets that entry or a later one (Rule 73).
+/// A batch is added before any database gets that entry or a later one, so that no row appears before its file
+/// (Rule 73).
 #[derive(Default)]
 pub struct SharedBatches {
     received: Mutex<ReceivedBatches>,

@@ -1,18 +1,16 @@
-//! The writers' side of a clean stop or restart, and the read-only mode of a learner. Running transactions may finish,
-//! and no new ones begin. A COMMIT that the end of the mount interrupts is indeterminate, which a planned stop avoids.
+//! The writers' side of a clean stop or restart. Running transactions may finish, and no new ones begin. A
+//! COMMIT that the end of the mount interrupts is indeterminate, which a planned stop avoids.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::databases::AllDatabases;
-use crate::consensus::arbiter::Holder;
-use crate::database::Database;
-use crate::transfer::snapshots::all_durable;
-use litefs_py_base::NodeId;
+use super::catalog::Catalog;
+use super::consensus::arbiter::Holder;
+use super::database::Database;
+use super::transfer::durability::all_durable;
 use litefs_py_logic::gate::{ClusterLock, Hold};
 use litefs_py_store::StoreError;
 
@@ -33,54 +31,54 @@ async fn until(limit: Duration, is_so: impl Fn() -> bool) -> bool {
     true
 }
 
-impl AllDatabases {
+/// The steps of a stop or a restart, which the node takes one after another.
+#[derive(Clone, Copy)]
+pub struct Closing<'a> {
+    catalog: &'a Catalog,
+}
+
+impl<'a> Closing<'a> {
+    pub(crate) fn new(catalog: &'a Catalog) -> Self {
+        Self { catalog }
+    }
+
     /// Prepares a restart, and waits until nobody here writes with a rollback journal. Returns false if a writer did
     /// not finish within `limit`. Its transaction will then fail.
-    pub async fn make_way(&self, limit: Duration) -> bool {
-        self.shared().restarting.store(true, Ordering::Release);
+    pub async fn make_way(self, limit: Duration) -> bool {
+        self.catalog.shared().admission.begin_restart();
         let has_journal = |database: &Arc<Database>| {
-            database.state.lock().gate.hold.as_ref().is_some_and(Hold::has_journal)
+            database.state().lock().gate.hold.as_ref().is_some_and(Hold::has_journal)
         };
-        until(limit, || !self.all().iter().any(has_journal)).await
+        until(limit, || !self.catalog.all().iter().any(has_journal)).await
     }
 
     /// Releases the cluster locks that no application here uses, so that other nodes need not wait for the next daemon.
     /// Blocks.
-    pub fn give_back_unused_locks(&self) {
-        for database in self.all() {
+    pub fn give_back_unused_locks(self) {
+        for database in self.catalog.all() {
             let (cluster, is_used) = {
-                let gate = &database.state.lock().gate;
+                let gate = &database.state().lock().gate;
                 (gate.cluster, gate.hold.is_some())
             };
             if let ClusterLock::Held(held) = cluster
                 && !is_used
             {
-                self.recall(held.term, &database.name, held.ticket);
+                self.catalog.recall(held.term, &database.name, held.ticket);
             }
         }
     }
 
     /// Waits until every proposal has its verdict. Returns false after `limit`. The next daemon then gets the verdict
     /// and answers.
-    pub async fn until_decided(&self, limit: Duration) -> bool {
-        until(limit, || self.shared().proposer.in_flight() == 0).await
-    }
-
-    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is opened
-    /// on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
-    pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
-        let read_only = learners.contains(&self.shared().group.me());
-        let before = self.shared().read_only.swap(read_only, Ordering::AcqRel);
-        if before != read_only {
-            tracing::info!(read_only, "the mount's read-only mode has changed");
-        }
+    pub async fn until_decided(self, limit: Duration) -> bool {
+        until(limit, || self.catalog.shared().proposer.in_flight() == 0).await
     }
 
     /// Answers further requests for write locks with "busy". Waits until nobody here holds one and every proposal has
     /// its verdict. Returns false after `limit`, for example if a program keeps a transaction open or the cluster has
     /// no quorum.
-    pub async fn close_to_writers(&self, limit: Duration) -> bool {
-        self.shared().closing.store(true, Ordering::Release);
+    pub async fn close_to_writers(self, limit: Duration) -> bool {
+        self.catalog.shared().admission.close();
         until(limit, || !self.somebody_writes()).await
     }
 
@@ -90,27 +88,27 @@ impl AllDatabases {
     ///
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
-    pub fn keep_what_is_applied(&self, limit: Duration) -> Result<(), StoreError> {
-        let up_to = *self.applied().borrow();
+    pub fn keep_what_is_applied(self, limit: Duration) -> Result<(), StoreError> {
+        let up_to = *self.catalog.shared().applied.borrow();
         let deadline = Instant::now() + limit;
-        for database in self.all() {
-            while !database.shows(up_to.index) && Instant::now() < deadline {
+        for database in self.catalog.all() {
+            while !database.state().shows(up_to.index) && Instant::now() < deadline {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        self.shared().stopped.store(true, Ordering::Release);
+        self.catalog.shared().stopped.store(true, Ordering::Release);
         let deadline = Instant::now() + LAST_ENTRY_TIMEOUT;
-        let databases = self.all();
+        let databases = self.catalog.all();
         for database in &databases {
-            while database.state.lock().gate.is_applying() && Instant::now() < deadline {
+            while database.state().lock().gate.is_applying() && Instant::now() < deadline {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
         all_durable(&databases, up_to)
     }
 
-    fn somebody_writes(&self) -> bool {
-        self.shared().proposer.in_flight() > 0
-            || self.all().iter().any(|database| database.state.lock().gate.is_written())
+    fn somebody_writes(self) -> bool {
+        self.catalog.shared().proposer.in_flight() > 0
+            || self.catalog.all().iter().any(|database| database.state().lock().gate.is_written())
     }
 }

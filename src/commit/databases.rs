@@ -1,59 +1,62 @@
-//! All databases of this node: where the mount finds them, and where the log's entries arrive.
+//! All databases of this node: the front of the write path, for the mount and the node's services.
 
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Bound;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLockReadGuard};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
+use super::announced_changes::AnnouncedChanges;
 use super::announcements::Announcements;
-use super::deletions::Deletions;
+use super::catalog::Catalog;
+use super::closing::Closing;
+use super::consensus::arbiter::{Arbiter, Holder};
+use super::consensus::propose::Event;
+use super::database::{Database, Names, Shared, resume};
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
-use crate::consensus::arbiter::{Arbiter, Holder};
-use crate::consensus::propose::Event;
-use crate::database::{Database, Names, Shared, Unshown};
-use litefs_py_base::{Clock, DatabaseName, EntryId, Incarnation, NodeId};
-use litefs_py_logic::cluster::{Command, Effect, State, Ticket, Verdict};
-use litefs_py_logic::gate::{self, Queued};
-use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
+use super::log_entries::LogEntries;
+use super::member_survey::MemberSurvey;
+use super::ordinary_files::OrdinaryFiles;
+use super::own_database::OwnDatabases;
+use super::own_proposals::OwnProposals;
+use super::transfer::check::check;
+use super::transfer::diverged::DivergedData;
+use super::transfer::export::export;
+use super::transfer::import::{Import, look_through, prepare_file};
+use super::transfer::lost::LostDatabases;
+use super::transfer::repair::PageRepair;
+use super::transfer::snapshot_source::SnapshotSource;
+use super::transfer::uploads::Intake;
+use super::visibility::Visibility;
+use litefs_py_base::engine::Copy;
+use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
+use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
+use litefs_py_logic::cluster::{Command, Verdict};
+use litefs_py_store::{self as store, Store, StoreError};
 
-/// The delay before a barrier asks again for the committed index.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Whether a program on this node writes an ordinary file of this path.
-type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
-
-/// Why a barrier was not reached in time.
-#[derive(Debug, thiserror::Error)]
-pub enum BarrierError {
-    /// No leader has said how far the log is committed.
-    #[error(transparent)]
-    NoReadIndex(Box<dyn std::error::Error + Send + Sync>),
-    #[error("the node is stopping")]
-    Stopping,
-    #[error("this node has not applied entry {index} in time")]
-    NotApplied { index: u64 },
-    #[error(
-        "{name} does not show entry {index} yet: it is being applied, or an application holds its write lock"
-    )]
-    NotShown { name: String, index: u64 },
-}
-
+/// All databases of this node. It owns the [`Catalog`], and hands each request to the part that has that job. The mount
+/// knows it as [`file_api::Databases`], and Raft as [`litefs_py_raft::Replica`].
+///
+/// # Life cycle
+/// 1. [`Self::new`] takes the databases that the store has, and [`Self::resume`] takes over the files that applications
+///    had open under the previous daemon. [`Self::with_arbiter`] must follow before the first entry arrives.
+/// 2. Raft replays the log. Applications cannot open a database yet.
+/// 3. [`Self::begin_to_serve`] checks the files and gives applications access. [`Self::fetch_lost`] replaces those that
+///    failed the check.
+/// 4. [`Self::closing`] lets running transactions end and makes the files durable. Nothing is applied after that.
+///
+/// # Invariants
+/// - A name has at most one database at a time.
+/// - Entries arrive in the order of the log. Each accepted transaction goes either to the application that waits for
+///   it, or into its database's queue, before [`Self::applied`] passes it.
+/// - Committed files are removed only for a deletion that is durable in the log. Otherwise they are set aside.
+/// - No part can reach this type, and no database can reach the catalog.
 pub struct AllDatabases {
-    shared: Arc<Shared>,
-    store: Store,
-    by_name: DiskRwLock<BTreeMap<DatabaseName, Arc<Database>>>,
-    unshown: Arc<Unshown>,
-    /// The last entry that changed each database, as the log was applied.
-    last_index: Mutex<HashMap<DatabaseName, u64>>,
-    pub(super) deletions: Mutex<Deletions>,
-    serving: AtomicBool,
+    catalog: Arc<Catalog>,
+    ordinary_files: OrdinaryFiles,
     catching_up: AtomicBool,
-    pub(super) is_written_as_file: OnceLock<IsWritten>,
     pub announcements: Arc<Announcements>,
 }
 
@@ -66,35 +69,13 @@ impl AllDatabases {
         names: Names,
     ) -> Arc<Self> {
         shared.name_nodes_by(names);
-        let all = Self {
-            shared: Arc::clone(shared),
-            store,
-            by_name: DiskRwLock::default(),
-            unshown: Arc::default(),
-            last_index: Mutex::default(),
-            deletions: Mutex::default(),
-            serving: AtomicBool::new(false),
+        let catalog = Arc::new(Catalog::new(shared, store, found));
+        Arc::new(Self {
+            ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
+            catalog,
             catching_up: AtomicBool::new(false),
-            is_written_as_file: OnceLock::new(),
             announcements: Arc::default(),
-        };
-        for store in found {
-            let name = store.name().clone();
-            let incarnation = store.incarnation();
-            let visible = store.applied().index;
-            all.adopt(all.new_database(store, name, incarnation, visible));
-        }
-        Arc::new(all)
-    }
-
-    pub(super) fn new_database(
-        &self,
-        store: Arc<store::Database>,
-        name: DatabaseName,
-        incarnation: Option<Incarnation>,
-        visible: u64,
-    ) -> Arc<Database> {
-        Database::new(&self.shared, &self.unshown, store, name, incarnation, visible)
+        })
     }
 
     /// Resumes serving the applications that had databases open under the previous daemon.
@@ -104,277 +85,50 @@ impl AllDatabases {
     pub fn resume(&self) -> Result<(), StoreError> {
         for database in self.all() {
             if let Some(left) = database.store().take_inherited() {
-                database.resume(&left)?;
+                resume(&database, &left)?;
             }
         }
         Ok(())
     }
 
     /// Creates the leader's side of the write locks for these databases.
-    pub fn with_arbiter(self: &Arc<Self>, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
-        let holder: Weak<dyn Holder> = Arc::downgrade(self) as _;
+    pub fn with_arbiter(&self, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
+        let holder: Weak<dyn Holder> = Arc::downgrade(&self.catalog) as _;
         let last_index = {
-            let all = Arc::downgrade(self);
-            Arc::new(move |name: &_| all.upgrade().map_or(0, |all| all.last_index(name)))
+            let catalog = Arc::downgrade(&self.catalog);
+            Arc::new(move |name: &_| {
+                catalog.upgrade().map_or(0, |catalog| catalog.last_index(name))
+            })
         };
-        let group = Arc::clone(&self.shared.group);
-        let runtime = self.shared.runtime.clone();
+        let group = Arc::clone(&self.shared().group);
+        let runtime = self.shared().runtime.clone();
         let arbiter = Arbiter::new(group, runtime, clock, last_index, holder);
-        self.shared.set_arbiter(&arbiter);
+        self.shared().set_arbiter(&arbiter);
         arbiter
     }
 
-    pub fn shared(&self) -> &Arc<Shared> {
-        &self.shared
-    }
-
-    pub(super) fn name_of(&self, node: NodeId) -> String {
-        self.shared.name_of(node).unwrap_or_else(|| node.to_string())
-    }
-
-    fn names(&self) -> RwLockReadGuard<'_, BTreeMap<DatabaseName, Arc<Database>>> {
-        self.by_name.read()
-    }
-
-    pub fn all(&self) -> Vec<Arc<Database>> {
-        self.names().values().cloned().collect()
-    }
-
-    pub fn share_names_with_files(&self, is_written: IsWritten) {
-        let _ = self.is_written_as_file.set(is_written);
-    }
-
-    pub fn names_with(&self, prefix: &str) -> Vec<DatabaseName> {
-        let all = self.names();
-        let later =
-            all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).map(|(name, _)| name);
-        later.take_while(|name| name.as_str().starts_with(prefix)).cloned().collect()
-    }
-
-    pub fn find(&self, name: &DatabaseName) -> Option<Arc<Database>> {
-        self.names().get(name).cloned()
-    }
-
-    /// The last entry of the log that changed the database. For an unknown name it is the last applied entry, because a
-    /// node that creates the database again must have seen its deletion.
-    pub fn last_index(&self, name: &DatabaseName) -> u64 {
-        let known = self.last_index.lock().get(name).copied();
-        known.unwrap_or_else(|| {
-            let applied = self.shared.applied.borrow().index;
-            applied.max(self.last_deletion())
-        })
-    }
-
-    /// Records an entry that changed the database.
-    pub(super) fn knows(&self, name: &DatabaseName, index: u64) {
-        let mut known = self.last_index.lock();
-        let last = known.entry(name.clone()).or_default();
-        *last = (*last).max(index);
-    }
-
-    /// Records that the log was applied up to this entry.
-    pub(super) fn passed(&self, entry: EntryId) {
-        self.shared.applied.send_replace(entry);
-    }
-
-    /// The last entry of the log that this node has applied. The databases' files may lag behind it.
-    pub fn applied(&self) -> watch::Receiver<EntryId> {
-        self.shared.applied.subscribe()
-    }
-
-    /// Adds a database to those that are served.
-    pub fn adopt(&self, database: Arc<Database>) {
-        let name = database.name.clone();
-        self.knows(&name, database.store().applied().index);
-        self.by_name.write().insert(name, database);
-    }
-
-    fn make(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
-        self.made(name).map_err(|error| {
-            tracing::error!(database = %name, %error, "cannot create the database's directory");
-            Errno(libc::EIO)
-        })
-    }
-
-    /// Returns the database of that name, and creates it if there is none.
-    pub(super) fn made(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
-        let mut names = self.by_name.write();
-        if let Some(database) = names.get(name) {
-            return Ok(Arc::clone(database));
-        }
-        let slot = off_worker(|| self.store.create_slot(name))?;
-        let database = self.new_database(slot, name.clone(), None, 0);
-        if self.serving.load(Ordering::Acquire) {
-            off_worker(|| database.begin_to_serve())?;
-        }
-        names.insert(name.clone(), Arc::clone(&database));
-        Ok(database)
-    }
-
-    /// Serves a database that arrived in a snapshot. Returns false if the name has been taken meanwhile.
-    pub(super) fn adopt_new(
-        &self,
-        name: &DatabaseName,
-        store: &Arc<store::Database>,
-        incarnation: Incarnation,
-        entry: EntryId,
-    ) -> Result<bool, StoreError> {
-        let mut names = self.by_name.write();
-        if names.contains_key(name) {
-            return Ok(false);
-        }
-        let store = Arc::clone(store);
-        let life = Some(incarnation);
-        let database = self.new_database(store, name.clone(), life, entry.index);
-        if self.serving.load(Ordering::Acquire) {
-            database.begin_to_serve()?;
-        }
-        names.insert(name.clone(), database);
-        Ok(true)
-    }
-
-    /// Handles the next entry of the log. Slow work is queued, not done here.
-    pub fn entry(&self, entry: EntryId, command: Option<&Command>, effect: Option<Effect>) {
-        if let (Some(command), Some(effect)) = (command, effect) {
-            self.command(entry, command, effect);
-        }
-        self.passed(entry);
-    }
-
-    fn command(&self, entry: EntryId, command: &Command, effect: Effect) {
-        let verdict = effect.verdict();
-        let fresh = !matches!(effect, Effect::Duplicate(_));
-        if matches!(effect, Effect::Accepted { .. }) {
-            self.shared.batches.apply(entry.index, command);
-        }
-        if matches!(command, Command::Folded { .. }) {
-            let shown = self.position_of(&DatabaseName::of_tree());
-            self.shared.batches.lock().drop_folded(shown.txid.0);
-        }
-        if let (Some(commit), Verdict::Accepted { incarnation, .. }, true) =
-            (command.commit(), verdict, fresh)
-        {
-            self.knows(&commit.database, entry.index);
-            if let Some(database) = self.find(&commit.database) {
-                database.storage.note_commit(entry.index, commit);
-            }
-            if !self.shared.proposer.decide(commit.id, verdict, entry) {
-                self.enqueue(entry, commit, incarnation);
-            }
-        } else if let (
-            Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. },
-            Verdict::Accepted { .. },
-            true,
-        ) = (command, verdict, fresh)
-        {
-            off_worker(|| self.apply_deletion(database, entry));
-            self.shared.proposer.decide(*id, verdict, entry);
-        } else {
-            self.shared.proposer.decide(command.id(), verdict, entry);
-        }
-        self.shared.arbiter().proposal_finished(command.id());
-    }
-
-    fn apply_deletion(&self, database: &DatabaseName, entry: EntryId) {
-        self.note_deletion(database, entry.index);
-        // Recovery: files that hold a later entry belong to a newer database of this name, which programs may have open.
-        if self.find(database).is_some_and(|found| found.store().applied().index > entry.index) {
-            return;
-        }
-        self.last_index.lock().remove(database);
-        // Rule 10: a database's files are removed only once the log's deletion would survive a power loss.
-        if let Err(error) = self.shared.group.sync_committed_mark() {
-            tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
-            super::stop::stop_to_recover();
-        }
-        self.remove(database);
-    }
-
-    fn enqueue(
-        &self,
-        entry: EntryId,
-        commit: &litefs_py_logic::cluster::Commit,
-        incarnation: Incarnation,
-    ) {
-        let known = self.find(&commit.database).is_some();
-        let new = commit.new;
-        let payload = commit.payload.clone();
-        let page_size = commit.page_size;
-        let since = self.shared.now();
-        let queued = Queued { entry, incarnation, new, page_size, payload, since };
-        loop {
-            let database = match self.make(&commit.database) {
-                Ok(database) => database,
-                Err(_logged) => super::stop::stop_to_recover(),
-            };
-            if !known {
-                database.storage.note_commit(entry.index, commit);
-            }
-            // Recovery: files that already hold this entry are not changed by it again.
-            if database.store().applied().index >= entry.index {
-                return;
-            }
-            if database.enqueue(&queued) {
-                break;
-            }
-            // An application has just removed an empty file of this name. Its database is about to disappear.
-            std::thread::yield_now();
-        }
-    }
-
-    pub(super) fn remove(&self, name: &DatabaseName) {
-        let Some(database) = self.withdraw(name) else { return };
-        if let Err(error) = self.store.delete(database.store()) {
-            tracing::warn!(database = %name, %error, "files of a deleted database remain");
-        }
-        database.let_go();
-    }
-
-    /// Stops serving the name. Programs that have the database open get errors.
-    pub(super) fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
-        let database = self.by_name.write().remove(name)?;
-        self.last_index.lock().remove(name);
-        self.shared.proposer.leave_open(name);
-        database.delete();
-        Some(database)
-    }
-
-    pub(super) fn store(&self) -> &Store {
-        &self.store
-    }
-
-    /// Records that a snapshot has replaced all entries up to that of `state`.
-    pub(super) fn replica_is_at(&self, state: &State) {
-        let mut last_index = self.last_index.lock();
-        last_index.clear();
-        last_index.extend(state.databases().map(|(name, at)| (name.clone(), at.index)));
-        self.passed(state.applied());
-    }
-
     /// Gives applications access once the log is replayed into the files. A database whose files do not match the log
-    /// is set aside, and stays closed until [`AllDatabases::fetch_lost`] has fetched it (Rule 13).
+    /// is set aside, and stays closed until [`Self::fetch_lost`] has fetched it, so that damage is never served (Rule 13).
     ///
     /// # Errors
     /// The files cannot be read or moved.
     pub fn begin_to_serve(&self) -> Result<(), StoreError> {
-        // This comes first, so that a database that appears meanwhile is served at once.
-        self.serving.store(true, Ordering::Release);
-        for database in self.all() {
-            // This node has no files of it.
-            if database.is_lost() && database.store().incarnation().is_none() {
-                self.tell_of_lost(&database.name, "its files are missing");
-                continue;
-            }
-            match serve_when_ready(&database) {
-                Ok(()) => {}
-                Err(error) if error.is_damage() || database.is_lost() => {
-                    tracing::error!(database = %database.name, %error, "not what the log says");
-                    self.replace_damaged(&database, &error.to_string())?;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        self.lost_databases().serve_or_set_aside()
+    }
+
+    /// The databases that this node has to fetch.
+    pub fn lost(&self) -> Vec<Arc<Database>> {
+        self.lost_databases().list()
+    }
+
+    /// Fetches lost databases until none is left.
+    pub async fn fetch_lost(self: Arc<Self>) {
+        self.lost_databases().fetch_all().await;
+    }
+
+    /// The last entry of the log that this node has applied. The databases' files may lag behind it.
+    pub fn applied(&self) -> watch::Receiver<EntryId> {
+        self.shared().applied.subscribe()
     }
 
     /// While a node catches up, it does not yet show everything that was committed when it started. A program may then
@@ -387,98 +141,114 @@ impl AllDatabases {
         self.catching_up.load(Ordering::Acquire)
     }
 
-    pub(super) fn is_serving(&self) -> bool {
-        self.serving.load(Ordering::Acquire)
+    pub fn shared(&self) -> &Arc<Shared> {
+        self.catalog.shared()
     }
 
-    /// Waits until a new reader on this node sees all that was committed before the call
-    /// (Rule 18). The answer is the index it waited for.
+    pub fn all(&self) -> Vec<Arc<Database>> {
+        self.catalog.all()
+    }
+
+    pub fn find(&self, name: &DatabaseName) -> Option<Arc<Database>> {
+        self.catalog.find(name)
+    }
+
+    /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one. Returns
+    /// an id that is above those of all transactions that were made through these handles. Blocks.
+    pub fn fence_directory(&self, directory: &str) -> TransactionId {
+        for database in self.catalog.databases_in(directory) {
+            database.fence_open_handles();
+        }
+        self.shared().proposer.next_id()
+    }
+
+    /// Reads a whole database to check that its bytes match its position. Blocks.
+    pub fn check(&self, name: &DatabaseName, timeout: Duration) -> Copy {
+        check(&self.catalog, name, timeout)
+    }
+
+    /// Begins to read a database as of one position. `directory` takes a temporary copy if one is needed. Blocks.
     ///
     /// # Errors
-    /// The error names the step that did not finish within `timeout`.
-    pub async fn barrier(&self, timeout: Duration) -> Result<u64, BarrierError> {
-        let deadline = Instant::now() + timeout;
-        let index = self.until_applied(timeout).await?;
-        if tokio::time::timeout_at(deadline, self.until_all_show(index)).await.is_ok() {
-            return Ok(index);
-        }
-        let late = self.unshown().into_iter().find(|database| !database.shows(index));
-        let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
-        Err(BarrierError::NotShown { name, index })
+    /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
+    pub fn export(
+        &self,
+        name: &DatabaseName,
+        directory: &Path,
+        timeout: Duration,
+    ) -> Result<Export, TransferError> {
+        export(&self.catalog, name, directory, timeout)
     }
 
-    /// The first half of a barrier. It waits for this node's log but not for the databases, which a program may hold
-    /// back.
-    pub async fn until_applied(&self, timeout: Duration) -> Result<u64, BarrierError> {
-        let deadline = Instant::now() + timeout;
-        // The request is retried while there is no leader, or the leader keeps changing.
-        let index = loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.shared.group.read_index(left).await {
-                Ok(index) => break index,
-                Err(why) if Instant::now() + RETRY_DELAY >= deadline => {
-                    return Err(BarrierError::NoReadIndex(why.into()));
-                }
-                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
-            }
-        };
-        let mut applied = self.applied();
-        let reached = applied.wait_for(|entry| entry.index >= index);
-        match tokio::time::timeout_at(deadline, reached).await {
-            Ok(Ok(_)) => Ok(index),
-            Ok(Err(_)) => Err(BarrierError::Stopping),
-            Err(_) => Err(BarrierError::NotApplied { index }),
-        }
+    pub fn names_with(&self, prefix: &str) -> Vec<DatabaseName> {
+        self.catalog.names_with(prefix)
     }
 
-    /// Waits until a new reader sees all up to the entry of this index, which the log has applied (Rule 18).
-    pub async fn until_all_show(&self, index: u64) {
-        for database in self.unshown() {
-            database.until_shown(index).await;
-        }
+    /// What a new reader on this node sees.
+    pub fn position_of(&self, name: &DatabaseName) -> Position {
+        self.catalog.position_of(name)
     }
 
-    /// How long the oldest applied entry of any database has been waiting to become visible.
-    pub fn delay(&self) -> Duration {
-        self.unshown().iter().map(|database| database.delay()).max().unwrap_or_default()
+    /// The entry that a node must have applied before it writes the database.
+    pub fn last_index(&self, name: &DatabaseName) -> u64 {
+        self.catalog.last_index(name)
     }
 
-    /// The databases that may lag behind the log. Looking only at these matters on a node with thousands.
-    fn unshown(&self) -> Vec<Arc<Database>> {
-        self.unshown.lock().values().cloned().collect()
-    }
-}
-
-/// Waits until the current queue is applied, and gives applications access.
-pub(super) fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
-    while !database.begin_to_serve()? {
-        database.wait_until_replayed();
-    }
-    // Applying goes on for as long as entries arrive, so this thread must not do it.
-    database.apply_in_background();
-    Ok(())
-}
-
-impl Holder for AllDatabases {
-    fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
-        match self.find(database) {
-            Some(database) => database.step(gate::Event::Recalled { ticket, term }),
-            // The database was deleted meanwhile. A node that creates it again must not wait for us.
-            None => self.shared.tell_release(database, term, ticket),
-        }
+    /// The index of the last entry that deleted a database.
+    pub fn last_deletion(&self) -> u64 {
+        self.catalog.deletions().last_index()
     }
 
-    fn is_granted(&self, node: NodeId, database: &DatabaseName) -> bool {
-        self.shared.applications.borrow().may_write(node, database.as_str().as_bytes())
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
-    fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)> {
-        self.all()
-            .into_iter()
-            .filter_map(|database| {
-                Some((database.name.clone(), database.state.lock().gate.held_from(term)?))
-            })
-            .collect()
+    pub fn ordinary_files(&self) -> &OrdinaryFiles {
+        &self.ordinary_files
+    }
+
+    pub fn log_entries(&self) -> LogEntries<'_> {
+        LogEntries::new(&self.catalog)
+    }
+
+    pub fn visibility(&self) -> Visibility<'_> {
+        Visibility::new(&self.catalog)
+    }
+
+    pub fn announced_changes(&self) -> AnnouncedChanges<'_> {
+        AnnouncedChanges::new(&self.catalog, &self.announcements)
+    }
+
+    pub fn own_databases(&self) -> OwnDatabases<'_> {
+        OwnDatabases::new(&self.catalog, &self.announcements)
+    }
+
+    pub fn own_proposals(&self) -> OwnProposals<'_> {
+        OwnProposals::new(self.shared())
+    }
+
+    pub fn member_survey(&self) -> MemberSurvey<'_> {
+        MemberSurvey::new(self.shared())
+    }
+
+    pub fn page_repair(&self) -> PageRepair<'_> {
+        PageRepair::new(&self.catalog)
+    }
+
+    pub fn diverged_data(&self) -> DivergedData<'_> {
+        DivergedData::new(self.catalog.store())
+    }
+
+    pub fn closing(&self) -> Closing<'_> {
+        Closing::new(&self.catalog)
+    }
+
+    pub(crate) fn lost_databases(&self) -> LostDatabases<'_> {
+        LostDatabases::new(&self.catalog)
+    }
+
+    pub(crate) fn snapshot_source(&self) -> SnapshotSource<'_> {
+        SnapshotSource::new(&self.catalog)
     }
 }
 
@@ -492,23 +262,23 @@ impl file_api::Databases for AllDatabases {
     }
 
     fn create(&self, name: &DatabaseName) -> Result<Arc<dyn DatabaseFiles>, Errno> {
-        if self.shared.is_read_only_for(name) && self.find(name).is_none() {
+        if self.shared().is_read_only_for(name) && self.find(name).is_none() {
             return Err(Errno(libc::EROFS));
         }
-        self.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
+        self.catalog.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
     }
 
     fn unlink(&self, name: &DatabaseName, reply: Reply<()>) {
         let Some(database) = self.find(name) else { return reply(Err(Errno(libc::ENOENT))) };
-        if self.shared.is_read_only_for(name) {
+        if self.shared().is_read_only_for(name) {
             return reply(Err(Errno(libc::EROFS)));
         }
-        if database.delete_if_only_here() {
-            self.remove(name);
+        if database.state().delete_if_only_here() {
+            self.catalog.remove(name);
             return reply(Ok(()));
         }
         // Its first commit is in progress, so it is not yet known whether the database will exist.
-        let Some(incarnation) = database.incarnation() else {
+        let Some(incarnation) = database.state().incarnation() else {
             return reply(Err(Errno(libc::EBUSY)));
         };
         let gone = name.clone();
@@ -523,21 +293,46 @@ impl file_api::Databases for AllDatabases {
                 }
             });
         });
-        self.shared.proposer.submit(
+        self.shared().proposer.submit(
             None,
             make,
-            self.shared.settings.now().unlink_timeout,
+            self.shared().settings.now().unlink_timeout,
             on_event,
         );
     }
 
     fn primary(&self) -> Option<String> {
-        let leader = self.shared.group.leadership().borrow().leader?;
-        (leader != self.shared.group.me()).then(|| self.shared.name_of(leader))?
+        let leader = self.shared().group.leadership().borrow().leader?;
+        (leader != self.shared().group.me()).then(|| self.shared().name_of(leader))?
     }
 
     fn lag_ms(&self) -> i64 {
-        let delay = i64::try_from(self.delay().as_millis()).unwrap_or(i64::MAX);
-        self.shared.group.lag_ms().max(delay)
+        let delay = i64::try_from(self.visibility().delay().as_millis()).unwrap_or(i64::MAX);
+        self.shared().group.lag_ms().max(delay)
+    }
+}
+
+impl Intake for AllDatabases {
+    fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
+        Import::new(&self.catalog, name).must_be_free()
+    }
+
+    fn take_in(
+        self: Arc<Self>,
+        id: UploadId,
+        upload: Upload,
+        data: PathBuf,
+    ) -> BoxFuture<'static, Result<Imported, TransferError>> {
+        Box::pin(async move {
+            let me = Arc::clone(&self);
+            let what = upload.clone();
+            let prepared = tokio::task::spawn_blocking(move || {
+                let file = look_through(&what, &data)?;
+                prepare_file(me.shared(), &what.database, &file, id.as_str(), false)
+            });
+            let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
+            let prepared = prepared.await.map_err(stopped).flatten()?;
+            Import::new(&self.catalog, &upload.database).commit(prepared).await
+        })
     }
 }

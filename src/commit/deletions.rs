@@ -5,53 +5,41 @@
 
 use std::collections::BTreeMap;
 
-use super::databases::AllDatabases;
+use parking_lot::Mutex;
+
 use litefs_py_base::DatabaseName;
-use litefs_py_base::transfer::TransferError;
 
 #[derive(Default)]
-pub(crate) struct Deletions {
+pub struct Deletions(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
     /// The index of the last entry that deleted a database.
     last_index: u64,
     /// The index of each recent deletion. The tree shows all entries before those that are not listed.
     recent: BTreeMap<DatabaseName, u64>,
 }
 
-impl AllDatabases {
-    /// Call it before the database is removed.
-    pub(super) fn note_deletion(&self, name: &DatabaseName, index: u64) {
-        let previous = self.last_deletion();
-        let is_caught_up =
-            self.find(&DatabaseName::of_tree()).is_none_or(|tree| tree.shows(previous));
-        let mut deletions = self.deletions.lock();
+impl Deletions {
+    /// Call it before the database is removed. `tree_shows` says whether the tree shows all entries up to an index, and
+    /// is called without the lock.
+    pub fn note(&self, name: &DatabaseName, index: u64, tree_shows: impl FnOnce(u64) -> bool) {
+        let is_caught_up = tree_shows(self.last_index());
+        let mut known = self.0.lock();
         if is_caught_up {
-            deletions.recent.clear();
+            known.recent.clear();
         }
-        deletions.recent.insert(name.clone(), index);
-        deletions.last_index = index;
+        known.recent.insert(name.clone(), index);
+        known.last_index = index;
     }
 
     /// The index of the last entry that deleted a database.
-    pub fn last_deletion(&self) -> u64 {
-        self.deletions.lock().last_index
+    pub fn last_index(&self) -> u64 {
+        self.0.lock().last_index
     }
 
-    /// If a database at this path was deleted, waits until the tree shows all entries before that deletion.
-    ///
-    /// # Errors
-    /// The tree has not caught up within `commit_timeout`.
-    pub async fn until_tree_shows_deletion(&self, path: &[u8]) -> Result<(), TransferError> {
-        let Ok(path) = str::from_utf8(path) else { return Ok(()) };
-        let Some(index) = self.deletions.lock().recent.get(path).copied() else { return Ok(()) };
-        let tree = self.find(&DatabaseName::of_tree()).filter(|tree| !tree.shows(index));
-        let Some(tree) = tree else { return Ok(()) };
-        let timeout = self.shared().settings.now().commit_timeout;
-        let shown = async move { tokio::time::timeout(timeout, tree.until_shown(index)).await };
-        match self.shared().runtime.spawn(shown).await {
-            Ok(Ok(())) => Ok(()),
-            _ => Err(TransferError::Unavailable(format!(
-                "this node has not caught up with the last change of {path}; try again"
-            ))),
-        }
+    /// The index of the entry that deleted the database at this path, if the tree may not have caught up with it.
+    pub fn recent_index_of(&self, path: &str) -> Option<u64> {
+        self.0.lock().recent.get(path).copied()
     }
 }

@@ -168,7 +168,7 @@ pub trait DatabaseFiles: Send + Sync {
         Vec::new()
     }
 
-    /// Rule 54: whether one of its handles stems from an earlier epoch of an application.
+    /// Rule 54: whether one of its handles stems from an earlier epoch of an application, and so must not write.
     fn has_fenced_handle(&self) -> bool {
         false
     }

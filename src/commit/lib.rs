@@ -6,45 +6,71 @@
 //! has the verdict. The other nodes apply the same entry beneath their open readers. [`transfer`] imports and exports
 //! whole databases.
 //!
+//! [`AllDatabases`] is the front, and hands its work to these modules:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | [`catalog`] | Finds, adds and removes databases, with their [`last_entries`] and recent [`deletions`] |
+//! | [`replica`], [`log_entries`] | Take Raft's calls, and hand each entry to its proposer or its database |
+//! | [`visibility`] | Waits until readers see what is committed |
+//! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and records |
+//! | [`announcements`], [`announced_changes`] | Tell other nodes of changes of the tree, and hold their readers back |
+//! | [`ordinary_files`] | Turns a file into a database, and back |
+//! | [`member_survey`], [`service`] | Ask other nodes, and answer them |
+//! | [`closing`], [`admission`] | End the writing for a stop or a restart |
+//!
 //! Promises kept here: no-lost-ack and invisible-until-committed (the commit point is withheld until
 //! the verdict), one-history (each transaction carries the position it was made on), bounded-answer
 //! (every wait has a deadline), readers-go-on (nothing here waits on a reader in WAL mode).
 #![forbid(unsafe_code)]
 
+mod admission;
+mod announced_changes;
 mod announcements;
 mod batches;
+mod catalog;
 mod closing;
 mod consensus;
 mod counters;
 mod database;
 mod databases;
 mod deletions;
-mod fencing;
 pub mod file_api;
+mod forwarding;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod last_entries;
+mod log_entries;
+mod member_survey;
 mod notice;
 mod ordinary_files;
 mod own_database;
 mod own_epochs;
-mod records;
+mod own_proposals;
+mod record_source;
+mod replica;
 mod retry;
 mod service;
 mod settings;
 mod stop;
 mod transfer;
+mod unavailable;
+mod visibility;
 
 pub use announcements::Announced;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
 pub use consensus::rpc::WriteCall;
-pub use database::{Database, Shared};
+pub use database::{Database, Shared, StateMonitor};
 pub use databases::AllDatabases;
+#[allow(deprecated)]
+pub use forwarding::Turn;
 pub use ordinary_files::Except;
-pub use own_database::Turn;
+pub use own_database::WriteReservation;
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
-pub use records::{EarlierRecords, RecordSource};
+pub use record_source::{EarlierRecords, RecordSource};
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};
 pub use stop::before_stopping;
-pub use transfer::{Intake, Uploads, look_through};
+pub use transfer::import::look_through;
+pub use transfer::uploads::{Intake, Uploads};

@@ -3,20 +3,19 @@
 //! The log refuses a transaction whose base is not the last position, and that alone ensures one history. The cluster's
 //! write lock only makes the nodes take turns. Without it, the leader would win every race.
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use super::announcements::Announced;
-use super::consensus::propose::Event;
+use super::announcements::{Announced, Announcements};
+use super::catalog::Catalog;
 use super::consensus::stage::StagedPayload;
 use super::database::Database;
 use super::database::staging::Target;
-use super::databases::AllDatabases;
+use super::own_proposals::OwnProposals;
+use super::unavailable::unavailable;
+use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::transfer::TransferError;
-use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::cluster::{Command, Commit, Verdict};
 use litefs_py_logic::gate::{self, ClusterLock, Life};
 use litefs_py_store::{OwnConnection, OwnTransaction, StoreError};
@@ -28,24 +27,20 @@ const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 /// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// readers-go-on: the kernel keeps a directory locked while a name in it is changed, and SQLite looks into the
-/// directory for each new connection. So a change fails when no quorum has answered for this long.
-const SILENCE_MAX: Duration = Duration::from_millis(2500);
-pub(super) const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Rule 15: how long a recall waits for a node's transaction. A disk that hangs during a turn holds up the other nodes'
 /// changes for this long, so it is far shorter than the lease of their file locks.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
-/// This node has the cluster's write lock, and shows all that was committed before.
-pub struct Turn(Option<Arc<Database>>);
+/// This node has the cluster's write lock, and shows all that was committed before. A recall of the lock waits until this
+/// value is dropped, but no longer than [`TURN_MAX`].
+pub struct WriteReservation(Option<Arc<Database>>);
 
-impl Turn {
+impl WriteReservation {
     /// For a transaction that must not wait for the lock. It is refused if another one comes first.
     pub const NONE: Self = Self(None);
 }
 
-impl Drop for Turn {
+impl Drop for WriteReservation {
     fn drop(&mut self) {
         if let Some(database) = &self.0 {
             database.step(gate::Event::Idle);
@@ -53,28 +48,35 @@ impl Drop for Turn {
     }
 }
 
-pub(super) fn unavailable(why: impl std::fmt::Display) -> TransferError {
-    TransferError::Unavailable(format!("{why}; try again"))
+/// Reads and commits through the daemon's own connections.
+#[derive(Clone, Copy)]
+pub struct OwnDatabases<'a> {
+    catalog: &'a Catalog,
+    announcements: &'a Arc<Announcements>,
 }
 
-impl AllDatabases {
+impl<'a> OwnDatabases<'a> {
+    pub(crate) fn new(catalog: &'a Catalog, announcements: &'a Arc<Announcements>) -> Self {
+        Self { catalog, announcements }
+    }
+
     /// Lets the connection see what this node shows. Returns whether the database exists.
-    pub fn begin_own(
-        &self,
+    pub fn begin(
+        self,
         name: &DatabaseName,
         connection: &mut OwnConnection,
     ) -> Result<bool, TransferError> {
         let deadline = Instant::now() + READ_TIMEOUT;
         loop {
-            let database = self.find(name);
-            if !self.is_serving()
+            let database = self.catalog.find(name);
+            if !self.catalog.is_serving()
                 || database
                     .as_ref()
-                    .is_some_and(|found| found.state.lock().gate.life != Life::Serving)
+                    .is_some_and(|found| found.state().lock().gate.life != Life::Serving)
             {
                 return Err(unavailable(format_args!("this node does not have {name} yet")));
             }
-            let database = database.filter(|found| found.incarnation().is_some());
+            let database = database.filter(|found| found.state().incarnation().is_some());
             match connection.begin(database.as_ref().map(|found| found.store())) {
                 Err(StoreError::Busy { .. } | StoreError::Unpublished { .. })
                     if Instant::now() < deadline =>
@@ -87,73 +89,24 @@ impl AllDatabases {
     }
 
     /// Returns whether the connection found a corrupt page that is now being repaired.
-    pub fn end_own(&self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
+    pub fn end(self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
         connection.end().is_some_and(|pgno| {
-            self.find(name).is_some_and(|database| database.storage.report_corrupt_page(pgno))
+            self.catalog
+                .find(name)
+                .is_some_and(|database| database.storage().report_corrupt_page(pgno))
         })
     }
 
-    /// Whether a change of such a database may be tried.
-    pub fn hears_majority(&self) -> bool {
-        self.shared().group.silence() < SILENCE_MAX
-    }
-
-    /// What a new reader on this node sees.
-    pub fn position_of(&self, name: &DatabaseName) -> Position {
-        self.find(name).map_or(Position::EMPTY, |found| found.store().position())
-    }
-
-    /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
-    pub async fn until_at(self: &Arc<Self>, name: &DatabaseName, txid: u64, timeout: Duration) {
-        let me = Arc::clone(self);
-        let name = name.clone();
-        let reached = async move {
-            loop {
-                let Some(database) = me.find(&name) else {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                };
-                let mut applied = pin!(database.applied.notified());
-                applied.as_mut().enable();
-                if database.store().position().txid.0 >= txid {
-                    return;
-                }
-                applied.await;
-            }
-        };
-        // The caller looks at the database again, whatever the outcome is.
-        let _ = self
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::timeout(timeout, reached).await })
-            .await;
-    }
-
-    /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
-    pub async fn catch_up(self: &Arc<Self>, name: &DatabaseName, timeout: Duration) {
-        let me = Arc::clone(self);
-        let name = name.clone();
-        let shown = async move {
-            if let Ok(index) = me.until_applied(timeout).await
-                && let Some(database) = me.find(&name)
-            {
-                database.until_shown(index).await;
-            }
-        };
-        // The caller goes on with what this node has.
-        let _ = self
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::timeout(timeout, shown).await })
-            .await;
-    }
-
     /// Waits until this node has the cluster's write lock and has caught up. Fails at once without a quorum.
-    pub fn take_turn(&self, name: &DatabaseName, deadline: Instant) -> Result<Turn, TransferError> {
+    pub fn reserve(
+        self,
+        name: &DatabaseName,
+        deadline: Instant,
+    ) -> Result<WriteReservation, TransferError> {
         let mut missed_index = None;
-        let shared = self.shared();
+        let shared = self.catalog.shared();
         loop {
-            if !self.hears_majority() {
+            if !self.catalog.shared().hears_majority() {
                 return Err(unavailable("no quorum answers in time"));
             }
             if Instant::now() >= deadline {
@@ -161,19 +114,19 @@ impl AllDatabases {
                     "this node was behind or other nodes were changing {name} until commit_timeout"
                 )));
             }
-            let Some(database) = self.find(name) else { return Ok(Turn(None)) };
+            let Some(database) = self.catalog.find(name) else { return Ok(WriteReservation::NONE) };
             database.step(gate::Event::AskAhead);
-            let mut state = database.state.lock();
+            let mut state = database.state().lock();
             let until = Instant::now() + POLL_INTERVAL;
             loop {
                 if let Some(held) =
-                    state.gate.cluster.usable(database.leadership().term, shared.now())
+                    state.gate.cluster.usable(shared.leadership().term, shared.now())
                 {
                     // The log counts, too: a snapshot may have brought this database, and not yet the others.
                     let applied = shared.applied.borrow().index;
                     if applied >= held.index && state.gate.shows(u64::MAX) {
                         state.gate.reserve(shared.now() + TURN_MAX);
-                        return Ok(Turn(Some(Arc::clone(&database))));
+                        return Ok(WriteReservation(Some(Arc::clone(&database))));
                     }
                     // A node that has caught up with a turn that it missed is slow, but not stuck. The others wait for it.
                     let missed = *missed_index.get_or_insert(held.index);
@@ -182,7 +135,7 @@ impl AllDatabases {
                         missed_index = Some(held.index);
                     }
                 }
-                if database.stepped.wait_until(&mut state, until).timed_out()
+                if !database.state().wait_for_step(&mut state, until)
                     || state.gate.cluster == ClusterLock::None
                 {
                     break;
@@ -194,15 +147,15 @@ impl AllDatabases {
     /// Commits a transaction, and returns when this node shows it. Returns false if another transaction came first.
     /// After an error it may still be committed. `keys` names what it changes, for the other nodes'
     /// [`super::announcements`].
-    pub fn commit_own(
-        &self,
+    pub fn commit(
+        self,
         name: &DatabaseName,
-        turn: Turn,
+        reservation: WriteReservation,
         transaction: &OwnTransaction,
         keys: Vec<u64>,
         timeout: Duration,
     ) -> Result<bool, TransferError> {
-        let shared = self.shared();
+        let shared = self.catalog.shared();
         let target = Target::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
         let target = transaction
             .encode(target, shared.group.me().0, signed_unix_ms())
@@ -210,7 +163,11 @@ impl AllDatabases {
         let payload = target.finish(shared).map_err(unavailable)?;
         if let Some(staged) = StagedPayload::of(&payload) {
             let group = Arc::clone(&shared.group);
-            if !self.wait_for(async move { staged.distribute(&group, timeout).await })? {
+            if !self
+                .catalog
+                .shared()
+                .wait_for(async move { staged.distribute(&group, timeout).await })?
+            {
                 return Err(unavailable("no leader accepted the transaction in time"));
             }
         }
@@ -230,58 +187,27 @@ impl AllDatabases {
             })
         };
         let announced = self.announcements.send(shared, Announced::Transaction(new.txid.0), keys);
-        let Verdict::Accepted { index, .. } = self.verdict_on(make, timeout)? else {
+        let Verdict::Accepted { index, .. } =
+            OwnProposals::new(shared).verdict_on(make, timeout)?
+        else {
             return Ok(false);
         };
         // The next node need not wait until this one has applied the transaction.
-        drop(turn);
+        drop(reservation);
         // It only fails if the node is stopping.
         let _ = announced.map(futures::executor::block_on);
         let deadline = Instant::now() + shared.settings.now().commit_timeout;
         while Instant::now() < deadline {
-            let Some(database) = self.find(name) else {
+            let Some(database) = self.catalog.find(name) else {
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
             };
-            let mut state = database.state.lock();
+            let mut state = database.state().lock();
             if state.gate.visible >= index {
                 return Ok(true);
             }
-            database.stepped.wait_for(&mut state, POLL_INTERVAL);
+            database.state().wait_for_step(&mut state, Instant::now() + POLL_INTERVAL);
         }
         Err(unavailable("the change is committed, but this node does not show it yet"))
-    }
-
-    /// Proposes a command whose pages are not in this node's files.
-    pub(super) fn verdict_on(
-        &self,
-        make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
-        timeout: Duration,
-    ) -> Result<Verdict, TransferError> {
-        let (tell, told) = std::sync::mpsc::channel();
-        // Nobody listens for a verdict that comes late.
-        self.shared().proposer.submit_from_outside(
-            make,
-            timeout,
-            Box::new(move |_, event| _ = tell.send(event)),
-        );
-        loop {
-            match told.recv_timeout(SILENCE_POLL_INTERVAL) {
-                Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
-                Err(RecvTimeoutError::Timeout) if self.hears_majority() => {}
-                _ => {
-                    return Err(unavailable("no quorum answered in time, and the outcome is open"));
-                }
-            }
-        }
-    }
-
-    /// Runs a task on the node's runtime, which may end before this thread does.
-    pub(super) fn wait_for<T: Send + 'static>(
-        &self,
-        task: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, TransferError> {
-        futures::executor::block_on(self.shared().runtime.spawn(task))
-            .map_err(|_| unavailable("the node is stopping"))
     }
 }

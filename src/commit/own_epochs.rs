@@ -20,7 +20,7 @@ pub const SOLE_WRITER_CACHE_TIME: Duration = Duration::from_millis(100);
 pub const KERNEL_DELAY: Duration = Duration::from_millis(25);
 
 impl Shared {
-    /// An application runs only after its node has shown all that others wrote (Rule 56).
+    /// An application runs only after its node has shown all that others wrote, so it reads no old data (Rule 56).
     fn epoch_here(&self, application: &Application) -> Option<u64> {
         let grant = application.grant.filter(|grant| grant.node == self.group.me())?;
         (application.state() == ApplicationState::Running).then_some(grant.epoch)

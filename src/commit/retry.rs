@@ -1,10 +1,13 @@
 //! Retries a read of a database while writers block it.
 
+use std::io;
 use std::time::{Duration, Instant};
 
+use litefs_py_base::DatabaseName;
 use litefs_py_store::StoreError;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Retries `work` until no writer blocks it, or until the timeout. Blocks.
 ///
@@ -25,4 +28,24 @@ pub(super) fn retry_while_busy<T>(
             done => return done,
         }
     }
+}
+
+/// Polls a condition of a database. `what` completes the error's "waited 10s". Blocks.
+pub(super) fn wait_until(
+    name: &DatabaseName,
+    timeout: Duration,
+    what: &str,
+    mut condition: impl FnMut() -> bool,
+) -> io::Result<()> {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("{name}: waited {timeout:?} {what}"),
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }

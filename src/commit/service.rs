@@ -10,12 +10,13 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 
 use super::announcements::Announced;
+use super::consensus::arbiter::{Arbiter, Holder};
+use super::consensus::group::{GroupError, SharedGroup};
+use super::consensus::rpc::{Answer, Program, Request, RpcError};
+use super::database::local_holder;
 use super::databases::AllDatabases;
 use super::settings::LOCK_CALL_TIME;
-use crate::consensus::arbiter::{Arbiter, Holder};
-use crate::consensus::group::{GroupError, SharedGroup};
-use crate::consensus::rpc::{Answer, Request, RpcError};
-use litefs_py_base::NodeId;
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::{Command, Payload};
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
@@ -59,13 +60,16 @@ impl Service {
                 Answer::Ok
             }
             Request::Recall { term, database, ticket } => {
-                self.on_blocking(move |databases| databases.recall(term, &database, ticket)).await;
+                self.on_blocking(move |databases| {
+                    databases.catalog().recall(term, &database, ticket);
+                })
+                .await;
                 Answer::Ok
             }
             Request::Stage { sha256, len } => self.stage(from, sha256, len).await?,
             Request::Writer { database } => Answer::Writer {
                 node: self.arbiter.holder(&database),
-                program: self.databases.find(&database).and_then(|found| found.own_writer()),
+                program: self.local_writer(&database),
             },
             Request::WaitedFor { term, database, leader } => {
                 if self.arbiter.was_waited_for(term, &database, leader) {
@@ -77,8 +81,10 @@ impl Service {
             Request::KnowsResize | Request::KnowsBlocks | Request::KnowsRecords => Answer::Ok,
             Request::Usage { database } => {
                 let databases = Arc::clone(&self.databases);
-                let usage =
-                    tokio::task::spawn_blocking(move || databases.usage_here(&database)).await;
+                let usage = tokio::task::spawn_blocking(move || {
+                    databases.ordinary_files().usage_here(&database)
+                })
+                .await;
                 Answer::Usage(usage?)
             }
             Request::Announce { txid, keys } => self.hear(Announced::Transaction(txid), keys).await,
@@ -88,15 +94,23 @@ impl Service {
             Request::CommitTime { database } => Answer::CommitTime(
                 self.databases.find(&database).and_then(|found| found.commit_time()),
             ),
-            Request::Held { term } => Answer::Held { databases: self.databases.held(term) },
+            Request::Held { term } => {
+                Answer::Held { databases: self.databases.catalog().held(term) }
+            }
         };
         Ok(answer.encode()?)
+    }
+
+    /// The program on this node that holds the write lock of a database.
+    fn local_writer(&self, name: &DatabaseName) -> Option<Program> {
+        let database = self.databases.find(name)?;
+        local_holder(self.databases.shared(), &database.state().lock().gate)
     }
 
     /// Answers when the kernel no longer has the names that are about to change.
     async fn hear(&self, change: Announced, keys: Vec<u64>) -> Answer {
         let databases = &self.databases;
-        let is_shown = |change: &Announced| databases.shows_announced(change);
+        let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
         announcements.hear(change, keys.clone(), is_shown, std::time::Instant::now());
         if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {

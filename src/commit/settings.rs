@@ -65,7 +65,8 @@ pub const LOCK_CALL_TIME: Duration = Duration::from_millis(500);
 /// How long a call to another node may take in all.
 pub const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long a new leader waits for the other nodes to say which locks they hold (Rule 14).
+/// How long a new leader waits for the other nodes to say which locks they hold, so that it grants none twice
+/// (Rule 14).
 pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 
 /// A node that is silent for this long loses its locks.

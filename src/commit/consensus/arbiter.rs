@@ -58,12 +58,13 @@ pub type LastIndex = Arc<dyn Fn(&DatabaseName) -> u64 + Send + Sync>;
 
 type TakeClaims = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
 
-type Place = (DatabaseName, NodeId, Ticket);
+/// Identifies a node's request in the queue of a database's write lock.
+type QueuedRequest = (DatabaseName, NodeId, Ticket);
 
 struct LedTerm {
     term: u64,
     table: WriteLocks,
-    asked: HashMap<Place, oneshot::Sender<u64>>,
+    asked: HashMap<QueuedRequest, oneshot::Sender<u64>>,
     proposals: HashMap<TransactionId, InFlight>,
 }
 
@@ -74,6 +75,20 @@ struct InFlight {
     heard: Option<Duration>,
 }
 
+/// Grants the cluster's write lock of each database while this node leads, and recalls it when another node waits.
+///
+/// # Life cycle
+/// Each node has one for as long as it runs, and [`Self::run`] follows the leadership. When this node has applied the
+/// first entry of its own term, the arbiter makes an empty table, and asks all nodes which locks they hold. It grants
+/// locks once they have answered, or their time is up. When the term ends, the table is dropped, and the requests that
+/// wait get [`Answer::NotLeader`]. Only what it knows about ended daemons outlives a term.
+///
+/// # Invariants
+/// - In the table, a database's lock has at most one holder. A request of another term changes nothing.
+/// - No lock is granted while a proposal for its database is in flight, or the holder would begin on a stale base.
+/// - A proposal does not stay in flight for ever: if its node no longer repeats it, the arbiter abandons it.
+/// - A grant names the last entry that changed the database, which the holder has to apply first.
+/// - The table's actions are performed after its mutex is released.
 pub struct Arbiter {
     group: SharedGroup,
     runtime: Handle,
@@ -358,16 +373,15 @@ impl Arbiter {
             };
             leading.asked.insert((database.clone(), node, ticket), sender);
         }
-        let place = database.clone();
-        if !self.with(term, |table, now| table.request(now, &place, node, ticket)) {
+        if !self.with(term, |table, now| table.request(now, &database, node, ticket)) {
             return Answer::NotLeader;
         }
-        self.revoke_if_fenced(term, &place, node);
+        self.revoke_if_fenced(term, &database, node);
         match timeout(LOCK_CALL_TIME, receiver).await {
             Ok(Ok(index)) => Answer::Granted { index },
             Ok(Err(_term_ended)) => Answer::NotLeader,
             Err(_waiting) => {
-                self.forget_asked(term, &(place, node, ticket));
+                self.forget_asked(term, &(database, node, ticket));
                 Answer::Waiting
             }
         }
@@ -376,12 +390,14 @@ impl Arbiter {
     /// Rule 55: a write lock ends with its node's grant, even if a program there is in the middle of a transaction.
     fn revoke_if_fenced(&self, term: u64, database: &DatabaseName, asking: NodeId) {
         let held = self.leading.lock().as_ref().and_then(|leading| leading.table.hold(database));
-        let (Some((node, ticket)), Some(holder)) = (held, self.holder.upgrade()) else { return };
+        let Some((node, ticket)) = held else { return };
+        let Some(holder) = self.holder.upgrade() else { return };
         if node == asking || holder.is_granted(node, database) {
             return;
         }
         self.release(term, database, node, ticket);
-        let (Some(arbiter), database) = (self.me.upgrade(), database.clone()) else { return };
+        let Some(arbiter) = self.me.upgrade() else { return };
+        let database = database.clone();
         if node == self.group.me() {
             return self.recall(term, database, node, ticket);
         }
@@ -396,9 +412,9 @@ impl Arbiter {
         });
     }
 
-    fn forget_asked(&self, term: u64, place: &Place) {
+    fn forget_asked(&self, term: u64, request: &QueuedRequest) {
         if let Some(leading) = self.leading.lock().as_mut().filter(|leading| leading.term == term) {
-            leading.asked.remove(place);
+            leading.asked.remove(request);
         }
     }
 

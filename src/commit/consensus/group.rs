@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::rpc::{Answer, Request, RpcError};
+use super::rpc::{Answer, Request, RpcError, UNREADABLE};
 use crate::settings::CALL_TIMEOUT;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_logic::cluster::Command;
@@ -43,6 +43,12 @@ impl GroupError {
     pub fn call(error: impl std::fmt::Display) -> Self {
         Self::Call(error.to_string())
     }
+
+    /// Whether the other node runs a version that does not know the request. Earlier versions say that only in the text
+    /// of their error, so this is the one place that reads it.
+    pub(crate) fn is_unknown_request(&self) -> bool {
+        self.to_string().contains(UNREADABLE)
+    }
 }
 
 impl From<RaftError> for GroupError {
@@ -56,7 +62,8 @@ impl From<RaftError> for GroupError {
 pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
-    /// This node leads and has applied the first entry of its own term (Rule 14).
+    /// This node leads and has applied the first entry of its own term. Before that, it could grant a lock on a stale
+    /// base (Rule 14).
     pub ready: bool,
 }
 
@@ -126,7 +133,8 @@ pub trait Group: Send + Sync + 'static {
         len: u64,
     ) -> BoxFuture<'_, Result<(), GroupError>>;
 
-    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or later (Rule 13).
+    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or later, to replace a
+    /// damaged copy (Rule 13).
     fn fetch_database(
         &self,
         from: NodeId,
@@ -141,7 +149,7 @@ pub trait Group: Send + Sync + 'static {
     /// How far this node is behind the leader, in milliseconds; 0 on the leader.
     fn lag_ms(&self) -> i64;
 
-    /// Makes the committed mark of the log durable (Rule 10). Blocks.
+    /// Makes the committed mark of the log durable, so that no file gets ahead of what the log replays (Rule 10). Blocks.
     fn sync_committed_mark(&self) -> std::io::Result<()>;
 }
 

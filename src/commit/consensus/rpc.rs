@@ -33,7 +33,7 @@ pub enum Request {
     Unlock { term: u64, database: DatabaseName, ticket: Ticket },
     /// From the leader: somebody waits for the lock that you hold.
     Recall { term: u64, database: DatabaseName, ticket: Ticket },
-    /// From a new leader: which locks do you hold? (Rule 14)
+    /// From a new leader: which locks do you hold? It must not grant them to a second node (Rule 14).
     Held { term: u64 },
     /// To the leader: fetch this staged file from me; I am about to propose an entry that names it.
     Stage { sha256: [u8; 32], len: u64 },

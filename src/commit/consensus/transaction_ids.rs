@@ -1,4 +1,5 @@
-//! Gives out the ids of this node's transactions (Rule 5).
+//! Gives out the ids of this node's transactions (Rule 5). No id is used twice, or one transaction would get another's
+//! verdict.
 //!
 //! The boot number comes from the data directory and the clock. Both go back when a machine is restored from an image, so
 //! the log may already have transactions with this boot number, or with a higher one.

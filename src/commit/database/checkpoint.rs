@@ -45,12 +45,12 @@ impl Checkpointer {
     /// Whether enough frames are waiting. Frames that a reader kept the last checkpoint from copying do not count.
     pub fn is_due(&self, storage: &Storage) -> bool {
         storage.mode() == JournalMode::Wal
-            && storage.store.backfill().is_ok_and(|(frames, backfilled)| {
+            && storage.store().backfill().is_ok_and(|(frames, backfilled)| {
                 // If the WAL has fewer frames than at the last checkpoint, it was restarted since.
                 let tried = self.tried_frames.load(Ordering::Acquire);
                 let tried = if tried > frames { 0 } else { tried };
                 frames.saturating_sub(backfilled.max(tried))
-                    >= storage.shared.settings.now().checkpoint_frames
+                    >= storage.shared().settings.now().checkpoint_frames
             })
     }
 
@@ -77,19 +77,19 @@ impl CheckpointLock<'_> {
         if storage.mode() != JournalMode::Wal {
             return Ok(());
         }
-        if storage.store.checkpoint(CheckpointMode::Passive)?.busy {
+        if storage.store().checkpoint(CheckpointMode::Passive)?.busy {
             let what = "an application holds a lock that a checkpoint needs to begin";
-            return Err(StoreError::Busy { name: storage.name.clone(), what });
+            return Err(StoreError::Busy { name: storage.name().clone(), what });
         }
-        count(&storage.shared.counters.checkpoints);
-        let sizes = storage.store.sizes()?;
+        count(&storage.shared().counters.checkpoints);
+        let sizes = storage.store().sizes()?;
         self.checkpointer.tried_frames.store(sizes.frames, Ordering::Release);
         self.checkpointer.wal_reads.store(0, Ordering::Relaxed);
         let is_pinned = sizes.backfilled < sizes.frames
-            && sizes.wal > storage.shared.settings.now().wal_warn_bytes;
-        if is_pinned && storage.notices.is_due("a WAL that is kept") {
+            && sizes.wal > storage.shared().settings.now().wal_warn_bytes;
+        if is_pinned && storage.log().is_due("a WAL that is kept") {
             tracing::warn!(
-                database = %storage.name, bytes = sizes.wal, readers = ?readers(),
+                database = %storage.name(), bytes = sizes.wal, readers = ?readers(),
                 "the WAL is kept by a long read transaction; it cannot be reused until that ends"
             );
         }
@@ -100,10 +100,10 @@ impl CheckpointLock<'_> {
 pub fn log_failure(storage: &Storage, error: &StoreError) {
     if matches!(error, StoreError::Busy { .. }) {
         tracing::debug!(
-            database = %storage.name, %error,
+            database = %storage.name(), %error,
             "the checkpoint is skipped because the database is busy"
         );
     } else {
-        tracing::warn!(database = %storage.name, %error, "checkpoint failed");
+        tracing::warn!(database = %storage.name(), %error, "checkpoint failed");
     }
 }

@@ -1,7 +1,13 @@
 //! The time of a database's last commit. All nodes take it from the header of the same LTX file.
 
+use std::fs::File;
+use std::io::Read;
+
 use parking_lot::Mutex;
 
+use super::shared::Shared;
+use litefs_py_logic::cluster::{Commit, Payload};
+use litefs_py_logic::ltx::Header;
 use litefs_py_store::{self as store, CommitTime};
 
 /// The node id in the header of a transaction that no program has made.
@@ -25,18 +31,37 @@ impl LastCommit {
             let mut known = self.0.lock();
             if !known.is_loaded {
                 let saved = store.saved_commit_time();
-                (known.is_loaded, known.time) = (true, known.time.or(saved));
+                known.is_loaded = true;
+                known.time = known.time.or(saved);
             }
             known.time
         };
         known.filter(|time| time.txid >= store.position().txid.0)
     }
 
+    /// Records the time of a transaction that the log has accepted as its entry `index`.
+    pub fn note_commit(&self, shared: &Shared, index: u64, commit: &Commit) {
+        let mut head = [0; Header::SIZE];
+        let read = match &commit.payload {
+            Payload::Inline(bytes) => (&bytes[..]).read_exact(&mut head),
+            Payload::Staged { sha256, .. } => {
+                store::off_worker(|| File::open(shared.staged_path(sha256))?.read_exact(&mut head))
+            }
+        };
+        // A file that cannot be read is reported when the transaction is applied.
+        let Ok(()) = read else { return };
+        let Ok(header) = Header::from_bytes(head) else { return };
+        let txid = commit.new.txid.0;
+        let is_copy = txid == 1 && header.node_id == NO_WRITER;
+        self.set(CommitTime { index, txid, unix_ms: header.timestamp_ms, is_copy });
+    }
+
     /// Has no effect if the time of a later entry is known.
     pub fn set(&self, time: CommitTime) {
         let mut known = self.0.lock();
         if known.time.is_none_or(|earlier| earlier.index < time.index) {
-            (known.time, known.is_unsaved) = (Some(time), true);
+            known.time = Some(time);
+            known.is_unsaved = true;
         }
     }
 

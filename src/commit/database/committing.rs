@@ -3,6 +3,8 @@
 //!
 //! Rule 7: everything that can fail, such as reserving space and reading the pages, happens before the proposal. If
 //! something fails after the quorum nevertheless, the process stops, and the next start recovers.
+//!
+//! A COMMIT that the previous daemon has proposed ([`super::restart`]) ends here too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,22 +12,23 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, OptionFuture};
 
+use super::deferred::Deferred;
 use super::journal_choice::JournalChoice;
-use super::lifecycle::{Database, Deferred};
+use super::lifecycle::Database;
 use super::ltx_builder::{Built, LtxBuilder, is_large};
-use super::open_transaction::{Follow, Withheld};
+use super::open_transaction::{InheritedProposal, JournalAnswer, JournalEnd, Withheld};
+use super::shared::Shared;
+use super::staging::{open_payload, payload_bytes};
 use super::state::State;
 use super::{exclusive_use, restart_state};
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
-use crate::records::EarlierRecords;
-use crate::stop::stop_to_recover;
-use litefs_py_base::{EntryId, Incarnation, Position, TransactionId};
-use litefs_py_logic::capture::WalCapture;
-use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Verdict};
-use litefs_py_logic::gate;
+use crate::record_source::EarlierRecords;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId};
+use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Refusal, Verdict};
+use litefs_py_logic::gate::{self, Phase, Queued};
 use litefs_py_store::off_worker;
 
 impl Database {
@@ -43,7 +46,7 @@ impl Database {
         if let Withheld::Journal { commit, .. } = &mut withheld
             && let Err(error) = transaction.prepare_first_page(&self.store, commit)
         {
-            return deferred.fail(withheld, self.storage.errno(&error));
+            return deferred.fail(withheld, self.storage.log().errno(&error));
         }
         self.step_in(state, gate::Event::CommitPoint, deferred);
         if let Some(inherited) =
@@ -66,16 +69,12 @@ impl Database {
         });
     }
 
-    pub(super) fn build(
-        &self,
-        base: Position,
-        withheld: &Withheld,
-    ) -> Result<Option<Built>, Errno> {
+    fn build(&self, base: Position, withheld: &Withheld) -> Result<Option<Built>, Errno> {
         let keeps_time = self.wal_switch.is_running();
         LtxBuilder { storage: &self.storage, withheld, base, keeps_time }.build()
     }
 
-    pub(super) fn propose(
+    fn propose(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
@@ -106,18 +105,17 @@ impl Database {
             Withheld::Journal { .. } => settings.unlink_timeout,
         };
         transaction.withheld = Some((withheld, built.change));
-        let bytes = match &built.payload {
-            Payload::Inline(bytes) => bytes.len() as u64,
-            Payload::Staged { len, .. } => *len,
-        };
-        let (preparation, batch) = self.prepare_proposal(&built.payload, limit);
+        let bytes = payload_bytes(&built.payload);
+        let (preparation, batch) =
+            prepare_proposal(&self.shared, &self.name, &built.payload, limit);
         let database = self.name.clone();
         let incarnation = state.gate.incarnation;
         let me = Arc::clone(self);
         let make = move |id| {
             // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
             restart_state::record_proposal(&me.store, id, built.new);
-            // Rule 54. This is checked after the id was taken. If the fence comes later, the log refuses that id.
+            // Rule 54: an instance of an earlier epoch must not commit. This is checked after the id was taken. If the
+            // fence comes later, the log refuses that id.
             if me.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
             }
@@ -146,26 +144,6 @@ impl Database {
             database.on_event(id, event);
         });
         self.shared.proposer.submit(preparation, make, limit, on_event);
-    }
-
-    /// What has to reach the cluster before a transaction, and the records that go into its own entry (Rule 134).
-    fn prepare_proposal(
-        &self,
-        payload: &Payload,
-        limit: Duration,
-    ) -> (Option<BoxFuture<'static, bool>>, Option<Batch>) {
-        let (records, batch) = match self.shared.records_before(&self.name) {
-            EarlierRecords::None => (None, None),
-            EarlierRecords::Attached(batch) => (None, Some(batch)),
-            EarlierRecords::Separate(committed) => (Some(committed), None),
-        };
-        let Some(staged) = StagedPayload::of(payload) else { return (records, batch) };
-        let group = Arc::clone(&self.shared.group);
-        let preparation = async move {
-            OptionFuture::from(records).await != Some(false)
-                && staged.distribute(&group, limit).await
-        };
-        (Some(Box::pin(preparation)), batch)
     }
 
     fn finish_unchanged(self: &Arc<Self>, withheld: Withheld, deferred: &mut Deferred) {
@@ -216,7 +194,7 @@ impl Database {
         });
     }
 
-    pub(super) fn accepted(
+    fn accepted(
         self: &Arc<Self>,
         state: &mut State,
         incarnation: Incarnation,
@@ -233,7 +211,7 @@ impl Database {
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
                 if self.storage.write_bytes(FileKind::Wal, offset, &data).is_err() {
-                    self.storage.stop_after_quorum("writing the commit frame", &"see above");
+                    self.storage.log().stop_after_quorum("writing the commit frame", &"see above");
                 }
                 let mut adopted = self.store.adopt(&change, entry, transaction.tip);
                 if state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index) {
@@ -241,7 +219,7 @@ impl Database {
                     adopted = adopted.and_then(|()| self.store.index_for_application(tip));
                 }
                 if let Err(error) = adopted {
-                    self.storage.stop_after_quorum("recording a commit", &error);
+                    self.storage.log().stop_after_quorum("recording a commit", &error);
                 }
                 deferred.answer(reply, Ok(data.len() as u32));
             }
@@ -254,10 +232,10 @@ impl Database {
                 let written = self.store.overlay_commit(&change, entry);
                 if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
                 {
-                    self.storage.stop_after_quorum("writing the pages", &error);
+                    self.storage.log().stop_after_quorum("writing the pages", &error);
                 }
                 if end.perform(&self.storage).is_err() {
-                    self.storage.stop_after_quorum("ending the journal", &"see above");
+                    self.storage.log().stop_after_quorum("ending the journal", &"see above");
                 }
                 let is_next =
                     state.transaction.as_ref().is_some_and(|transaction| transaction.is_next);
@@ -306,65 +284,137 @@ impl Database {
         self.step_in(state, gate::Event::OutcomeOpen, deferred);
     }
 
-    /// Hides the changes of a writer with a rollback journal that has unlocked or died after an indeterminate COMMIT
-    /// (invisible-until-committed). If the transaction is committed after all, it is applied from the log.
-    pub(super) fn hide_changes(self: &Arc<Self>) {
-        if self.state.lock().gate.has_hidden_changes() {
-            self.storage.drop_uncommitted();
-            self.step(gate::Event::ChangesHidden);
-        }
-    }
-
-    /// Removes the changes of a writer that was killed, was refused, or did not finish its rollback.
-    pub(super) fn remove_changes(self: &Arc<Self>) {
-        self.storage.drop_uncommitted();
-        self.with_state(|state, deferred| {
-            state.transaction = None;
-            self.step_in(state, gate::Event::ChangesRemoved, deferred);
+    /// Ends a journal whose transaction changed nothing. Rule 16: the kernel's cache of the overlay is dropped on a
+    /// thread that no reader waits for.
+    pub(super) fn drop_and_end(
+        self: &Arc<Self>,
+        end: JournalEnd,
+        answer: JournalAnswer,
+        deferred: &mut Deferred,
+    ) {
+        deferred.task(self, move |database| {
+            database.store.overlay_drop();
+            answer.give(end.perform(&database.storage));
         });
     }
 
-    /// Rule 2: makes the committed transaction visible, if its writer did not.
-    pub(super) fn end_write(
-        &self,
-        state: &mut State,
-        pid: u32,
-        committed: bool,
-        deferred: &mut Deferred,
-    ) {
-        let Some(transaction) = state.transaction.take() else { return };
-        let Follow::Wal(capture) = &transaction.follow else { return };
-        if state.gate.life == gate::Life::Deleted {
-            // Its files may be closed, and nobody reads it any more.
+    /// Finishes the previous daemon's COMMIT, once the verdict is known and the writer has either repeated its request
+    /// or gone.
+    pub(super) fn finish_inherited(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        let Some(transaction) = &mut state.transaction else { return };
+        let Some(inherited) = &transaction.inherited else { return };
+        let hold = state.gate.hold.as_ref();
+        let asks_no_more = hold
+            .is_none_or(|hold| hold.application().is_none() || hold.phase == Phase::OutcomeOpen);
+        if inherited.verdict.is_none() || (inherited.withheld.is_none() && !asks_no_more) {
             return;
         }
-        // Also repairs a header that a dying writer left half-written (Rule 3).
-        let published = if transaction.has_own_index {
-            self.store.index_for_application(capture.tip())
-        } else {
-            self.store.publish_if_needed()
+        let base = transaction.base;
+        let inherited = transaction.inherited.take();
+        let Some(InheritedProposal { verdict: Some(verdict), withheld }) = inherited else {
+            return;
         };
-        if let Err(error) = published {
-            self.storage.stop_after_quorum("publishing a committed transaction", &error);
-        }
-        self.stop_if_uncommitted_is_visible(pid, capture);
-        if committed {
-            deferred.checkpoint |= self.checkpointer.is_due(&self.storage);
-            state.lock_caches.offer_read_mark(&self.storage, state.gate.locks());
+        let Some(withheld) = withheld else {
+            // If it was accepted, it is applied as another node's.
+            self.step_in(state, gate::Event::Settled, deferred);
+            return exclusive_use::start_over(&self.storage, state, true);
+        };
+        match verdict {
+            // A deletion empties the queue, so the transaction can no longer be finished.
+            Verdict::Accepted { index, .. } if state.gate.life != gate::Life::Deleted => {
+                self.finish_accepted(state, withheld, index, deferred);
+            }
+            Verdict::Refused(Refusal::Abandoned)
+                if matches!(withheld, Withheld::WalWrite { .. }) =>
+            {
+                let built = self.build(base, &withheld);
+                self.propose(state, withheld, built, deferred);
+            }
+            Verdict::Accepted { .. } | Verdict::Refused(_) => {
+                deferred.fail(withheld, Errno(libc::EIO));
+                self.step_in(state, gate::Event::Refused, deferred);
+                exclusive_use::start_over(&self.storage, state, true);
+            }
         }
     }
 
-    /// invisible-until-committed: stops the process if the writer has put a transaction into the wal-index that was not
-    /// committed. Otherwise the writer would rely on a transaction that no other node will ever have.
-    fn stop_if_uncommitted_is_visible(&self, pid: u32, capture: &WalCapture) {
-        let missed = self.store.wal_tip().map(|live| capture.missed(live));
-        if !matches!(missed, Ok(false)) {
-            tracing::error!(
-                database = %self.name, pid, ?missed,
-                "a transaction was made visible here that the cluster has not committed: please report \
-                 this with the program's version of SQLite; stopping, the next start takes it back"
+    /// Finishes a transaction that the entry `index` has committed. That entry is in the queue, blocked by its own
+    /// writer.
+    fn finish_accepted(
+        self: &Arc<Self>,
+        state: &mut State,
+        withheld: Withheld,
+        index: u64,
+        deferred: &mut Deferred,
+    ) {
+        let base = state.transaction.as_ref().map(|transaction| transaction.base);
+        let Some((queued, base)) = state.gate.take_queued(index).zip(base) else {
+            self.storage.log().stop_after_quorum(
+                "finishing a COMMIT from before the restart",
+                &"its entry is missing",
             );
-            stop_to_recover();
+        };
+        if let Withheld::Journal { end, answer, .. } = withheld {
+            if let Some(leaves) =
+                state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal)
+            {
+                JournalChoice::save(&self.storage, leaves);
+            }
+            return deferred.task(self, move |database| {
+                answer.give(database.finish_journal(&queued, &end));
+            });
+        }
+        match self.build(base, &withheld) {
+            Ok(Some(built)) if built.new == queued.new => {
+                if let Some(transaction) = &mut state.transaction {
+                    transaction.withheld = Some((withheld, built.change));
+                }
+                self.accepted(state, queued.incarnation, queued.entry, deferred);
+            }
+            _ => self.storage.log().stop_after_quorum(
+                "finishing a COMMIT from before the restart",
+                &"its pages differ",
+            ),
         }
     }
+
+    /// Applies the pages of a transaction with a rollback journal from the log. Rule 16: this runs neither on a FUSE
+    /// worker nor under the mutex, because the kernel may wait for either while it drops its cache.
+    fn finish_journal(self: &Arc<Self>, queued: &Queued, end: &JournalEnd) -> Result<(), Errno> {
+        let apply = || {
+            let payload = open_payload(&self.shared, &queued.payload)?;
+            self.store.apply_in_place(payload, queued.entry)?;
+            self.state.lock().read_on_without_wal(&self.storage)
+        };
+        if let Err(error) = apply() {
+            self.storage.log().stop_after_quorum("writing the pages", &error);
+        }
+        let ended = end.perform(&self.storage);
+        self.step(gate::Event::Committed {
+            incarnation: queued.incarnation,
+            index: queued.entry.index,
+        });
+        ended
+    }
+}
+
+/// What has to reach the cluster before a transaction, and the records that go into its own entry. So a row does not
+/// survive without the earlier changes of files (Rule 134).
+fn prepare_proposal(
+    shared: &Shared,
+    name: &DatabaseName,
+    payload: &Payload,
+    limit: Duration,
+) -> (Option<BoxFuture<'static, bool>>, Option<Batch>) {
+    let (records, batch) = match shared.records_before(name) {
+        EarlierRecords::None => (None, None),
+        EarlierRecords::Attached(batch) => (None, Some(batch)),
+        EarlierRecords::Separate(committed) => (Some(committed), None),
+    };
+    let Some(staged) = StagedPayload::of(payload) else { return (records, batch) };
+    let group = Arc::clone(&shared.group);
+    let preparation = async move {
+        OptionFuture::from(records).await != Some(false) && staged.distribute(&group, limit).await
+    };
+    (Some(Box::pin(preparation)), batch)
 }

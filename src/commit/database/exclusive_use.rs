@@ -35,7 +35,7 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
     let has_own_index = turned || transaction.as_ref().is_some_and(|before| before.has_own_index);
     let (writes_as, inherited) =
         transaction.map(|before| (before.writes_as, before.inherited)).unwrap_or_default();
-    let next = OpenTransaction::new(storage.store.head(), follow);
+    let next = OpenTransaction::new(storage.store().head(), follow);
     state.transaction =
         Some(OpenTransaction { writes_as, has_own_index, is_next: true, inherited, ..next });
     // Without this record, the next daemon would mistake the new transaction for the committed one.
@@ -73,8 +73,8 @@ pub fn start_over(storage: &Storage, state: &mut State, has_journal: bool) {
 pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
-    let indexed = if has_own_index { storage.store.forget_frames() } else { Ok(()) };
-    indexed.map_err(|error| storage.errno(&error))?;
+    let indexed = if has_own_index { storage.store().forget_frames() } else { Ok(()) };
+    indexed.map_err(|error| storage.log().errno(&error))?;
     storage.set_len(FileKind::Wal, 0)?;
     let follow = Follow::begin(storage, LockFile::Shm)?;
     state.gate.next_transaction(LockFile::Shm);
@@ -114,7 +114,7 @@ pub fn continue_after_wal(storage: &Storage, state: &mut State, owner: Owner) ->
         // It was killed meanwhile.
         return Ok(());
     }
-    state.suspend_wal(storage, Some(owner)).map_err(|error| storage.errno(&error))?;
+    state.suspend_wal(storage, Some(owner)).map_err(|error| storage.log().errno(&error))?;
     let writes = state.gate.hold.is_some_and(|hold| hold.application() == Some(owner));
     // It needs no more locks to go on with a journal.
     if writes { begin_next(storage, state, LockFile::Database) } else { Ok(()) }

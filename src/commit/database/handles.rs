@@ -21,18 +21,18 @@ pub struct Opened {
     pub kind: FileKind,
     /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
     /// What is left at the last close is the open file description itself (open-file locks).
-    pub lockers: Vec<Owner>,
+    lockers: Vec<Owner>,
     /// One of the owners took a lock while the database had a rollback journal.
     before_wal: bool,
     /// It was not opened by its name in the directory.
-    pub elsewhere: bool,
+    elsewhere: bool,
     /// One of the owners has used the wal-index of this mount and closed it again.
     #[serde(skip)]
     has_used_index: bool,
 }
 
 impl Opened {
-    pub fn new(kind: FileKind) -> Self {
+    fn new(kind: FileKind) -> Self {
         Self {
             kind,
             lockers: Vec::new(),
@@ -45,15 +45,90 @@ impl Opened {
 
 #[derive(Default)]
 pub struct Handles {
-    pub open: HashMap<Handle, Opened>,
-    /// Rule 54: the open handles that stem from an earlier epoch of an application.
-    pub fenced: BTreeSet<Handle>,
+    open: HashMap<Handle, Opened>,
+    /// Rule 54: the open handles that stem from an earlier epoch of an application. They must not overwrite what a
+    /// later instance wrote.
+    fenced: BTreeSet<Handle>,
     /// The number by which the kernel knows the wal-index.
-    pub backing_id: Option<u32>,
+    backing_id: Option<u32>,
 }
 
 impl Handles {
-    /// Rule 54: no handle that is open now may write again.
+    /// The handles that the previous daemon has recorded.
+    pub fn inherit(
+        open: HashMap<Handle, Opened>,
+        fenced: BTreeSet<Handle>,
+        backing_id: Option<u32>,
+    ) -> Self {
+        Self { open, fenced, backing_id }
+    }
+
+    pub fn open(&self) -> &HashMap<Handle, Opened> {
+        &self.open
+    }
+
+    pub fn fenced(&self) -> &BTreeSet<Handle> {
+        &self.fenced
+    }
+
+    pub fn backing_id(&self) -> Option<u32> {
+        self.backing_id
+    }
+
+    pub fn set_backing_id(&mut self, id: Option<u32>) {
+        self.backing_id = id;
+    }
+
+    /// The backing id and the number of open handles of the wal-index, if it is open.
+    pub fn backing_in_use(&self) -> Option<(u32, u64)> {
+        let open = self.open.values().filter(|opened| opened.kind == FileKind::Shm).count();
+        self.backing_id.filter(|_| open > 0).map(|id| (id, open as u64))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
+    pub fn is_used(&self) -> bool {
+        self.open
+            .values()
+            .any(|opened| opened.kind != FileKind::Database || !opened.lockers.is_empty())
+    }
+
+    pub fn of_main_file(&self) -> Vec<Handle> {
+        let of_main = self.open.iter().filter(|(_, opened)| opened.kind == FileKind::Database);
+        of_main.map(|(handle, _)| *handle).collect()
+    }
+
+    pub fn add(&mut self, handle: Handle, kind: FileKind) {
+        self.open.insert(handle, Opened::new(kind));
+    }
+
+    /// Records that a file was not opened by its name in the directory. Returns whether it is open.
+    pub fn note_elsewhere(&mut self, handle: Handle) -> bool {
+        let Some(opened) = self.open.get_mut(&handle) else { return false };
+        opened.elsewhere = true;
+        true
+    }
+
+    /// Returns the owners that still have locks through the handle, or `None` if it was not open. A fenced handle stays
+    /// fenced until [`Self::forget_fence`].
+    pub fn remove(&mut self, handle: Handle) -> Option<Vec<Owner>> {
+        self.open.remove(&handle).map(|opened| opened.lockers)
+    }
+
+    /// Returns whether any handle was open.
+    pub fn remove_all(&mut self) -> bool {
+        !std::mem::take(&mut self.open).is_empty()
+    }
+
+    /// Call it when the handle is closed and its locks are released.
+    pub fn forget_fence(&mut self, handle: Handle) {
+        self.fenced.remove(&handle);
+    }
+
+    /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one.
     pub fn fence_all(&mut self) {
         self.fenced = self.open.keys().copied().collect();
     }

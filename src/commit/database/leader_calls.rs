@@ -30,11 +30,15 @@ impl SilentLeader {
 }
 
 pub struct LeaderCalls<'a> {
-    pub shared: &'a Shared,
-    pub name: &'a DatabaseName,
+    shared: &'a Shared,
+    name: &'a DatabaseName,
 }
 
-impl LeaderCalls<'_> {
+impl<'a> LeaderCalls<'a> {
+    pub fn new(shared: &'a Shared, name: &'a DatabaseName) -> Self {
+        Self { shared, name }
+    }
+
     /// Asks the leader for the lock once. A call to another node is given up when `leadership` changes.
     pub async fn request_lock(
         &self,

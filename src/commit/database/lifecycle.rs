@@ -1,28 +1,26 @@
-//! The [`Database`] type, from its creation to its deletion, and the work that it defers until its mutex is released.
+//! The [`Database`] type, from its creation to its deletion.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
-
-use parking_lot::{Condvar, Mutex, MutexGuard};
-use tokio::sync::Notify;
+use std::time::{Duration, Instant};
 
 use super::checkpoint::Checkpointer;
-use super::open_transaction::{JournalAnswer, Withheld};
+use super::deferred::Deferred;
+use super::file_upkeep::FileUpkeep;
+use super::local_copy::LocalCopy;
+use super::lock_holder::LockHolder;
+use super::monitor::StateMonitor;
+use super::plain_writes::PlainWrites;
 use super::shared::{LogMark, Shared};
 use super::state::State;
 use super::storage::Storage;
+use super::unshown::Unshown;
 use super::wal_switch::WalSwitch;
-use crate::consensus::group::Leadership;
-use crate::file_api::{Errno, Reply};
+use crate::file_api::Handle;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
-use litefs_py_base::{DatabaseName, Incarnation, panics};
-use litefs_py_logic::gate::{ClusterLock, Event, Gate, Life};
-use litefs_py_store::{self as store, CommitTime, DiskMutex, off_worker};
-
-/// How often a database is checked while its log is replayed.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+use litefs_py_base::{DatabaseName, EntryId, Incarnation};
+use litefs_py_logic::gate::{Event, Gate, Life, Queued};
+use litefs_py_store::{self as store, CommitTime, StoreError, off_worker};
 
 /// How long after a deletion the kernel is told to forget the names, and the delay between retries.
 const FORGET_DELAY: Duration = Duration::from_secs(1);
@@ -30,108 +28,51 @@ const FORGET_DELAY: Duration = Duration::from_secs(1);
 /// While syncs take longer, even a write to the page cache may have to wait for the file system's journal.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(50);
 
-/// One database on this node. It coordinates its parts, and carries out what its gate decides.
+/// How long the end of a mount waits for a transaction that is being applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+
+/// One database on this node. It passes events to its gate, and has its parts carry out what the gate decides.
+///
+/// # Life cycle
+/// The catalog makes one for a database that is in the store at the start, that an application creates, or that the log
+/// or a snapshot brings. The gate's [`Life`] says where it is:
+///
+/// 1. *Replaying*: entries of the log are applied, and applications cannot open it.
+/// 2. *Serving*, after [`Self::begin_to_serve`] has checked the files. It has no incarnation until its first commit.
+/// 3. *Lost*, if its files do not match the log. Opening it fails until another node's copy is installed.
+/// 4. *Deleted*, which is final. Its files are closed with the last handle. A later database of the same name is another
+///    value.
+///
+/// # Invariants
+/// - The operation that completes a transaction is performed only after this node's applied log has accepted it. A
+///   failure after that stops the process.
+/// - Other nodes' transactions are applied in the order of the log, by one thread at a time.
+/// - One mutex guards the gate and all that changes with it. Nobody holds it while waiting for another node. A function
+///   that needs it held takes the [`State`], and leaves its answers in a [`Deferred`].
+/// - After each step of the gate, and before its answers, the open files and locks are recorded for the next daemon.
+/// - The [`Checkpointer`]'s lock is never taken under the mutex.
 pub struct Database {
     pub name: DatabaseName,
     pub(super) slot: u64,
     pub(super) store: Arc<store::Database>,
     pub(super) shared: Arc<Shared>,
-    pub(crate) storage: Storage,
-    pub(crate) state: DiskMutex<State>,
+    pub(super) storage: Storage,
+    pub(super) state: StateMonitor,
     pub(super) checkpointer: Checkpointer,
     pub(super) wal_switch: WalSwitch,
-    /// Notified when a transaction was applied or became visible.
-    pub(crate) applied: Notify,
-    /// Notified when the entries that must be applied before applications get access are applied.
-    pub(super) replayed: Condvar,
-    /// Notified after each step of the gate.
-    pub(crate) stepped: Condvar,
-    /// Rule 54: the write lock was taken through a handle that is fenced now.
+    /// Rule 54: the write lock was taken through a handle that is fenced now, so its transaction must not be proposed.
     pub(super) is_writer_fenced: AtomicBool,
     /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
     pub(super) is_apply_scheduled: AtomicBool,
-    pub(super) unshown: Arc<Unshown>,
+    pub(super) unshown: Arc<Unshown<Database>>,
     pub(super) me: Weak<Database>,
-}
-
-/// Finds the databases that may not yet show everything that the log has applied.
-#[derive(Default)]
-pub(crate) struct Unshown {
-    /// Rule 18: barriers wait for these. The key is the slot.
-    databases: Mutex<HashMap<u64, Arc<Database>>>,
-    /// Rule 73: the other databases wait for this one.
-    tree: Mutex<Weak<Database>>,
-}
-
-impl Unshown {
-    pub fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<Database>>> {
-        self.databases.lock()
-    }
-
-    pub fn tree(&self) -> Option<Arc<Database>> {
-        self.tree.lock().upgrade()
-    }
-}
-
-/// Answers and background work that have to wait until the database's mutex is released.
-#[derive(Default)]
-pub(super) struct Deferred {
-    answers: Vec<Box<dyn FnOnce() + Send>>,
-    tasks: Vec<Box<dyn FnOnce() + Send>>,
-    pub apply: bool,
-    pub checkpoint: bool,
-}
-
-impl Deferred {
-    pub fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Errno>) {
-        self.answers.push(Box::new(move || reply(result)));
-    }
-
-    pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
-        match answer {
-            JournalAnswer::Done(reply) => self.answer(reply, result),
-            JournalAnswer::Written(reply, len) => self.answer(reply, result.map(|()| len)),
-        }
-    }
-
-    /// Fails the withheld operation, which makes SQLite roll back.
-    pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
-        match withheld {
-            Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
-            Withheld::Journal { answer, .. } => self.reply(answer, Err(errno)),
-        }
-    }
-
-    /// Runs `work` on a thread that may block.
-    pub fn task(
-        &mut self,
-        database: &Arc<Database>,
-        work: impl FnOnce(&Arc<Database>) + Send + 'static,
-    ) {
-        let database = Arc::clone(database);
-        self.tasks.push(Box::new(move || work(&database)));
-    }
-
-    fn run(mut self, database: &Arc<Database>) {
-        if self.apply && !database.is_apply_scheduled.swap(true, Ordering::SeqCst) {
-            self.task(database, Database::apply_as_scheduled);
-        }
-        if self.checkpoint {
-            self.task(database, Database::checkpoint_now);
-        }
-        for answer in self.answers {
-            answer();
-        }
-        for task in self.tasks {
-            database.shared.runtime.spawn_blocking(panics::watch(task));
-        }
-    }
 }
 
 impl Database {
     pub(crate) fn new(
         shared: &Arc<Shared>,
-        unshown: &Arc<Unshown>,
+        unshown: &Arc<Unshown<Database>>,
         store: Arc<store::Database>,
         name: DatabaseName,
         incarnation: Option<Incarnation>,
@@ -143,12 +84,10 @@ impl Database {
             slot: store.slot(),
             store,
             shared: Arc::clone(shared),
-            state: DiskMutex::new(State::new(Gate::new(incarnation, visible))),
+            state: StateMonitor::new(Gate::new(incarnation, visible)),
             checkpointer: Checkpointer::default(),
             wal_switch: WalSwitch::default(),
-            applied: Notify::new(),
-            replayed: Condvar::new(),
-            stepped: Condvar::new(),
+
             is_apply_scheduled: AtomicBool::new(false),
             is_writer_fenced: AtomicBool::new(false),
             unshown: Arc::clone(unshown),
@@ -157,7 +96,7 @@ impl Database {
         database.store.connect(database.daemon_locks(), Arc::new(NoKernelCache));
         database.store.use_mark(Arc::new(LogMark::new(shared)));
         if database.name.is_tree() {
-            *unshown.tree.lock() = Arc::downgrade(&database);
+            unshown.set_tree(&database);
         }
         database
     }
@@ -171,7 +110,13 @@ impl Database {
         let run = || work(&mut self.state.lock(), &mut deferred);
         let may_hang = self.shared.group.sync_latency() > SYNC_WAIT_MAX;
         let value = if may_hang { off_worker(run) } else { run() };
-        deferred.run(self);
+        if deferred.apply && !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
+            deferred.task(self, Self::apply_as_scheduled);
+        }
+        if deferred.checkpoint {
+            deferred.task(self, Self::checkpoint_now);
+        }
+        deferred.run(&self.shared.runtime);
         value
     }
 
@@ -195,7 +140,8 @@ impl Database {
         Arc::new(StoreLocks(Weak::clone(&self.me)))
     }
 
-    /// Ends the replay of the log: checks that the files match the log (Rule 13), and gives applications access.
+    /// Ends the replay of the log: checks that the files match the log, so that no damaged page is served (Rule 13),
+    /// and gives applications access.
     ///
     /// Returns false until the entries that were queued at the first call are applied. Later entries wait until the
     /// caller starts to apply them.
@@ -222,48 +168,24 @@ impl Database {
         Ok(true)
     }
 
-    /// Waits briefly for the end of the replay.
-    pub(crate) fn wait_until_replayed(&self) {
-        let mut state = self.state.lock();
-        // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
-        let waits = |state: &mut State| !state.gate.is_replayed();
-        let _over = self.replayed.wait_while_for(&mut state, waits, POLL_INTERVAL);
+    pub fn state(&self) -> &StateMonitor {
+        &self.state
     }
 
-    pub(crate) fn leadership(&self) -> Leadership {
-        *self.shared.group.leadership().borrow()
+    pub(crate) fn storage(&self) -> &Storage {
+        &self.storage
     }
 
-    /// Returns `None` until the first commit, while the database is only a file on this node.
-    pub fn incarnation(&self) -> Option<Incarnation> {
-        self.state.lock().gate.incarnation
+    pub(crate) fn local_copy(&self) -> LocalCopy<'_> {
+        LocalCopy::new(&self.storage, &self.state)
     }
 
-    pub fn is_deleted(&self) -> bool {
-        self.state.lock().gate.life == Life::Deleted
+    pub(super) fn plain_writes(&self) -> PlainWrites<'_> {
+        PlainWrites::new(&self.storage, &self.state)
     }
 
-    /// Whether the files were damaged and are not replaced yet.
-    pub fn is_lost(&self) -> bool {
-        self.lost_bytes().is_some()
-    }
-
-    /// The size that a lost database had.
-    pub(super) fn lost_bytes(&self) -> Option<u64> {
-        match self.state.lock().gate.life {
-            Life::Lost { bytes } => Some(bytes),
-            _ => None,
-        }
-    }
-
-    /// The number of committed entries that readers on this node do not see yet.
-    pub fn behind(&self) -> usize {
-        self.state.lock().gate.queue.len()
-    }
-
-    /// Whether this node has the cluster's write lock.
-    pub fn holds_cluster_lock(&self) -> bool {
-        matches!(self.state.lock().gate.cluster, ClusterLock::Held(_))
+    pub(super) fn file_upkeep(&self) -> FileUpkeep<'_> {
+        FileUpkeep::new(&self.storage, &self.state, &self.checkpointer)
     }
 
     pub fn store(&self) -> &Arc<store::Database> {
@@ -276,31 +198,65 @@ impl Database {
 
     /// Returns `None` if this node got the last transaction in a snapshot, or from a version that recorded no time.
     pub fn commit_time(&self) -> Option<CommitTime> {
-        self.storage.last_commit.get(&self.store)
+        self.storage.last_commit().get(&self.store)
     }
 
-    /// Whether no other node can know of this database.
-    pub(crate) fn is_nowhere_else(&self) -> bool {
-        self.state.lock().gate.is_only_here()
+    /// How long the oldest entry that the log has applied has been waiting to become visible.
+    pub fn delay(&self) -> Duration {
+        let since = self.state.lock().gate.behind_since();
+        since.map(|since| self.shared.now().saturating_sub(since)).unwrap_or_default()
     }
 
-    /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
-    /// where each connection keeps a lock.
-    pub(crate) fn is_idle_in(&self, pid: u32) -> bool {
-        let is_wal = self.is_wal();
-        let gate = &self.state.lock().gate;
-        is_wal && !gate.is_written() && gate.locks().pids().into_iter().eq([pid])
+    /// The program that holds the write lock. One on another node is known only while a program here waits for the
+    /// lock.
+    pub fn writer(&self) -> Option<LockHolder> {
+        let state = self.state.lock();
+        state.holders.current(&self.shared, &state.gate)
     }
 
-    /// Whether an application holds the write lock with exclusive use.
-    pub(crate) fn has_lone_writer(&self) -> bool {
-        let gate = &self.state.lock().gate;
-        gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
+    /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one.
+    pub(crate) fn fence_open_handles(&self) {
+        let mut state = self.state.lock();
+        state.handles.fence_all();
+        self.is_writer_fenced.store(true, Ordering::SeqCst);
+        state.record_for_restart(&self.storage, false);
     }
 
-    /// Marks the database as deleted if no other node knows of it. The caller then removes its files.
-    pub(crate) fn delete_if_only_here(&self) -> bool {
-        self.state.lock().gate.delete_if_only_here()
+    /// Queues a transaction from the log without waiting. Returns false if the database was just deleted, so that its
+    /// name belongs to another database or to none.
+    pub fn enqueue(self: &Arc<Self>, queued: &Queued) -> bool {
+        self.with_state(|state, deferred| {
+            if state.gate.life == Life::Deleted {
+                return false;
+            }
+            self.step_in(state, Event::Queued(queued.clone()), deferred);
+            true
+        })
+    }
+
+    /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that. Only then may the log
+    /// be purged, or a power loss would lose commits (Rule 11).
+    pub fn make_durable(&self, up_to: EntryId) -> Result<(), StoreError> {
+        self.file_upkeep().make_durable(up_to)
+    }
+
+    /// Closes all handles and releases all locks after the mount has ended. The kernel sends no release for them.
+    /// Blocks.
+    pub fn everybody_left(self: &Arc<Self>) {
+        self.end_lock_caches(|_| true);
+        let mut state = self.state.lock();
+        let was_open = state.handles.remove_all();
+        let owners = state.gate.locks().applications();
+        drop(state);
+        if was_open && let Err(error) = replace_index(&self.store, &self.state) {
+            tracing::warn!(
+                database = %self.name, %error,
+                "programs that had the database open may read old rows; restart them"
+            );
+        }
+        for (file, owner) in owners {
+            self.unlock_all(file, Handle(0), owner);
+        }
     }
 
     /// Marks the database as deleted. Programs that have it open get errors from now on.
@@ -311,8 +267,8 @@ impl Database {
     /// Call it after the files were deleted or set aside. They are closed as soon as no application has one open.
     pub(crate) fn let_go(&self) {
         let mut state = self.state.lock();
-        state.gone = true;
-        self.close_files_if_gone(&state);
+        state.note_gone();
+        state.close_files_if_gone(&self.storage);
         drop(state);
         self.forget_names();
     }
@@ -328,10 +284,18 @@ impl Database {
             });
         });
     }
+}
 
-    pub(super) fn close_files_if_gone(&self, state: &State) {
-        if state.gone && state.handles.open.is_empty() {
-            self.store.let_go_of_files();
+/// Gives the database a new wal-index, as soon as no transaction is being applied.
+fn replace_index(store: &store::Database, monitor: &StateMonitor) -> Result<(), StoreError> {
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    let stop_writes = || Some(monitor.lock()).filter(|state| !state.gate.is_applying());
+    loop {
+        match store.replace_index(stop_writes) {
+            Err(StoreError::Busy { .. }) if Instant::now() < deadline => {
+                std::thread::sleep(RETRY_DELAY);
+            }
+            replaced => return replaced,
         }
     }
 }

@@ -61,8 +61,8 @@ impl LockCaches {
         if self.0.len() >= CACHES_MAX || !locks.has_index_open(request.owner) {
             return None;
         }
-        let created = storage.store.create_lock_cache(request.handle.0, request.owner.0);
-        let failed = |error: &_| tracing::debug!(database = %storage.name, %error, "a program reads without a lock cache");
+        let created = storage.store().create_lock_cache(request.handle.0, request.owner.0);
+        let failed = |error: &_| tracing::debug!(database = %storage.name(), %error, "a program reads without a lock cache");
         let (cache, file) = created.inspect_err(failed).ok()?;
         self.0.push(cache);
         Some(file)
@@ -98,7 +98,8 @@ impl LockCaches {
     }
 
     /// Sets a read mark, which saves the next reader two lock requests. The caller holds the database's mutex, so no
-    /// lock is granted meanwhile, and idle cached locks are suspended (Rule 38).
+    /// lock is granted meanwhile, and idle cached locks are suspended. Otherwise a mark could move beneath a reader
+    /// (Rule 38).
     pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks) {
         if storage.mode() != JournalMode::Wal {
             return;
@@ -115,8 +116,8 @@ impl LockCaches {
                 idle.is_some()
             })
         };
-        if let Err(error) = storage.store.offer_read_mark(is_free) {
-            tracing::debug!(database = %storage.name, %error, "no read mark was set");
+        if let Err(error) = storage.store().offer_read_mark(is_free) {
+            tracing::debug!(database = %storage.name(), %error, "no read mark was set");
         }
         suspended.take().into_iter().for_each(CachedLock::resume);
     }

@@ -7,8 +7,7 @@ use tokio::time::Instant;
 use super::shared::Shared;
 use super::storage::Storage;
 use crate::consensus::rpc::Program;
-use litefs_py_base::NodeId;
-use litefs_py_base::procfs;
+use litefs_py_base::{NodeId, procfs};
 use litefs_py_logic::gate::Gate;
 
 /// If a lock that was held for this long causes a refusal, the log names its holder.
@@ -75,7 +74,7 @@ impl HolderTracker {
 
     /// Call it when the process `refused` did not get the lock. The warning is rate-limited.
     pub fn warn_if_held_long(&self, storage: &Storage, gate: &Gate, refused: u32) {
-        let now = storage.shared.now();
+        let now = storage.shared().now();
         let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;
         let here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
         let there = self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
@@ -83,13 +82,13 @@ impl HolderTracker {
             return;
         }
         let Some(writer) =
-            self.current(&storage.shared, gate).filter(|writer| writer.held() >= LONG_WRITE)
+            self.current(storage.shared(), gate).filter(|writer| writer.held() >= LONG_WRITE)
         else {
             return;
         };
-        if storage.notices.is_due("a write lock that is held for long") {
+        if storage.log().is_due("a write lock that is held for long") {
             tracing::warn!(
-                database = %storage.name, refused_pid = refused, node = storage.shared.name_of(writer.node), pid = writer.pid,
+                database = %storage.name(), refused_pid = refused, node = storage.shared().name_of(writer.node), pid = writer.pid,
                 program = writer.program, held_ms = writer.held_ms(),
                 "an application is told that the database is locked: another program has held its \
                  write lock for long; transactions that write should be short"

@@ -49,27 +49,27 @@ impl LtxBuilder<'_> {
     /// Reads the transaction's pages and encodes them. Returns `None` if the transaction changes nothing.
     pub fn build(&self) -> Result<Option<Built>, Errno> {
         self.try_build().map_err(|failed| match &failed {
-            BuildError::Store(error) => self.storage.errno(error),
+            BuildError::Store(error) => self.storage.log().errno(error),
             BuildError::Io(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                tracing::error!(database = %self.storage.name, %error, "the disk is full");
+                tracing::error!(database = %self.storage.name(), %error, "the disk is full");
                 Errno(libc::ENOSPC)
             }
             BuildError::NotADatabase(_) => {
-                self.storage.refuse("not a database", 0, &failed.to_string());
+                self.storage.log().refuse("not a database", 0, &failed.to_string());
                 Errno(libc::EIO)
             }
-            _ => self.storage.failed("encoding a transaction", &failed),
+            _ => self.storage.log().failed("encoding a transaction", &failed),
         })
     }
 
     fn try_build(&self) -> Result<Option<Built>, BuildError> {
         let Self { storage, withheld, base, keeps_time } = *self;
         let Plan { page_size, pages, numbers } = self.plan()?;
-        let source = Pages { store: &storage.store, withheld, page_size };
+        let source = Pages { store: storage.store(), withheld, page_size };
         let lock_page = ltx::lock_page(page_size);
-        let resized = storage.store.page_size() != page_size;
+        let resized = storage.store().page_size() != page_size;
         // The first pass finds the pages that really change, and the resulting checksum.
-        let mut changes = storage.store.changes(page_size, pages);
+        let mut changes = storage.store().changes(page_size, pages);
         let mut changed = Vec::with_capacity(numbers.len());
         let mut page = Vec::new();
         for (number, frame) in numbers {
@@ -89,10 +89,10 @@ impl LtxBuilder<'_> {
                 changed.push((number, frame));
             }
         }
-        if changed.is_empty() && pages == storage.store.pages() {
+        if changed.is_empty() && pages == storage.store().pages() {
             return Ok(None);
         }
-        let preview = storage.store.preview(&changes);
+        let preview = storage.store().preview(&changes);
         let new = preview.position;
         let bytes = changed.len() as u64 * u64::from(page_size);
         // A page may have several frames, and the withheld write may bring many.
@@ -102,11 +102,12 @@ impl LtxBuilder<'_> {
             }
             Withheld::Journal { .. } => changed.len() as u32,
         };
-        storage.store.reserve(page_size, pages, frames)?;
+        storage.store().reserve(page_size, pages, frames)?;
         // The name is unique, because the write lock allows one transaction per database.
         let target =
-            Target::new(&storage.shared, bytes, &format!("making-{}", storage.store.slot()))?;
-        let unchanged_time = keeps_time.then(|| storage.last_commit.get(&storage.store)).flatten();
+            Target::new(storage.shared(), bytes, &format!("making-{}", storage.store().slot()))?;
+        let unchanged_time =
+            keeps_time.then(|| storage.last_commit().get(storage.store())).flatten();
         let header = Header {
             page_size,
             commit: pages,
@@ -114,7 +115,7 @@ impl LtxBuilder<'_> {
             max_txid: new.txid,
             timestamp_ms: unchanged_time.map_or_else(signed_unix_ms, |time| time.unix_ms),
             pre_apply: base.checksum,
-            node_id: storage.shared.group.me().0,
+            node_id: storage.shared().group.me().0,
             wal: ltx::WalSpan::default(),
         };
         let mut encoder = Encoder::new(target, header)?;
@@ -123,7 +124,7 @@ impl LtxBuilder<'_> {
             encoder.page(number, &page)?;
         }
         let (target, _trailer) = encoder.finish(new.checksum)?;
-        let payload = target.finish(&storage.shared)?;
+        let payload = target.finish(storage.shared())?;
         Ok(Some(Built { base, new, page_size, pages, payload, change: preview }))
     }
 
@@ -132,9 +133,9 @@ impl LtxBuilder<'_> {
             Withheld::WalWrite { transaction, .. } => Ok(Plan::of_wal(transaction)),
             Withheld::Journal { commit, .. } => {
                 let mut head = vec![0; litefs_py_logic::sqlite::header::SIZE];
-                self.storage.store.read_with_overlay(0, &mut head)?;
+                self.storage.store().read_with_overlay(0, &mut head)?;
                 let header = DatabaseHeader::parse(&head)?;
-                let pages = header.size_in_pages(self.storage.store.size_with_overlay()?);
+                let pages = header.size_in_pages(self.storage.store().size_with_overlay()?);
                 let numbers = commit.changed(pages).map(|number| (number, None)).collect();
                 Ok(Plan { page_size: header.page_size, pages, numbers })
             }

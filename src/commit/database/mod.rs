@@ -1,42 +1,55 @@
 //! One database on this node, from an operation of the mount to its answer.
 //!
-//! [`Database`] coordinates. Within this module, only its methods take the database's mutex, pass events to the gate and
-//! answer requests:
+//! There are three layers, and each knows only those below it.
+//!
+//! **Requests** come from outside, and drive a [`Database`]:
+//!
+//! - [`file_operations`] receives the mount's operations, and passes them to [`locking`] or [`file_writes`].
+//! - [`installation`] installs a snapshot, and [`restart`] resumes after a restart of the daemon.
+//!
+//! **[`Database`]** has the loop of the gate, in which an event has effects that lead to further events:
 //!
 //! - [`lifecycle`] defines the type, and [`steps`] carries out what the gate decides.
-//! - [`file_operations`] receives the mount's operations, and passes them to [`locking`] or [`file_writes`].
-//! - [`committing`] proposes a transaction and acts on the verdict. [`apply`] applies those of other nodes.
-//! - [`maintenance`] does the background work, and [`restart`] resumes after a restart of the daemon.
+//! - [`committing`] proposes a transaction and acts on the verdict. [`background`] schedules the daemon's own work.
 //!
-//! The other modules are its parts, and do not know `Database`:
+//! **Its parts** do not know `Database`, and never step the gate:
 //!
-//! - Outside the mutex are the files ([`storage`], with [`commit_time`]), the [`checkpoint`] schedule, the
-//!   [`wal_switch`], and what all databases have in common ([`shared`], with [`corrupt_pages`]).
-//! - The mutex guards the [`state`]. That consists of the gate, the [`open_transaction`], the open [`handles`], the
-//!   waiting [`requests`], the [`lock_caches`], the [`journal_choice`], the [`lock_holder`], the [`idle`] timer and the
-//!   [`restart_state`].
-//! - [`write_checks`] and [`exclusive_use`] are rules that work on that state. [`ltx_builder`] and [`staging`] encode a
-//!   transaction, and [`leader_calls`] talks to the leader.
+//! - The [`monitor`] has the mutex, which guards the [`state`]. That consists of the gate, the [`open_transaction`], the
+//!   open [`handles`], the waiting [`requests`], the [`lock_caches`], the [`journal_choice`], the [`lock_holder`], the
+//!   [`idle`] timer and the [`restart_state`]. What has to wait until the mutex is released is [`deferred`].
+//! - Outside the mutex are the files ([`storage`], with [`commit_time`] and the [`error_log`]), the [`checkpoint`]
+//!   schedule, the [`wal_switch`], and what all databases have in common ([`shared`], with [`corrupt_pages`], and
+//!   [`unshown`]).
+//! - [`plain_writes`], the [`applier`], [`file_upkeep`] and [`local_copy`] borrow the files and the monitor for one
+//!   operation. [`write_checks`], [`exclusive_use`] and [`write_end`] are rules for a caller that holds the mutex.
+//! - [`ltx_builder`] and [`staging`] encode a transaction, and [`leader_calls`] talks to the leader.
 
-mod apply;
+mod applier;
+mod background;
 mod checkpoint;
 pub mod commit_time;
 mod committing;
 mod corrupt_pages;
+mod deferred;
+mod error_log;
 mod exclusive_use;
 mod file_operations;
+mod file_upkeep;
 mod file_writes;
 mod handles;
 mod idle;
+pub mod installation;
 mod journal_choice;
 mod leader_calls;
 mod lifecycle;
+mod local_copy;
 mod lock_caches;
 mod lock_holder;
 mod locking;
 mod ltx_builder;
-mod maintenance;
+mod monitor;
 mod open_transaction;
+mod plain_writes;
 mod requests;
 mod restart;
 mod restart_state;
@@ -45,10 +58,14 @@ pub mod staging;
 mod state;
 mod steps;
 mod storage;
+mod unshown;
 mod wal_switch;
 mod write_checks;
+mod write_end;
 
-pub use apply::Installing;
 pub use lifecycle::Database;
-pub(super) use lifecycle::Unshown;
+pub(super) use lock_holder::local_holder;
+pub use monitor::StateMonitor;
+pub(super) use restart::resume;
 pub use shared::{Names, Shared};
+pub(super) use unshown::Unshown;

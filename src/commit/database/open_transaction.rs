@@ -54,11 +54,11 @@ impl Follow {
     pub fn begin(storage: &Storage, file: LockFile) -> Result<Self, Errno> {
         Ok(match file {
             LockFile::Shm => {
-                // Rule 4: the tip comes from the current wal-index, never from memory.
-                let tip = storage.store.wal_tip().map_err(|error| storage.errno(&error))?;
+                // Rule 4: the tip comes from the current wal-index, never from memory, which would miss a restart of the WAL.
+                let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
-            LockFile::Database => Self::journal(storage, storage.store.has_overlay()),
+            LockFile::Database => Self::journal(storage, storage.store().has_overlay()),
         })
     }
 
@@ -75,9 +75,9 @@ impl Follow {
         if hold.has_journal() {
             return Ok(Self::journal(storage, true));
         }
-        let files = storage.store.files()?;
+        let files = storage.store().files()?;
         let wal = Wal(files.wal());
-        let (live, committed) = storage.store.wal_ends()?;
+        let (live, committed) = storage.store().wal_ends()?;
         let capture = if let (Phase::Committed { .. }, Some((tip, first))) = (hold.phase, committed)
         {
             WalCapture::resume_committed(&wal, tip, first)?
@@ -95,13 +95,30 @@ impl Follow {
 
 impl OpenTransaction {
     pub fn new(base: Position, follow: Follow) -> Self {
-        let writes_as = None;
-        let withheld = None;
-        let inherited = None;
-        let has_own_index = false;
-        let is_next = false;
-        let leaves_wal = None;
-        Self { writes_as, base, follow, withheld, has_own_index, is_next, leaves_wal, inherited }
+        Self {
+            writes_as: None,
+            base,
+            follow,
+            withheld: None,
+            has_own_index: false,
+            is_next: false,
+            leaves_wal: None,
+            inherited: None,
+        }
+    }
+
+    /// Begins the transaction of an application that has just got the write lock on `file`.
+    pub fn begin(storage: &Storage, file: LockFile, has_own_index: bool) -> Result<Self, Errno> {
+        // SQLite also takes this lock when it finds the header damaged, and then reads the header again
+        // (`walIndexReadHdr`, wal.c).
+        if file == LockFile::Shm {
+            storage.store().repair_header().map_err(|error| storage.log().errno(&error))?;
+        }
+        if has_own_index {
+            storage.store().match_wal_to_index().map_err(|error| storage.log().errno(&error))?;
+        }
+        let follow = Follow::begin(storage, file)?;
+        Ok(Self { has_own_index, ..Self::new(storage.store().head(), follow) })
     }
 
     /// Adjusts the first page before a commit with a rollback journal. Its journal mode and its change counter also
@@ -174,7 +191,9 @@ pub enum JournalEnd {
 impl JournalEnd {
     pub fn perform(&self, storage: &Storage) -> Result<(), Errno> {
         match self {
-            Self::Unlink => storage.store.remove_journal().map_err(|error| storage.errno(&error)),
+            Self::Unlink => {
+                storage.store().remove_journal().map_err(|error| storage.log().errno(&error))
+            }
             Self::Truncate(len) => storage.set_len(FileKind::Journal, *len),
             Self::Zero { offset, data } => storage.write_bytes(FileKind::Journal, *offset, data),
             Self::None => Ok(()),

@@ -2,7 +2,7 @@
 //!
 //! Before it answers a request, a daemon records the applications' open files and locks, and the writer's phase
 //! ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the
-//! applications were told ([`Database::resume`]). The kernel sends the unanswered requests again.
+//! applications were told ([`resume`]). The kernel sends the unanswered requests again.
 //!
 //! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So
 //! the log is asked first ([`Proposer::settle`](crate::Proposer::settle)). A transaction with a rollback
@@ -13,251 +13,150 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::exclusive_use;
-use super::journal_choice::JournalChoice;
-use super::lifecycle::{Database, Deferred};
+use super::handles::Handles;
+use super::lifecycle::Database;
 use super::lock_caches::LockCaches;
-use super::open_transaction::{Follow, InheritedProposal, JournalEnd, OpenTransaction, Withheld};
+use super::open_transaction::{Follow, InheritedProposal, OpenTransaction};
 use super::restart_state::{Proposal, read_users};
-use super::state::State;
 use crate::consensus::propose;
 use crate::file_api::{Errno, FileKind};
 use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::cluster::{Refusal, Verdict};
-use litefs_py_logic::gate::{Event, Hold, Life, Phase, Queued};
+use litefs_py_logic::gate::{Event, Hold, Phase};
 use litefs_py_store::{Inherited, StoreError};
 
-impl Database {
-    /// Resumes serving the applications that opened the database under the previous daemon.
-    ///
-    /// # Errors
-    /// The previous daemon's record cannot be read.
-    pub(crate) fn resume(self: &Arc<Self>, left: &Inherited) -> Result<(), StoreError> {
-        let unreadable = |reason: String| StoreError::Invalid { name: self.name.clone(), reason };
-        let (users, change, fenced) =
-            read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
-        let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
-        // The header alone does not tell whether the previous daemon showed a WAL.
-        let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);
-        self.store.show_wal(is_wal_open || self.store.wal_len()? > 0);
-        let mut state = self.state.lock();
-        state.journal_choice.set_reader_without_wal(&self.storage, change.reads_without_wal)?;
-        let writes = users.hold.filter(|hold| hold.application().is_some());
-        if writes.is_none() {
-            // There was no writer, or it has gone. The outcome of its transaction is in the log.
-            if self.storage.journal_is_hot() {
-                self.store.remove_journal()?;
-            }
-            self.store.publish_if_needed()?;
+/// Resumes serving the applications that opened the database under the previous daemon.
+///
+/// # Errors
+/// The previous daemon's record cannot be read.
+pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreError> {
+    let unreadable = |reason: String| StoreError::Invalid { name: database.name.clone(), reason };
+    let (users, change, fenced) =
+        read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
+    let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
+    // The header alone does not tell whether the previous daemon showed a WAL.
+    let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);
+    database.store.show_wal(is_wal_open || database.store.wal_len()? > 0);
+    let mut state = database.state.lock();
+    state.journal_choice.set_reader_without_wal(&database.storage, change.reads_without_wal)?;
+    let writes = users.hold.filter(|hold| hold.application().is_some());
+    if writes.is_none() {
+        // There was no writer, or it has gone. The outcome of its transaction is in the log.
+        if database.storage.journal_is_hot() {
+            database.store.remove_journal()?;
         }
-        let writer = writes.as_ref().and_then(Hold::application);
-        let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
-        let (hold, id) = match writes {
-            Some(hold) => {
-                let head = self.store.head();
-                let applied = self.store.applied().index;
-                // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
-                let is_idle =
-                    hold.phase == Phase::Writing && is_alone && !self.storage.journal_is_hot();
-                let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
-                let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
-                (Some(hold), id)
-            }
-            None => (None, None),
-        };
-        if let Some(hold) = &hold {
-            let has_own_index =
-                hold.application().is_some_and(|owner| users.locks.has_own_index(owner));
-            if has_own_index {
-                // The previous daemon may have ended before it wrote the last commit to the wal-index.
-                self.store.publish_if_needed()?;
-            }
-            let follow = Follow::resume(&self.storage, hold)
-                .map_err(|error| unreadable(error.to_string()))?;
-            let mut transaction = OpenTransaction::new(self.store.head(), follow);
-            transaction.has_own_index = has_own_index;
-            transaction.is_next = is_alone;
-            transaction.leaves_wal = change.leaves_wal;
-            transaction.inherited = id.map(|_| InheritedProposal { verdict: None, withheld: None });
-            state.transaction = Some(transaction);
+        database.store.publish_if_needed()?;
+    }
+    let writer = writes.as_ref().and_then(Hold::application);
+    let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
+    let (hold, id) = match writes {
+        Some(hold) => {
+            let head = database.store.head();
+            let applied = database.store.applied().index;
+            // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
+            let is_idle =
+                hold.phase == Phase::Writing && is_alone && !database.storage.journal_is_hot();
+            let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
+            let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
+            (Some(hold), id)
         }
-        state.handles.open = users.open;
-        let is_fenced = hold.is_some_and(|hold| fenced.contains(&hold.handle));
-        self.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
-        state.handles.fenced = fenced;
-        state.handles.backing_id = users.backing_id;
-        state.lock_caches = LockCaches::inherit(&self.store)?;
-        state.gate.resume(users.locks, hold, users.cluster, self.storage.gate_mode());
-        if hold
-            .is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
-        {
-            state.read_on_without_wal(&self.storage)?;
+        None => (None, None),
+    };
+    if let Some(hold) = &hold {
+        let has_own_index =
+            hold.application().is_some_and(|owner| users.locks.has_own_index(owner));
+        if has_own_index {
+            // The previous daemon may have ended before it wrote the last commit to the wal-index.
+            database.store.publish_if_needed()?;
         }
-        state.record_for_restart(&self.storage, false);
-        self.note_use(&mut state);
-        drop(state);
-        if let Some(id) = id {
-            self.settle_inherited(id);
-        }
-        Ok(())
+        let follow = Follow::resume(&database.storage, hold)
+            .map_err(|error| unreadable(error.to_string()))?;
+        let mut transaction = OpenTransaction::new(database.store.head(), follow);
+        transaction.has_own_index = has_own_index;
+        transaction.is_next = is_alone;
+        transaction.leaves_wal = change.leaves_wal;
+        transaction.inherited = id.map(|_| InheritedProposal { verdict: None, withheld: None });
+        state.transaction = Some(transaction);
     }
 
-    /// Asks the log for the verdict on a proposal of the previous daemon.
-    fn settle_inherited(self: &Arc<Self>, id: TransactionId) {
-        let me = Arc::clone(self);
-        let name = self.name.clone();
-        let limit = self.shared.settings.now().commit_timeout;
-        let on_event = Box::new(move |id, event| match event {
-            propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
-                tracing::info!(
-                    database = %me.name, %id, ?verdict,
-                    "a COMMIT from before the restart has its verdict"
-                );
-                if in_snapshot {
-                    // Its pages arrive only with a snapshot, not in the files that its writer has open. So the COMMIT
-                    // fails even if it was accepted, and is indeterminate for its writer.
-                    verdict = Verdict::Refused(Refusal::Base);
-                }
-                me.inherited_verdict(verdict);
-            }
-            propose::Event::TimedOut | propose::Event::NotProposed => me.inherited_timed_out(),
-        });
-        self.shared.proposer.settle(id, name, limit, on_event);
+    let is_fenced = hold.is_some_and(|hold| fenced.contains(&hold.handle));
+    database.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
+    state.handles = Handles::inherit(users.open, fenced, users.backing_id);
+    state.lock_caches = LockCaches::inherit(&database.store)?;
+    state.gate.resume(users.locks, hold, users.cluster, database.storage.gate_mode());
+    if hold.is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
+    {
+        state.read_on_without_wal(&database.storage)?;
     }
-
-    /// Delivers the verdict on another thread, once the log has applied the entry, which is then in the queue.
-    fn inherited_verdict(self: &Arc<Self>, verdict: Verdict) {
-        let me = Arc::clone(self);
-        let mut applied = self.shared.applied.subscribe();
-        self.shared.runtime.spawn(async move {
-            if let Verdict::Accepted { index, .. } = verdict {
-                // It fails when the node stops.
-                let _ = applied.wait_for(|entry| entry.index >= index).await;
-            }
-            let work = move || {
-                me.with_state(|state, deferred| {
-                    let transaction = state.transaction.as_mut();
-                    if let Some(inherited) =
-                        transaction.and_then(|transaction| transaction.inherited.as_mut())
-                    {
-                        inherited.verdict = Some(verdict);
-                    }
-                    me.finish_inherited(state, deferred);
-                });
-            };
-            let _ = tokio::task::spawn_blocking(work).await;
-        });
+    state.record_for_restart(&database.storage, false);
+    database.note_use(&mut state);
+    drop(state);
+    if let Some(id) = id {
+        settle_inherited(database, id);
     }
+    Ok(())
+}
 
-    fn inherited_timed_out(self: &Arc<Self>) {
-        self.with_state(|state, deferred| {
-            let inherited =
-                state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
-            if let Some(withheld) = inherited.and_then(|inherited| inherited.withheld.take()) {
-                tracing::warn!(
-                    database = %self.name,
-                    "COMMIT was answered with an error, its outcome open (indeterminate)"
-                );
-                deferred.fail(withheld, Errno(libc::EIO));
-                self.step_in(state, Event::OutcomeOpen, deferred);
-            }
-        });
-    }
-
-    /// Finishes the previous daemon's COMMIT, once the verdict is known and the writer has either repeated its request
-    /// or gone.
-    pub(super) fn finish_inherited(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
-        let Some(transaction) = &mut state.transaction else { return };
-        let Some(inherited) = &transaction.inherited else { return };
-        let hold = state.gate.hold.as_ref();
-        let asks_no_more = hold
-            .is_none_or(|hold| hold.application().is_none() || hold.phase == Phase::OutcomeOpen);
-        if inherited.verdict.is_none() || (inherited.withheld.is_none() && !asks_no_more) {
-            return;
-        }
-        let base = transaction.base;
-        let inherited = transaction.inherited.take();
-        let Some(InheritedProposal { verdict: Some(verdict), withheld }) = inherited else {
-            return;
-        };
-        let Some(withheld) = withheld else {
-            // If it was accepted, it is applied as another node's.
-            self.step_in(state, Event::Settled, deferred);
-            return exclusive_use::start_over(&self.storage, state, true);
-        };
-        match verdict {
-            // A deletion empties the queue, so the transaction can no longer be finished.
-            Verdict::Accepted { index, .. } if state.gate.life != Life::Deleted => {
-                self.finish_accepted(state, withheld, index, deferred);
-            }
-            Verdict::Refused(Refusal::Abandoned)
-                if matches!(withheld, Withheld::WalWrite { .. }) =>
-            {
-                let built = self.build(base, &withheld);
-                self.propose(state, withheld, built, deferred);
-            }
-            Verdict::Accepted { .. } | Verdict::Refused(_) => {
-                deferred.fail(withheld, Errno(libc::EIO));
-                self.step_in(state, Event::Refused, deferred);
-                exclusive_use::start_over(&self.storage, state, true);
-            }
-        }
-    }
-
-    /// Finishes a transaction that the entry `index` has committed. That entry is in the queue, blocked by its own
-    /// writer.
-    fn finish_accepted(
-        self: &Arc<Self>,
-        state: &mut State,
-        withheld: Withheld,
-        index: u64,
-        deferred: &mut Deferred,
-    ) {
-        let base = state.transaction.as_ref().map(|transaction| transaction.base);
-        let (Some(queued), Some(base)) = (state.gate.take_queued(index), base) else {
-            self.storage.stop_after_quorum(
-                "finishing a COMMIT from before the restart",
-                &"its entry is missing",
+/// Asks the log for the verdict on a proposal of the previous daemon.
+fn settle_inherited(database: &Arc<Database>, id: TransactionId) {
+    let me = Arc::clone(database);
+    let name = database.name.clone();
+    let limit = database.shared.settings.now().commit_timeout;
+    let on_event = Box::new(move |id, event| match event {
+        propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
+            tracing::info!(
+                database = %me.name, %id, ?verdict,
+                "a COMMIT from before the restart has its verdict"
             );
-        };
-        if let Withheld::Journal { end, answer, .. } = withheld {
-            if let Some(leaves) =
-                state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal)
-            {
-                JournalChoice::save(&self.storage, leaves);
+            if in_snapshot {
+                // Its pages arrive only with a snapshot, not in the files that its writer has open. So the COMMIT
+                // fails even if it was accepted, and is indeterminate for its writer.
+                verdict = Verdict::Refused(Refusal::Base);
             }
-            return deferred.task(self, move |database| {
-                answer.give(database.finish_journal(&queued, &end));
-            });
+            inherited_verdict(&me, verdict);
         }
-        match self.build(base, &withheld) {
-            Ok(Some(built)) if built.new == queued.new => {
-                if let Some(transaction) = &mut state.transaction {
-                    transaction.withheld = Some((withheld, built.change));
-                }
-                self.accepted(state, queued.incarnation, queued.entry, deferred);
-            }
-            _ => self.storage.stop_after_quorum(
-                "finishing a COMMIT from before the restart",
-                &"its pages differ",
-            ),
-        }
-    }
+        propose::Event::TimedOut | propose::Event::NotProposed => inherited_timed_out(&me),
+    });
+    database.shared.proposer.settle(id, name, limit, on_event);
+}
 
-    /// Applies the pages of a transaction with a rollback journal from the log. Rule 16: this runs neither on a FUSE
-    /// worker nor under the mutex.
-    fn finish_journal(self: &Arc<Self>, queued: &Queued, end: &JournalEnd) -> Result<(), Errno> {
-        let applied = self.storage.open_payload(&queued.payload).and_then(|payload| {
-            self.store.apply_in_place(payload, queued.entry)?;
-            self.state.lock().read_on_without_wal(&self.storage)
-        });
-        if let Err(error) = applied {
-            self.storage.stop_after_quorum("writing the pages", &error);
+/// Delivers the verdict on another thread, once the log has applied the entry, which is then in the queue.
+fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
+    let me = Arc::clone(database);
+    let mut applied = database.shared.applied.subscribe();
+    database.shared.runtime.spawn(async move {
+        if let Verdict::Accepted { index, .. } = verdict {
+            // It fails when the node stops.
+            let _ = applied.wait_for(|entry| entry.index >= index).await;
         }
-        let ended = end.perform(&self.storage);
-        self.step(Event::Committed { incarnation: queued.incarnation, index: queued.entry.index });
-        ended
-    }
+        let work = move || {
+            me.with_state(|state, deferred| {
+                let transaction = state.transaction.as_mut();
+                if let Some(inherited) =
+                    transaction.and_then(|transaction| transaction.inherited.as_mut())
+                {
+                    inherited.verdict = Some(verdict);
+                }
+                me.finish_inherited(state, deferred);
+            });
+        };
+        let _ = tokio::task::spawn_blocking(work).await;
+    });
+}
+
+fn inherited_timed_out(database: &Arc<Database>) {
+    database.with_state(|state, deferred| {
+        let inherited =
+            state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
+        if let Some(withheld) = inherited.and_then(|inherited| inherited.withheld.take()) {
+            tracing::warn!(
+                database = %database.name,
+                "COMMIT was answered with an error, its outcome open (indeterminate)"
+            );
+            deferred.fail(withheld, Errno(libc::EIO));
+            database.step_in(state, Event::OutcomeOpen, deferred);
+        }
+    });
 }
 
 /// Determines the phase of a writer of the previous daemon, and the transaction whose verdict it waits for.

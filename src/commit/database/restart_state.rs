@@ -59,9 +59,9 @@ impl RestartState {
         record: &(Users<'_>, ModeChange, &BTreeSet<Handle>),
         is_first: bool,
     ) {
-        if is_first && let Err(error) = storage.store.begin_use() {
+        if is_first && let Err(error) = storage.store().begin_use() {
             tracing::debug!(
-                database = %storage.name, %error,
+                database = %storage.name(), %error,
                 "cannot record the open files; they will not survive a restart"
             );
         }
@@ -71,12 +71,12 @@ impl RestartState {
             bytes = match postcard::to_extend(record, bytes) {
                 Ok(bytes) => bytes,
                 Err(error) => {
-                    return tracing::error!(database = %storage.name, %error, "cannot record the open files for a restart");
+                    return tracing::error!(database = %storage.name(), %error, "cannot record the open files for a restart");
                 }
             };
         }
         if bytes != self.written || is_first {
-            storage.store.save_users(&bytes);
+            storage.store().save_users(&bytes);
             std::mem::swap(&mut bytes, &mut self.written);
         }
         self.spare = bytes;

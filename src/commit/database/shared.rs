@@ -1,27 +1,34 @@
 //! What all databases of a node share.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::corrupt_pages::CorruptPages;
+use crate::admission::Admission;
 use crate::batches::SharedBatches;
 use crate::consensus::arbiter::Arbiter;
-use crate::consensus::group::SharedGroup;
+use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
 use crate::counters::Counters;
-use crate::file_api::{LockRequest, Reply};
-use crate::records::RecordSource;
+use crate::record_source::{EarlierRecords, RecordSource};
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
-use litefs_py_base::ports::{CommittedMark, LockFile};
+use crate::unavailable::unavailable;
+use litefs_py_base::ports::CommittedMark;
+use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
 use litefs_py_logic::cluster::applications::Applications;
+
+/// readers-go-on: the kernel keeps a directory locked while a name in it is changed, and SQLite looks into the
+/// directory for each new connection. So a change fails when no quorum has answered for this long.
+const SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 /// Looks up the name of a node.
 pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
@@ -46,19 +53,14 @@ pub struct Shared {
     pub tickets: AtomicU64,
     /// How many other members there were when this node last asked for a write lock.
     pub other_nodes: AtomicUsize,
-    /// The node is stopping, and no new write transaction may begin.
-    pub closing: AtomicBool,
+    pub(crate) admission: Admission,
     /// The node has stopped, and applies nothing more.
     pub stopped: AtomicBool,
-    /// The next daemon is about to replace this one.
-    pub restarting: AtomicBool,
-    /// Requests that this daemon leaves unanswered. The kernel sends them again to the next daemon.
-    pub left_requests: Mutex<Vec<Reply<()>>>,
-    /// The node is a learner: it replicates, and its applications only read.
-    pub read_only: AtomicBool,
+
     /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub applied: watch::Sender<EntryId>,
-    /// The grants of applications. They are updated before any database shows a later entry of the log (Rule 55).
+    /// The grants of applications. They are updated before any database shows a later entry of the log, so that an old
+    /// instance cannot write on top of it (Rule 55).
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of files that the log has as records.
     pub batches: SharedBatches,
@@ -90,11 +92,9 @@ impl Shared {
             started: Instant::now(),
             tickets: AtomicU64::new(1),
             other_nodes: AtomicUsize::new(0),
-            closing: AtomicBool::new(false),
+            admission: Admission::default(),
             stopped: AtomicBool::new(false),
-            restarting: AtomicBool::new(false),
-            left_requests: Mutex::default(),
-            read_only: AtomicBool::new(false),
+
             applied: watch::Sender::new(EntryId::default()),
             applications: watch::Sender::default(),
             batches: SharedBatches::default(),
@@ -103,7 +103,8 @@ impl Shared {
         })
     }
 
-    /// Rule 53: whether the grants of applications let this node change the database.
+    /// Rule 53: whether the grants of applications let this node change the database. An instance that has lost its grant
+    /// must not commit.
     pub fn is_granted(&self, name: &DatabaseName) -> bool {
         self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
     }
@@ -113,20 +114,40 @@ impl Shared {
     }
 
     pub fn is_read_only(&self) -> bool {
-        self.read_only.load(Ordering::Acquire)
+        self.admission.is_read_only()
     }
 
-    /// Whether no new write transaction may begin on this node.
-    pub(super) fn is_closed_to_writers(&self) -> bool {
-        self.closing.load(Ordering::Acquire) || self.is_read_only()
+    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is opened
+    /// on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
+    pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
+        let read_only = learners.contains(&self.group.me());
+        let before = self.admission.set_read_only(read_only);
+        if before != read_only {
+            tracing::info!(read_only, "the mount's read-only mode has changed");
+        }
     }
 
-    /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
-    /// during a restart, because its changes would be in the memory of the daemon that ends.
-    pub(super) fn leaves(&self, request: LockRequest) -> bool {
-        self.restarting.load(Ordering::Acquire)
-            && request.file == LockFile::Database
-            && request.is_to_write()
+    pub(crate) fn leadership(&self) -> Leadership {
+        *self.group.leadership().borrow()
+    }
+
+    /// Whether a quorum has answered so recently that a change of the files may be tried.
+    pub fn hears_majority(&self) -> bool {
+        self.group.silence() < SILENCE_MAX
+    }
+
+    /// Runs a task on the node's runtime, which may end before this thread does.
+    pub(crate) fn wait_for<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, TransferError> {
+        futures::executor::block_on(self.runtime.spawn(task))
+            .map_err(|_| unavailable("the node is stopping"))
+    }
+
+    pub(crate) fn records_before(&self, database: &DatabaseName) -> EarlierRecords {
+        let source = self.record_source.get().and_then(Weak::upgrade);
+        source.map_or(EarlierRecords::None, |source| source.records_before(database))
     }
 
     /// The time since the start, which is the gates' clock.
@@ -149,6 +170,11 @@ impl Shared {
         self.names.get().and_then(|names| names(node))
     }
 
+    /// A node's name for a message, or else its number.
+    pub(crate) fn name_or_id(&self, node: NodeId) -> String {
+        self.name_of(node).unwrap_or_else(|| node.to_string())
+    }
+
     pub fn staged_path(&self, sha256: &[u8; 32]) -> std::path::PathBuf {
         self.staged.join(hex(sha256))
     }
@@ -160,7 +186,7 @@ impl Shared {
     }
 }
 
-/// The log's committed mark, in the form that `store` needs (Rule 10).
+/// The log's committed mark, in the form that `store` needs. It keeps the files from getting ahead of the log (Rule 10).
 pub struct LogMark {
     shared: Arc<Shared>,
     /// The mark is durable up to this index.

@@ -2,13 +2,14 @@
 //! large one goes into a staged file that is named by its hash (Rule 19).
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
 use std::path::PathBuf;
 
 use sha2::{Digest, Sha256};
 
 use super::shared::Shared;
 use litefs_py_logic::cluster::Payload;
+use litefs_py_store::StoreError;
 
 /// Bytes that are written at once.
 const BUFFER_SIZE: usize = 1 << 20;
@@ -90,7 +91,7 @@ impl StagedWriter {
         Ok(Self { file, hash: Sha256::new(), len: 0, making })
     }
 
-    /// Syncs the file before an entry refers to it (Rule 19).
+    /// Syncs the file before an entry refers to it (Rule 19), so that no entry is left without its pages.
     fn finish(self, shared: &Shared) -> io::Result<Payload> {
         let Self { file, hash, len, mut making } = self;
         let sha256: [u8; 32] = hash.finalize().into();
@@ -114,5 +115,32 @@ impl Write for StagedWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
+    }
+}
+
+/// Opens the LTX file of a transaction, which is either in the entry or staged.
+pub fn open_payload(
+    shared: &Shared,
+    payload: &Payload,
+) -> Result<Box<dyn Read + Send>, StoreError> {
+    match payload {
+        Payload::Inline(bytes) => Ok(Box::new(Cursor::new(bytes.clone()))),
+        Payload::Staged { sha256, .. } => {
+            let path = shared.staged_path(sha256);
+            let file = File::open(&path).map_err(|source| StoreError::Io {
+                what: "opening a staged transaction",
+                path,
+                source,
+            })?;
+            Ok(Box::new(BufReader::with_capacity(1 << 20, file)))
+        }
+    }
+}
+
+/// The size of a transaction's LTX file.
+pub fn payload_bytes(payload: &Payload) -> u64 {
+    match payload {
+        Payload::Inline(bytes) => bytes.len() as u64,
+        Payload::Staged { len, .. } => *len,
     }
 }

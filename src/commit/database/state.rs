@@ -28,11 +28,12 @@ pub(crate) struct State {
     pub idle: IdleTimer,
     restart: RestartState,
     /// The database is deleted, and its files are removed or set aside.
-    pub gone: bool,
-    /// The database is listed in [`super::lifecycle::Unshown`].
-    pub is_unshown: bool,
-    /// Rule 10, for an application's checkpoint: the log's mark was synced when the database was at this entry.
-    pub marked_at: Option<EntryId>,
+    is_gone: bool,
+    /// The database is listed in [`super::unshown::Unshown`].
+    is_unshown: bool,
+    /// The log's mark was synced when the database was at this entry. Rule 10: an application's checkpoint must not put
+    /// the file ahead of what the log replays.
+    marked_at: Option<EntryId>,
 }
 
 impl State {
@@ -48,7 +49,7 @@ impl State {
             silent_leader: SilentLeader::default(),
             idle: IdleTimer::new(),
             restart: RestartState::default(),
-            gone: false,
+            is_gone: false,
             is_unshown: false,
             marked_at: None,
         }
@@ -56,7 +57,38 @@ impl State {
 
     /// Whether nobody has the database open, and nothing is in progress.
     pub fn is_idle(&self) -> bool {
-        self.handles.open.is_empty() && self.gate.is_idle()
+        self.handles.is_empty() && self.gate.is_idle()
+    }
+
+    /// Call it after the files were deleted or set aside.
+    pub fn note_gone(&mut self) {
+        self.is_gone = true;
+    }
+
+    /// Closes the files of a deleted database, unless an application still has one open.
+    pub fn close_files_if_gone(&self, storage: &Storage) {
+        if self.is_gone && self.handles.is_empty() {
+            storage.store().let_go_of_files();
+        }
+    }
+
+    /// Whether new readers lack an entry that the log has applied. Returns `None` if that is as at the last call.
+    pub fn take_change_of_unshown(&mut self) -> Option<bool> {
+        let is_unshown = !self.gate.shows(u64::MAX);
+        (std::mem::replace(&mut self.is_unshown, is_unshown) != is_unshown).then_some(is_unshown)
+    }
+
+    /// Records the entry at which the log's mark was synced. `None` makes the next checkpoint sync it again.
+    pub fn set_marked_at(&mut self, entry: Option<EntryId>) {
+        self.marked_at = entry;
+    }
+
+    /// Rule 10: whether the log's mark covers what an application's checkpoint copies, so that the file does not get ahead
+    /// of the log. With exclusive use, no lock
+    /// announces a checkpoint, so the mark must be that of the current entry.
+    pub fn is_marked(&self, storage: &Storage) -> bool {
+        let is_alone = self.gate.locks().exclusive_user().is_some();
+        self.marked_at.is_some_and(|entry| !is_alone || entry == storage.store().applied())
     }
 
     /// Records the applications' open files and locks for the next daemon. `is_first` says that no application had the
@@ -67,14 +99,14 @@ impl State {
             hold: self.gate.hold.as_ref(),
             base: self.transaction.as_ref().map(|transaction| transaction.base),
             cluster: self.gate.cluster,
-            open: &self.handles.open,
-            backing_id: self.handles.backing_id,
+            open: self.handles.open(),
+            backing_id: self.handles.backing_id(),
         };
         let change = ModeChange {
             reads_without_wal: self.journal_choice.reader_without_wal(),
             leaves_wal: self.transaction.as_ref().and_then(|transaction| transaction.leaves_wal),
         };
-        self.restart.record(storage, &(users, change, &self.handles.fenced), is_first);
+        self.restart.record(storage, &(users, change, self.handles.fenced()), is_first);
     }
 
     /// Suspends the WAL while `reader` uses the file without it. `None` ends the suspension.
@@ -93,7 +125,7 @@ impl State {
     /// Call it after a commit with a rollback journal, whose application still reads the file without the WAL.
     pub fn read_on_without_wal(&mut self, storage: &Storage) -> Result<(), StoreError> {
         let has_wal =
-            !storage.store.is_wal_left() && storage.store.mode_in_file()? == JournalMode::Wal;
+            !storage.store().is_wal_left() && storage.store().mode_in_file()? == JournalMode::Wal;
         let writer = self.gate.hold.as_ref().and_then(Hold::application);
         self.suspend_wal(storage, writer.filter(|_| has_wal))
     }
@@ -104,7 +136,7 @@ impl State {
         if self.journal_choice.reader_without_wal().is_some()
             && let Err(error) = self.suspend_wal(storage, None)
         {
-            storage.stop_after_quorum("resuming the WAL", &error);
+            storage.log().stop_after_quorum("resuming the WAL", &error);
         }
     }
 
@@ -118,7 +150,7 @@ impl State {
             && writer == Some(request.owner)
             && let Err(error) = self.suspend_wal(storage, writer)
         {
-            tracing::warn!(database = %storage.name, %error, "the journal mode stays WAL");
+            tracing::warn!(database = %storage.name(), %error, "the journal mode stays WAL");
         }
     }
 
@@ -134,7 +166,7 @@ impl State {
         !matches!(hold.phase, Phase::Committed { .. }) && (dirty || storage.journal_is_hot())
     }
 
-    /// Refuses access until the files match the log (Rule 13).
+    /// Refuses access until the files match the log (Rule 13), so that no damaged page is served.
     pub fn refuse_if_closed(&self, storage: &Storage) -> Result<(), Errno> {
         let why = match self.gate.life {
             Life::Serving | Life::Deleted => return Ok(()),
@@ -143,7 +175,7 @@ impl State {
             }
             Life::Replaying { .. } => "this node has not caught up yet; try again later",
         };
-        storage.refuse("use before it is whole", 0, why);
+        storage.log().refuse("use before it is whole", 0, why);
         Err(Errno(libc::EIO))
     }
 }

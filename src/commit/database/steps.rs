@@ -2,13 +2,33 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use super::lifecycle::{Database, Deferred};
+use super::deferred::Deferred;
+use super::leader_calls::LeaderCalls;
+use super::lifecycle::Database;
+use super::lock_caches::{self, READ_LOCKS};
+use super::lock_holder::LockHolder;
+use super::open_transaction::OpenTransaction;
 use super::state::State;
+use super::storage::Storage;
+use super::write_end;
+use crate::consensus::group::Leadership;
+use crate::consensus::rpc;
 use crate::counters::count;
+use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::settings::turn;
+use litefs_py_base::ports::{ByteRange, LockFile};
 use litefs_py_logic::cluster::Ticket;
-use litefs_py_logic::gate::{Conditions, Effect, Event};
+use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, RequestId};
+use litefs_py_store::LockCache;
+
+/// The delay before the next call when the leader did not answer.
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(15);
+
+/// SQLite opens the wal-index at once, and that waits at most [`super::file_operations::SHM_TIMEOUT`]. A program that
+/// has not opened it after this time uses a foreign one.
+const INDEX_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Database {
     /// Handles one event and all its effects.
@@ -28,39 +48,26 @@ impl Database {
         {
             state.resume_wal(&self.storage);
         }
-        let conditions = self.conditions(state);
+        let conditions = conditions(&self.storage, state);
         for effect in state.gate.step(&conditions, event) {
             self.carry_out(state, effect, deferred);
         }
-        self.note_if_shown(state);
+        if let Some(is_unshown) = state.take_change_of_unshown() {
+            self.unshown.set(self.slot, self, is_unshown);
+        }
         state.record_for_restart(&self.storage, false);
         self.finish_inherited(state, deferred);
-        self.stepped.notify_all();
-    }
-
-    fn conditions(&self, state: &State) -> Conditions {
-        let shared = &self.shared;
-        let ticket =
-            Ticket { boot: shared.proposer.boot(), number: shared.tickets.load(Ordering::Relaxed) };
-        Conditions {
-            now: shared.now(),
-            mode: self.storage.gate_mode(),
-            term: self.leadership().term,
-            in_touch: shared.group.in_touch(),
-            closed: shared.is_closed_to_writers() || !shared.is_granted(&self.name),
-            applied: shared.applied.borrow().index,
-            has_leftovers: state.has_leftovers(&self.storage),
-            ticket,
-            lock_wait: shared.settings.now().lock_wait,
-            turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
-        }
+        self.state.notify_stepped();
     }
 
     fn carry_out(self: &Arc<Self>, state: &mut State, effect: Effect, deferred: &mut Deferred) {
         match effect {
             Effect::Answer { id, answer } => self.answer(state, id, answer, deferred),
             Effect::BeginWrite { id } => self.begin_write(state, id, deferred),
-            Effect::EndWrite { pid, committed } => self.end_write(state, pid, committed, deferred),
+            Effect::EndWrite { pid, committed } => {
+                deferred.checkpoint |=
+                    write_end::publish(&self.storage, &self.checkpointer, state, pid, committed);
+            }
             Effect::HideChanges => deferred.task(self, Self::hide_changes),
             Effect::RemoveChanges => deferred.task(self, Self::remove_changes),
             Effect::Doomed { pid } => {
@@ -86,8 +93,246 @@ impl Database {
             Effect::WhenApplied { index } => self.tell_when_applied(index),
             Effect::Changed => {
                 self.note_use(state);
-                self.applied.notify_waiters();
+                self.state.notify_applied();
             }
         }
+    }
+
+    fn answer(
+        self: &Arc<Self>,
+        state: &mut State,
+        id: RequestId,
+        answer: Answer,
+        deferred: &mut Deferred,
+    ) {
+        let Some((request, reply)) = state.requests.take(id) else { return };
+        let errno = match answer {
+            Answer::Granted
+                if request.is_to_read()
+                    && self.is_wal()
+                    && state.handles.may_use_foreign_index(state.gate.locks(), request) =>
+            {
+                return self.answer_reader_without_index(request, reply, deferred);
+            }
+            Answer::Granted => {
+                state.lock_caches.note_granted(state.gate.locks(), request);
+                return deferred.answer(reply, Ok(()));
+            }
+            Answer::Busy => libc::EAGAIN,
+            Answer::Taken => {
+                state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
+                libc::EAGAIN
+            }
+            Answer::NotInTime => {
+                state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
+                count(&self.shared.counters.locks_busy);
+                libc::EAGAIN
+            }
+            Answer::Deleted => libc::EIO,
+        };
+        deferred.answer(reply, Err(Errno(errno)));
+    }
+
+    fn begin_write(self: &Arc<Self>, state: &mut State, id: RequestId, deferred: &mut Deferred) {
+        let Some((request, reply)) = state.requests.take(id) else { return };
+        // The request may have waited for the cluster's lock since before the restart began.
+        if self.shared.admission.leaves(request) {
+            self.step_in(state, Event::WriteFailed(request), deferred);
+            return self.shared.admission.leave(reply);
+        }
+        self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
+        let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
+        let has_own_index = state.gate.locks().has_own_index(request.owner);
+        match OpenTransaction::begin(&self.storage, file, has_own_index) {
+            Ok(transaction) => {
+                state.transaction = Some(transaction);
+                count(&self.shared.counters.locks_granted);
+                deferred.answer(reply, Ok(()));
+            }
+            Err(errno) => {
+                self.step_in(state, Event::WriteFailed(request), deferred);
+                count(&self.shared.counters.locks_busy);
+                deferred.answer(reply, Err(errno));
+            }
+        }
+    }
+
+    /// Makes the kernel drop the first page before the answer, so that the next read of it reaches the daemon.
+    /// Rule 16: that must not happen on a FUSE worker, or the kernel and the worker wait for each other.
+    fn answer_reader_without_index(
+        self: &Arc<Self>,
+        request: LockRequest,
+        reply: Reply<()>,
+        deferred: &mut Deferred,
+    ) {
+        deferred.task(self, move |database| {
+            database.storage.kernel_cache().invalidate(0, 1);
+            reply(Ok(()));
+        });
+        // The page may be in the cache nevertheless, if another program reads it at that moment.
+        self.after(INDEX_OPEN_TIMEOUT, move |database| database.check_for_foreign_index(request));
+    }
+
+    fn check_for_foreign_index(self: &Arc<Self>, request: LockRequest) {
+        let is_foreign = {
+            let state = &mut *self.state.lock();
+            state.handles.confirm_foreign_index(state.gate.locks(), request)
+        };
+        if is_foreign {
+            self.storage.log().refuse_foreign_index(request.pid);
+            let database = Arc::clone(self);
+            self.shared
+                .runtime
+                .spawn_blocking(move || database.storage.kernel_cache().invalidate(0, 0));
+        }
+    }
+
+    /// Hides the changes of a writer with a rollback journal that has unlocked or died after an indeterminate COMMIT
+    /// (invisible-until-committed). If the transaction is committed after all, it is applied from the log.
+    fn hide_changes(self: &Arc<Self>) {
+        if self.state.lock().gate.has_hidden_changes() {
+            self.storage.drop_uncommitted();
+            self.step(Event::ChangesHidden);
+        }
+    }
+
+    /// Removes the changes of a writer that was killed, was refused, or did not finish its rollback.
+    fn remove_changes(self: &Arc<Self>) {
+        self.storage.drop_uncommitted();
+        self.with_state(|state, deferred| {
+            state.transaction = None;
+            self.step_in(state, Event::ChangesRemoved, deferred);
+        });
+    }
+
+    pub(super) fn unlock_all(self: &Arc<Self>, file: LockFile, handle: Handle, owner: Owner) {
+        let request =
+            LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
+        self.with_state(|state, deferred| {
+            self.recall(state, lock_caches::affected_by(request), deferred);
+            self.step_in(state, Event::Unlock(request), deferred);
+        });
+    }
+
+    pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
+        self.with_state(|state, deferred| {
+            for cache in state.lock_caches.take_matching(ends) {
+                self.recall_from(state, &cache, READ_LOCKS, deferred);
+                if let Err(error) = self.store.remove_lock_cache(&cache) {
+                    tracing::warn!(
+                        database = %self.name, %error,
+                        "cannot remove a lock cache; the next start removes it"
+                    );
+                }
+            }
+        });
+    }
+
+    /// Recalls the cached locks that `bytes` names for each owner.
+    pub(super) fn recall(
+        self: &Arc<Self>,
+        state: &mut State,
+        bytes: impl Fn(Owner) -> Option<ByteRange>,
+        deferred: &mut Deferred,
+    ) {
+        for (bytes, cache) in state.lock_caches.select(bytes) {
+            self.recall_from(state, &cache, bytes, deferred);
+        }
+    }
+
+    fn recall_from(
+        self: &Arc<Self>,
+        state: &mut State,
+        cache: &LockCache,
+        bytes: ByteRange,
+        deferred: &mut Deferred,
+    ) {
+        for byte in bytes.start..=bytes.end {
+            let Some(lock) = lock_caches::lock_of(cache, byte).filter(|lock| lock.recall()) else {
+                continue;
+            };
+            let range = ByteRange { start: byte, end: byte };
+            let unlock =
+                LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
+            self.step_in(state, Event::Unlock(unlock), deferred);
+            lock.clear();
+        }
+    }
+
+    /// Asks the current leader once for the cluster's write lock, and tells the gate the result.
+    async fn call_leader(self: Arc<Self>, ticket: Ticket) {
+        let mut leadership = self.shared.group.leadership();
+        let now = *leadership.borrow_and_update();
+        let calls = LeaderCalls::new(&self.shared, &self.name);
+        let answer = match now.leader {
+            Some(leader) => {
+                let silent = self.state.lock().silent_leader.other_than(leader);
+                if let Some(silent) = silent
+                    && !calls.report_silent_leader(now.term, leader, silent).await
+                {
+                    rpc::Answer::NotLeader
+                } else {
+                    calls.request_lock(&mut leadership, now.term, leader, ticket).await
+                }
+            }
+            None => rpc::Answer::NotLeader,
+        };
+        self.state.lock().silent_leader.note_answer(now.leader, &answer);
+        match answer {
+            rpc::Answer::Granted { index } => {
+                return self.step(Event::Granted { ticket, term: now.term, index });
+            }
+            rpc::Answer::Waiting => self.learn_who_writes(now),
+            _ => {
+                let _either = tokio::time::timeout(LEADER_RETRY_DELAY, leadership.changed()).await;
+            }
+        }
+        self.step(Event::NotGranted { ticket });
+    }
+
+    /// Tells the gate when this node's log has applied the entry of this index.
+    fn tell_when_applied(self: &Arc<Self>, index: u64) {
+        let database = Arc::clone(self);
+        let mut applied = self.shared.applied.subscribe();
+        self.shared.runtime.spawn(async move {
+            let reached = applied.wait_for(|entry| entry.index >= index);
+            let reached = tokio::time::timeout(database.shared.settings.now().lock_wait, reached);
+            // The result has a read lock of `applied`. The step takes that lock again, and would deadlock with a writer
+            // on another thread, so the result is consumed first.
+            if reached.await.is_ok_and(|reached| reached.is_ok()) {
+                database.step(Event::LogApplied);
+            }
+        });
+    }
+
+    /// Finds out in the background which program on which other node holds the lock.
+    fn learn_who_writes(self: &Arc<Self>, now: Leadership) {
+        let Some(leader) = now.leader else { return };
+        let database = Arc::clone(self);
+        self.shared.runtime.spawn(async move {
+            let found =
+                LeaderCalls::new(&database.shared, &database.name).ask_who_writes(leader).await;
+            let holder = found.map(|(node, program)| LockHolder::of(node, program));
+            database.state.lock().holders.set_remote(holder);
+        });
+    }
+}
+
+/// What the gate has to know about the node for its next step.
+fn conditions(storage: &Storage, state: &State) -> Conditions {
+    let shared = storage.shared();
+    let ticket =
+        Ticket { boot: shared.proposer.boot(), number: shared.tickets.load(Ordering::Relaxed) };
+    Conditions {
+        now: shared.now(),
+        mode: storage.gate_mode(),
+        term: shared.leadership().term,
+        in_touch: shared.group.in_touch(),
+        closed: shared.admission.is_closed() || !shared.is_granted(storage.name()),
+        applied: shared.applied.borrow().index,
+        has_leftovers: state.has_leftovers(storage),
+        ticket,
+        lock_wait: shared.settings.now().lock_wait,
+        turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
     }
 }

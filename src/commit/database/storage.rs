@@ -2,39 +2,35 @@
 //!
 //! Nothing here knows about locks. The caller has checked that an operation is allowed.
 
-use std::fmt;
 use std::fs::File;
-use std::io::{self, BufReader, Cursor, Read};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::commit_time::{LastCommit, NO_WRITER};
+use super::commit_time::LastCommit;
+use super::error_log::ErrorLog;
 use super::shared::Shared;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
-use crate::notice::Notices;
-use crate::stop::stop_to_recover;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::{KernelCache, NoKernelCache};
 use litefs_py_logic::capture::{DatabaseShape, ReadAt};
-use litefs_py_logic::cluster::{Commit, Payload};
 use litefs_py_logic::gate::Mode;
-use litefs_py_logic::ltx::Header;
-use litefs_py_store::{self as store, CommitTime, JournalMode, OpenFiles, StoreError};
+use litefs_py_store::{self as store, JournalMode, OpenFiles};
 
 /// How long a read waits for the repair of a corrupt page (bounded-answer).
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub struct Storage {
-    pub name: DatabaseName,
-    pub store: Arc<store::Database>,
-    pub shared: Arc<Shared>,
-    pub notices: Notices,
-    pub last_commit: LastCommit,
+    name: DatabaseName,
+    store: Arc<store::Database>,
+    shared: Arc<Shared>,
+    log: ErrorLog,
+    last_commit: LastCommit,
     cache: RwLock<Arc<dyn KernelCache>>,
 }
 
@@ -44,10 +40,30 @@ impl Storage {
             name: name.clone(),
             store: Arc::clone(store),
             shared: Arc::clone(shared),
-            notices: Notices::default(),
+            log: ErrorLog::new(name.clone()),
             last_commit: LastCommit::default(),
             cache: RwLock::new(Arc::new(NoKernelCache)),
         }
+    }
+
+    pub(super) fn name(&self) -> &DatabaseName {
+        &self.name
+    }
+
+    pub(super) fn store(&self) -> &Arc<store::Database> {
+        &self.store
+    }
+
+    pub(super) fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    pub(super) fn log(&self) -> &ErrorLog {
+        &self.log
+    }
+
+    pub(crate) fn last_commit(&self) -> &LastCommit {
+        &self.last_commit
     }
 
     pub(super) fn mode(&self) -> JournalMode {
@@ -81,30 +97,16 @@ impl Storage {
         }
     }
 
+    /// Whether the WAL has transactions that the database file lacks.
+    pub(super) fn has_frames(&self) -> bool {
+        let is_copied =
+            || self.store.backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
+        self.is_wal() && !self.store.has_closed_files() && !is_copied()
+    }
+
     pub(super) fn shape(&self) -> DatabaseShape {
         let page_size = Some(self.store.page_size()).filter(|size| *size != 0);
         DatabaseShape { page_size, pages: self.store.pages() }
-    }
-
-    /// Records the time of a transaction that the log has accepted as its entry `index`.
-    pub(crate) fn note_commit(&self, index: u64, commit: &Commit) {
-        let mut head = [0; Header::SIZE];
-        let read = match &commit.payload {
-            Payload::Inline(bytes) => (&bytes[..]).read_exact(&mut head),
-            Payload::Staged { sha256, .. } => store::off_worker(|| {
-                File::open(self.shared.staged_path(sha256))?.read_exact(&mut head)
-            }),
-        };
-        if let Some(header) = read.ok().and_then(|()| Header::from_bytes(head).ok()) {
-            let txid = commit.new.txid.0;
-            let unix_ms = header.timestamp_ms;
-            self.last_commit.set(CommitTime {
-                index,
-                txid,
-                unix_ms,
-                is_copy: txid == 1 && header.node_id == NO_WRITER,
-            });
-        }
     }
 
     pub(super) fn kernel_cache(&self) -> Arc<dyn KernelCache> {
@@ -127,11 +129,11 @@ impl Storage {
             FileKind::Database => self
                 .store
                 .read_with_overlay(offset, &mut bytes)
-                .map_err(|error| self.errno(&error))?,
-            FileKind::Wal => self.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
-            FileKind::Shm => self.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
+                .map_err(|error| self.log.errno(&error))?,
+            FileKind::Wal => self.log.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
+            FileKind::Shm => self.log.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
             FileKind::Journal => match self.journal_file()? {
-                Some(journal) => self.io(read_full(&journal, offset, &mut bytes))?,
+                Some(journal) => self.log.io(read_full(&journal, offset, &mut bytes))?,
                 None => 0,
             },
         };
@@ -140,7 +142,7 @@ impl Storage {
             self.check_for_corruption(offset, &bytes)?;
             if self.mode() == JournalMode::Rollback {
                 let shown = self.store.show_header(offset, &mut bytes);
-                shown.map_err(|error| self.errno(&error))?;
+                shown.map_err(|error| self.log.errno(&error))?;
             }
         }
         Ok(bytes)
@@ -154,12 +156,12 @@ impl Storage {
     ) -> Result<(), Errno> {
         match kind {
             FileKind::Database => {
-                self.store.write_checkpointed(offset, data).map_err(|error| self.errno(&error))
+                self.store.write_checkpointed(offset, data).map_err(|error| self.log.errno(&error))
             }
-            FileKind::Wal => self.io(self.files()?.wal().write_all_at(data, offset)),
-            FileKind::Shm => self.io(self.files()?.shm().write_all_at(data, offset)),
+            FileKind::Wal => self.log.io(self.files()?.wal().write_all_at(data, offset)),
+            FileKind::Shm => self.log.io(self.files()?.shm().write_all_at(data, offset)),
             FileKind::Journal => match self.journal_file()? {
-                Some(journal) => self.io(journal.write_all_at(data, offset)),
+                Some(journal) => self.log.io(journal.write_all_at(data, offset)),
                 None => Err(Errno(libc::ENOENT)),
             },
         }
@@ -168,25 +170,25 @@ impl Storage {
     pub(super) fn set_len(&self, kind: FileKind, len: u64) -> Result<(), Errno> {
         match kind {
             FileKind::Database => {
-                self.store.truncate_checkpointed(len).map_err(|error| self.errno(&error))
+                self.store.truncate_checkpointed(len).map_err(|error| self.log.errno(&error))
             }
-            FileKind::Wal => self.io(self.files()?.truncate_wal(len)),
-            FileKind::Shm => self.io(self.files()?.shm().set_len(len)),
+            FileKind::Wal => self.log.io(self.files()?.truncate_wal(len)),
+            FileKind::Shm => self.log.io(self.files()?.shm().set_len(len)),
             FileKind::Journal => match self.journal_file()? {
-                Some(journal) => self.io(journal.set_len(len)),
+                Some(journal) => self.log.io(journal.set_len(len)),
                 None => Err(Errno(libc::ENOENT)),
             },
         }
     }
 
     pub(super) fn len_of(&self, kind: FileKind) -> Result<u64, Errno> {
-        let of = |file: &File| self.io(file.metadata().map(|metadata| metadata.len()));
+        let of = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
         match kind {
             FileKind::Database => {
-                self.store.size_with_overlay().map_err(|error| self.errno(&error))
+                self.store.size_with_overlay().map_err(|error| self.log.errno(&error))
             }
-            FileKind::Wal => self.store.wal_len().map_err(|error| self.errno(&error)),
-            FileKind::Shm => self.store.shm_len().map_err(|error| self.errno(&error)),
+            FileKind::Wal => self.store.wal_len().map_err(|error| self.log.errno(&error)),
+            FileKind::Shm => self.store.shm_len().map_err(|error| self.log.errno(&error)),
             FileKind::Journal => match self.journal_file()? {
                 Some(journal) => of(&journal),
                 None => Err(Errno(libc::ENOENT)),
@@ -195,11 +197,11 @@ impl Storage {
     }
 
     pub(super) fn files(&self) -> Result<Arc<OpenFiles>, Errno> {
-        self.store.files().map_err(|error| self.errno(&error))
+        self.store.files().map_err(|error| self.log.errno(&error))
     }
 
     fn journal_file(&self) -> Result<Option<Arc<File>>, Errno> {
-        self.store.journal(false).map_err(|error| self.errno(&error))
+        self.store.journal(false).map_err(|error| self.log.errno(&error))
     }
 
     pub(super) fn journal_exists(&self) -> bool {
@@ -212,32 +214,13 @@ impl Storage {
             .is_ok_and(|head| head.first().is_some_and(|byte| *byte != 0))
     }
 
-    /// Opens the LTX file of a transaction, which is either in the entry or staged.
-    pub(super) fn open_payload(
-        &self,
-        payload: &Payload,
-    ) -> Result<Box<dyn Read + Send>, StoreError> {
-        match payload {
-            Payload::Inline(bytes) => Ok(Box::new(Cursor::new(bytes.clone()))),
-            Payload::Staged { sha256, .. } => {
-                let path = self.shared.staged_path(sha256);
-                let file = File::open(&path).map_err(|source| StoreError::Io {
-                    what: "opening a staged transaction",
-                    path,
-                    source,
-                })?;
-                Ok(Box::new(BufReader::with_capacity(1 << 20, file)))
-            }
-        }
-    }
-
     /// Rule 8: drops the overlay and the kernel's cache of it, and removes the journal so that nobody plays it back.
-    /// Rule 16: never call it on a FUSE worker.
+    /// Rule 16: never call it on a FUSE worker, or the kernel and the worker wait for each other.
     pub(super) fn drop_uncommitted(&self) {
         self.store.overlay_drop();
         self.kernel_cache().invalidate(0, 0);
         if let Err(error) = self.store.remove_journal() {
-            self.failed("removing a dead writer's journal", &error);
+            self.log.failed("removing a dead writer's journal", &error);
         }
     }
 
@@ -282,63 +265,6 @@ impl Storage {
             }
         }
     }
-
-    /// Logs why an operation of process `pid` is refused.
-    pub(super) fn refuse(&self, kind: &'static str, pid: u32, why: &str) {
-        self.notices.refuse(self.name.as_str(), kind, pid, why);
-    }
-
-    /// Logs why a reader with a foreign wal-index is refused ([`super::handles`]).
-    pub(super) fn refuse_foreign_index(&self, pid: u32) {
-        self.refuse(
-            "a database file without its directory",
-            pid,
-            "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
-             file alone is bound into a container, where changes would be lost. Bind the directory, \
-             not the file",
-        );
-    }
-
-    /// Logs the error. A full disk becomes `ENOSPC`, so that SQLite reports `SQLITE_FULL`. All else becomes `EIO`.
-    pub(super) fn errno(&self, error: &StoreError) -> Errno {
-        match error {
-            StoreError::Io { source, .. } if is_full(source) => {
-                tracing::error!(database = %self.name, %error, "the disk is full");
-                Errno(libc::ENOSPC)
-            }
-            _ => {
-                tracing::error!(database = %self.name, %error, "a file operation failed");
-                Errno(libc::EIO)
-            }
-        }
-    }
-
-    pub(super) fn io<T>(&self, result: io::Result<T>) -> Result<T, Errno> {
-        result.map_err(|error| {
-            tracing::error!(database = %self.name, %error, "a file operation failed");
-            Errno(if is_full(&error) { libc::ENOSPC } else { libc::EIO })
-        })
-    }
-
-    /// Logs the failure of an operation that has promised nothing yet.
-    pub(super) fn failed(&self, what: &str, error: &dyn fmt::Display) -> Errno {
-        tracing::error!(database = %self.name, %error, "{what} failed");
-        Errno(libc::EIO)
-    }
-
-    /// Rule 7: a failure after the quorum has committed can be neither undone nor reported to the application. The
-    /// process stops, and the next start recovers from the log.
-    pub(super) fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
-        tracing::error!(
-            database = %self.name, %error,
-            "{what} failed after the cluster committed it; stopping to recover from the log"
-        );
-        stop_to_recover()
-    }
-}
-
-fn is_full(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
 }
 
 /// Reads up to the end of the buffer or of the file.

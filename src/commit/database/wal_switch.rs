@@ -38,7 +38,7 @@ impl WalSwitch {
         self.is_running.store(false, Ordering::Release);
         if !is_committed {
             // The first page in the overlay says WAL, but the database is not in WAL mode, or not yet.
-            storage.store.overlay_drop();
+            storage.store().overlay_drop();
         }
         // Rule 16: the kernel drops the old first page before anybody may lock again.
         storage.kernel_cache().invalidate(0, 0);

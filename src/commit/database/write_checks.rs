@@ -3,12 +3,12 @@
 //! The caller holds the database's mutex. Nothing here answers a request or proposes a transaction.
 
 use super::exclusive_use;
-use super::open_transaction::{Follow, OpenTransaction};
+use super::open_transaction::{Follow, JournalEnd, OpenTransaction};
 use super::state::State;
 use super::storage::{Storage, Wal};
 use crate::file_api::{Errno, FileKind, Handle, Writer};
 use litefs_py_base::ports::LockFile;
-use litefs_py_logic::capture::{CaptureError, Refusal, WalEvent};
+use litefs_py_logic::capture::{CaptureError, JournalCapture, JournalEvent, Refusal, WalEvent};
 use litefs_py_logic::gate::{Hold, Phase};
 use litefs_py_logic::sqlite::wal::HEADER_SIZE;
 
@@ -22,7 +22,7 @@ pub fn follow_wal(
 ) -> Result<WalEvent, Errno> {
     let alone = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
     let Some(pid) = wal_writer(state, writer) else {
-        storage.refuse(
+        storage.log().refuse(
             "write without the write lock",
             0,
             "only SQLite writes here, and it locks first; copy a database in with SQLite's \
@@ -45,7 +45,7 @@ pub fn follow_wal(
         // The verdict is sticky for as long as the lock is held.
         _ => return Err(Errno(libc::EIO)),
     };
-    let files = storage.store.files().map_err(|error| storage.errno(&error))?;
+    let files = storage.store().files().map_err(|error| storage.log().errno(&error))?;
     let wal = Wal(files.wal());
     if alone.is_some() {
         capture.writer_is_alone();
@@ -57,13 +57,13 @@ pub fn follow_wal(
         }
         Ok(event) if has_own_index && offset < HEADER_SIZE as u64 => {
             // The application restarts the WAL, and is about to overwrite frames that the wal-index refers to.
-            let indexed = storage.store.index_for_application(capture.tip());
-            indexed.map(|()| event).map_err(|error| storage.errno(&error))
+            let indexed = storage.store().index_for_application(capture.tip());
+            indexed.map(|()| event).map_err(|error| storage.log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if committed => {
-            // Rule 20: at most one transaction per hold of the write lock.
+            // Rule 20: at most one transaction per hold of the write lock, or the log would not know its base.
             tracing::warn!(
-                database = %storage.name,
+                database = %storage.name(),
                 "a second transaction under one write lock is refused"
             );
             Err(Errno(libc::EIO))
@@ -71,7 +71,7 @@ pub fn follow_wal(
         Ok(event) => Ok(event),
         Err(error) => {
             tracing::warn!(
-                database = %storage.name, pid, %error,
+                database = %storage.name(), pid, %error,
                 "a write to the WAL does not follow SQLite's format; it is refused, and its transaction fails"
             );
             state.gate.doom_writer();
@@ -99,12 +99,53 @@ fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     is_same.then_some(hold.pid)
 }
 
-/// Rule 1: after a refusal, no further write of this writer is accepted. `pid` is logged if nobody holds the lock.
+/// Passes an operation on the rollback journal to the capture. Returns what it means, and the writer's process id.
+pub fn follow_journal(
+    storage: &Storage,
+    state: &mut State,
+    end: &JournalEnd,
+    event: impl FnOnce(&mut JournalCapture, &JournalEnd) -> JournalEvent,
+) -> Result<(JournalEvent, u32), Errno> {
+    let Hold { phase, pid, .. } = *journal_hold(state)?;
+    if matches!(phase, Phase::Committed { .. }) {
+        // An unlink or truncation after the commit point is not a second commit. A write begins the next
+        // transaction.
+        if !matches!(end, JournalEnd::Zero { .. }) {
+            return Ok((JournalEvent::Pass, pid));
+        }
+        exclusive_use::begin_next(storage, state, LockFile::Database)?;
+    }
+    let Some(OpenTransaction { follow: Follow::Journal(follow), .. }) = &mut state.transaction
+    else {
+        return Err(Errno(libc::EIO));
+    };
+    Ok((event(&mut follow.capture, end), pid))
+}
+
+/// Passes a change of the database file to the capture of a transaction with a rollback journal.
+pub fn follow_database(
+    storage: &Storage,
+    state: &mut State,
+    event: impl FnOnce(&mut JournalCapture) -> JournalEvent,
+) -> Result<(), Errno> {
+    let Some(OpenTransaction { follow: Follow::Journal(follow), .. }) = &mut state.transaction
+    else {
+        return Err(Errno(libc::EIO));
+    };
+    if let JournalEvent::Refuse(reason) = event(&mut follow.capture) {
+        return Err(refuse_writer(storage, state, 0, &reason));
+    }
+    follow.dirty = true;
+    Ok(())
+}
+
+/// Rule 1: after a refusal, no further write of this writer is accepted, because it would be based on pages that
+/// no other node has. `pid` is logged if nobody holds the lock.
 pub fn refuse_writer(storage: &Storage, state: &mut State, pid: u32, reason: &Refusal) -> Errno {
     let holder = state.gate.hold.as_ref().map(|hold| hold.pid);
     let kind = if holder.is_some() { "rollback journal" } else { "journal" };
     let pid = holder.unwrap_or(pid);
-    storage.refuse(kind, pid, &reason.to_string());
+    storage.log().refuse(kind, pid, &reason.to_string());
     state.gate.doom_writer();
     Errno(libc::EIO)
 }
@@ -118,7 +159,7 @@ pub fn checkpoint_write(
 ) -> Result<(), Errno> {
     refuse_if_read_beside(storage, state)?;
     if !state.gate.locks().app_checkpoints() {
-        storage.refuse(
+        storage.log().refuse(
             "write beside the WAL",
             0,
             "a database in WAL mode is changed through its WAL only; copy a database in with \
@@ -133,7 +174,7 @@ fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> 
     if !state.gate.locks().is_read_beside() {
         return Ok(());
     }
-    storage.refuse(
+    storage.log().refuse(
         "checkpoint",
         state.gate.hold.map_or(0, |hold| hold.pid),
         "the daemon copies the database beside a program that has it to itself; commits continue, and \
@@ -148,15 +189,8 @@ pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result
     storage.set_len(FileKind::Database, len)?;
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
-    let told = if has_own_index { storage.store.all_is_copied() } else { Ok(()) };
-    told.map_err(|error| storage.errno(&error))
-}
-
-/// Rule 10: whether the log's mark covers what an application's checkpoint copies. With exclusive use, no lock
-/// announces a checkpoint, so the mark must be that of the current entry.
-pub fn is_marked(storage: &Storage, state: &State) -> bool {
-    let is_alone = state.gate.locks().exclusive_user().is_some();
-    state.marked_at.is_some_and(|entry| !is_alone || entry == storage.store.applied())
+    let told = if has_own_index { storage.store().all_is_copied() } else { Ok(()) };
+    told.map_err(|error| storage.log().errno(&error))
 }
 
 /// Checks that this handle may write to the database file with a rollback journal, and returns its transaction's phase.
@@ -172,7 +206,7 @@ pub fn journal_writer(
             && handle == Some(hold.handle)
     });
     let Some(hold) = hold else {
-        storage.refuse(
+        storage.log().refuse(
             "write without the write lock",
             0,
             "only SQLite writes here, and it locks first; cp, dd and mv cannot be followed. \

@@ -1,25 +1,34 @@
 //! Lists, exports and drops the data that was set aside on this node (nothing-discarded).
 
-use crate::databases::AllDatabases;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::{Diverged, DivergedDatabase, Export, TransferError};
-use litefs_py_store::{AsideDatabase, AsideGroup, StoreError};
+use litefs_py_store::{AsideDatabase, AsideGroup, Store, StoreError};
 
-impl AllDatabases {
+/// The operator's access to what the store has set aside.
+#[derive(Clone, Copy)]
+pub struct DivergedData<'a> {
+    store: &'a Store,
+}
+
+impl<'a> DivergedData<'a> {
+    pub(crate) fn new(store: &'a Store) -> Self {
+        Self { store }
+    }
+
     /// Lists everything that was set aside. Blocks.
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub fn diverged(&self) -> Result<Vec<Diverged>, TransferError> {
-        Ok(self.store().aside_groups().map_err(|error| unread(&error))?.iter().map(told).collect())
+    pub fn list(self) -> Result<Vec<Diverged>, TransferError> {
+        Ok(self.store.aside_groups().map_err(|error| unread(&error))?.iter().map(told).collect())
     }
 
     /// The bytes of a database that was set aside. Blocks.
     ///
     /// # Errors
     /// There is none of that name, or several, or they cannot be read.
-    pub fn export_diverged(
-        &self,
+    pub fn export(
+        self,
         id: &str,
         database: Option<&DatabaseName>,
     ) -> Result<Export, TransferError> {
@@ -47,16 +56,16 @@ impl AllDatabases {
     ///
     /// # Errors
     /// There is none of that name, or it cannot be removed.
-    pub fn drop_diverged(&self, id: &str) -> Result<Diverged, TransferError> {
+    pub fn remove(self, id: &str) -> Result<Diverged, TransferError> {
         let kept = self.kept(id)?;
-        self.store().drop_aside_group(&kept).map_err(|error| unread(&error))?;
+        self.store.drop_aside_group(&kept).map_err(|error| unread(&error))?;
         tracing::warn!(id, "what was set aside has been deleted on request");
         Ok(told(&kept))
     }
 
     /// Only the complete id matches.
-    fn kept(&self, id: &str) -> Result<AsideGroup, TransferError> {
-        let mut all = self.store().aside_groups().map_err(|error| unread(&error))?;
+    fn kept(self, id: &str) -> Result<AsideGroup, TransferError> {
+        let mut all = self.store.aside_groups().map_err(|error| unread(&error))?;
         let at = all.iter().position(|kept| kept.id == id);
         let missing = || TransferError::Missing(format!("nothing called {id} was set aside here"));
         Ok(all.swap_remove(at.ok_or_else(missing)?))

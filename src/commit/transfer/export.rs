@@ -3,53 +3,53 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::errors::disk;
-use crate::databases::AllDatabases;
+use crate::catalog::Catalog;
 use crate::retry::retry_while_busy;
+use crate::visibility::Visibility;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::{Export, TransferError};
 use litefs_py_store::{Image, JournalMode};
 
-impl AllDatabases {
-    /// Begins to read a database in one read transaction. In WAL mode, writers go on. With a rollback journal, they
-    /// would have to wait for the whole download, so the database is first copied into `folder`, and they wait only for
-    /// that. Blocks.
-    ///
-    /// # Errors
-    /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
-    pub fn export(
-        &self,
-        name: &DatabaseName,
-        folder: &Path,
-        timeout: Duration,
-    ) -> Result<Export, TransferError> {
-        if !self.wait_for_fold_of(name, timeout) {
-            let why = "the last changes of files are not in the tree yet, which needs a quorum; try again";
-            return Err(TransferError::Unavailable(why.to_owned()));
-        }
-        let begun = retry_while_busy(timeout, || {
-            let missing = || TransferError::Missing(format!("there is no database {name}"));
-            let Some(database) = self.find(name) else { return Ok(Err(missing())) };
-            if database.is_lost() {
-                let why =
-                    format!("{name} was damaged here and is not fetched yet; ask another node");
-                return Ok(Err(TransferError::Unavailable(why)));
-            }
-            if database.incarnation().is_none() {
-                return Ok(Err(missing()));
-            }
-            database.store().image().map(Ok)
-        });
-        let image = begun.map_err(|error| TransferError::Unavailable(error.to_string()))??;
-        if image.mode != JournalMode::Wal {
-            return copied(name, image, folder);
-        }
-        let position = Some(image.position);
-        let bytes = image.bytes();
-        Ok(Export { position, bytes, file: Box::new(image) })
+/// Begins to read a database in one read transaction. In WAL mode, writers go on. With a rollback journal, they
+/// would have to wait for the whole download, so the database is first copied into `folder`, and they wait only for
+/// that. Blocks.
+///
+/// # Errors
+/// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
+pub fn export(
+    catalog: &Arc<Catalog>,
+    name: &DatabaseName,
+    folder: &Path,
+    timeout: Duration,
+) -> Result<Export, TransferError> {
+    if !Visibility::new(catalog).wait_for_fold_of(name, timeout) {
+        let why =
+            "the last changes of files are not in the tree yet, which needs a quorum; try again";
+        return Err(TransferError::Unavailable(why.to_owned()));
     }
+    let begun = retry_while_busy(timeout, || {
+        let missing = || TransferError::Missing(format!("there is no database {name}"));
+        let Some(database) = catalog.find(name) else { return Ok(Err(missing())) };
+        if database.state().is_lost() {
+            let why = format!("{name} was damaged here and is not fetched yet; ask another node");
+            return Ok(Err(TransferError::Unavailable(why)));
+        }
+        if database.state().incarnation().is_none() {
+            return Ok(Err(missing()));
+        }
+        database.store().image().map(Ok)
+    });
+    let image = begun.map_err(|error| TransferError::Unavailable(error.to_string()))??;
+    if image.mode != JournalMode::Wal {
+        return copied(name, image, folder);
+    }
+    let position = Some(image.position);
+    let bytes = image.bytes();
+    Ok(Export { position, bytes, file: Box::new(image) })
 }
 
 fn copied(name: &DatabaseName, mut image: Image, folder: &Path) -> Result<Export, TransferError> {

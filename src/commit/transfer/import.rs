@@ -7,25 +7,22 @@
 
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::errors::disk;
-use super::uploads::Intake;
+use crate::catalog::Catalog;
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
 use crate::database::Shared;
 use crate::database::commit_time::NO_WRITER;
-use crate::database::staging::Target;
-use crate::databases::AllDatabases;
+use crate::database::staging::{Target, payload_bytes};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::JournalMode;
-use litefs_py_base::transfer::{Imported, TransferError, Upload, UploadId};
+use litefs_py_base::transfer::{Imported, TransferError, Upload};
 use litefs_py_base::{DatabaseName, Incarnation, Position, sha256_of};
 use litefs_py_logic::cluster::{Command, Commit, Payload, Refusal, Verdict};
 use litefs_py_store::{self as store, Encoded, SqliteFile, SqliteFileError, quick_check};
@@ -89,58 +86,45 @@ pub(crate) fn prepare_file(
     Ok(Prepared { encoded, payload })
 }
 
-impl Intake for AllDatabases {
-    fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
-        let there = self.find(name).is_some_and(|database| database.incarnation().is_some());
-        if there { Err(exists(name)) } else { Ok(()) }
-    }
-
-    fn take_in(
-        self: Arc<Self>,
-        id: UploadId,
-        upload: Upload,
-        data: PathBuf,
-    ) -> BoxFuture<'static, Result<Imported, TransferError>> {
-        Box::pin(async move {
-            let me = Arc::clone(&self);
-            let what = upload.clone();
-            let prepared = tokio::task::spawn_blocking(move || {
-                let file = look_through(&what, &data)?;
-                prepare_file(me.shared(), &what.database, &file, id.as_str(), false)
-            });
-            let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
-            let prepared = prepared.await.map_err(stopped).flatten()?;
-            self.import_prepared(upload.database, prepared).await
-        })
-    }
+/// The import of one database.
+#[derive(Clone, Copy)]
+pub(crate) struct Import<'a> {
+    catalog: &'a Catalog,
+    name: &'a DatabaseName,
 }
 
-impl AllDatabases {
+impl<'a> Import<'a> {
+    pub(crate) fn new(catalog: &'a Catalog, name: &'a DatabaseName) -> Self {
+        Self { catalog, name }
+    }
+
+    /// Checks that the name is free, as far as this node knows.
+    pub(crate) fn must_be_free(self) -> Result<(), TransferError> {
+        let there = self
+            .catalog
+            .find(self.name)
+            .is_some_and(|database| database.state().incarnation().is_some());
+        if there { Err(exists(self.name)) } else { Ok(()) }
+    }
+
     /// Creates the database on all nodes.
-    pub(crate) async fn import_prepared(
-        self: &Arc<Self>,
-        name: DatabaseName,
-        prepared: Prepared,
-    ) -> Result<Imported, TransferError> {
-        self.must_be_free(&name)?;
+    pub(crate) async fn commit(self, prepared: Prepared) -> Result<Imported, TransferError> {
+        self.must_be_free()?;
         let Prepared { encoded, payload } = prepared;
-        let len = match &payload {
-            Payload::Inline(bytes) => bytes.len() as u64,
-            Payload::Staged { len, .. } => *len,
-        };
-        let limit =
-            self.shared().settings.now().commit_timeout + Duration::from_secs(len / SPEED_MIN);
+        let len = payload_bytes(&payload);
+        let limit = self.catalog.shared().settings.now().commit_timeout
+            + Duration::from_secs(len / SPEED_MIN);
         if let Some(staged) = StagedPayload::of(&payload) {
-            self.give_to_all(&name, staged).await?;
-            if !staged.to_leader(&self.shared().group, limit).await {
+            self.give_to_all(staged).await?;
+            if !staged.to_leader(&self.catalog.shared().group, limit).await {
                 return Err(unavailable(
-                    &name,
+                    self.name,
                     "no leader accepted the transaction in time; try again",
                 ));
             }
         }
         let Encoded { position, page_size, pages, mode } = encoded;
-        let database = name.clone();
+        let database = self.name.clone();
         let make = move |id| {
             Command::Commit(Commit {
                 id,
@@ -153,23 +137,26 @@ impl AllDatabases {
                 payload,
             })
         };
-        let (incarnation, index) = self.judged(&name, make, limit).await?;
-        self.until_shown(&name, incarnation, index, limit).await;
+        let (incarnation, index) = self.judged(make, limit).await?;
+        self.until_shown(incarnation, index, limit).await;
         let journal = match mode {
             store::JournalMode::Wal => JournalMode::Wal,
             store::JournalMode::Rollback => JournalMode::Rollback,
         };
-        tracing::info!(database = %name, %position, "imported");
-        Ok(Imported { database: name, incarnation, position, page_size, pages, journal })
+        tracing::info!(database = %self.name, %position, "imported");
+        Ok(Imported {
+            database: self.name.clone(),
+            incarnation,
+            position,
+            page_size,
+            pages,
+            journal,
+        })
     }
 
     /// Sends the staged file to all nodes, and succeeds if a quorum has it.
-    async fn give_to_all(
-        &self,
-        name: &DatabaseName,
-        staged: StagedPayload,
-    ) -> Result<(), TransferError> {
-        let group = &self.shared().group;
+    async fn give_to_all(self, staged: StagedPayload) -> Result<(), TransferError> {
+        let group = &self.catalog.shared().group;
         let others = group.others();
         loop {
             let begun = Instant::now();
@@ -180,17 +167,19 @@ impl AllDatabases {
             for (node, given) in others.iter().zip(&given) {
                 match given {
                     Ok(()) => holders.push(*node),
-                    Err(why) => without.push(format!("{}: {why}", self.name_of(*node))),
+                    Err(why) => {
+                        without.push(format!("{}: {why}", self.catalog.shared().name_or_id(*node)));
+                    }
                 }
             }
             if !group.write_quorum_set().is_met(|node| holders.contains(&node)) {
                 let why =
                     format!("no quorum received the file ({}); try again", without.join("; "));
-                return Err(unavailable(name, &why));
+                return Err(unavailable(self.name, &why));
             }
             if begun.elapsed() < ROUND_TIMEOUT {
                 if !without.is_empty() {
-                    tracing::warn!(database = %name, ?without, "some nodes did not receive the imported file, and will fetch it later");
+                    tracing::warn!(database = %self.name, ?without, "some nodes did not receive the imported file, and will fetch it later");
                 }
                 return Ok(());
             }
@@ -199,8 +188,7 @@ impl AllDatabases {
 
     /// Proposes the import. Rule 6: the verdict comes from this node's own log.
     async fn judged(
-        &self,
-        name: &DatabaseName,
+        self,
         make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
         limit: Duration,
     ) -> Result<(Incarnation, u64), TransferError> {
@@ -212,40 +200,34 @@ impl AllDatabases {
                 let _ = tell.send(event);
             }
         });
-        self.shared().proposer.submit_from_outside(make, limit, on_event);
+        self.catalog.shared().proposer.submit_from_outside(make, limit, on_event);
         match told.await {
             Ok(Event::Verdict { verdict: Verdict::Accepted { incarnation, index }, .. }) => {
                 Ok((incarnation, index))
             }
             Ok(Event::Verdict { verdict: Verdict::Refused(Refusal::Exists), .. }) => {
-                Err(exists(name))
+                Err(exists(self.name))
             }
             Ok(Event::Verdict { verdict: Verdict::Refused(why), .. }) => {
-                Err(unavailable(name, &format!("refused: {why}; try again")))
+                Err(unavailable(self.name, &format!("refused: {why}; try again")))
             }
             Ok(Event::TimedOut) => {
                 let why = "no quorum answered in time; the import may still succeed, so check whether the database exists before you try again";
-                Err(unavailable(name, why))
+                Err(unavailable(self.name, why))
             }
             Ok(Event::NotProposed) | Err(_) => {
-                Err(unavailable(name, "it could not be proposed in time; try again"))
+                Err(unavailable(self.name, "it could not be proposed in time; try again"))
             }
         }
     }
 
     /// Waits until a new reader on this node finds the database. It is committed even if this times out.
-    async fn until_shown(
-        &self,
-        name: &DatabaseName,
-        incarnation: Incarnation,
-        index: u64,
-        limit: Duration,
-    ) {
+    async fn until_shown(self, incarnation: Incarnation, index: u64, limit: Duration) {
         let shown = async {
             loop {
-                let found = self.find(name);
+                let found = self.catalog.find(self.name);
                 if found.is_some_and(|found| {
-                    found.incarnation() == Some(incarnation) && found.shows(index)
+                    found.state().incarnation() == Some(incarnation) && found.state().shows(index)
                 }) {
                     return;
                 }
@@ -253,7 +235,7 @@ impl AllDatabases {
             }
         };
         if timeout(limit, shown).await.is_err() {
-            tracing::warn!(database = %name, "the database was imported, but this node does not show it yet");
+            tracing::warn!(database = %self.name, "the database was imported, but this node does not show it yet");
         }
     }
 }

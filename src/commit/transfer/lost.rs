@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use super::aside::{keep_aside, put_aside};
+use super::snapshots::install_one;
+use crate::catalog::{Catalog, serve_when_ready};
 use crate::database::Database;
-use crate::databases::AllDatabases;
+use crate::database::installation::hold_to_apply;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId};
 use litefs_py_logic::cluster;
-use litefs_py_raft::{IncomingDatabase, SnapshotDatabase};
+use litefs_py_raft::IncomingDatabase;
 use litefs_py_store::StoreError;
 
 /// The delay between two rounds of asking the other nodes.
@@ -24,9 +27,6 @@ const WARN_AFTER_ROUNDS: u32 = 5;
 const WARN_EVERY_ROUNDS: u32 = 60;
 /// A database may be ahead of this node's own log, which follows soon.
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a node that is asked for a database waits to reach the requested entry. It is shorter than the asking
-/// node's timeout.
-pub(crate) const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a lost database was not fetched.
 #[derive(Debug, thiserror::Error)]
@@ -46,82 +46,117 @@ enum FetchError {
     AllNodes(Vec<String>),
 }
 
-impl AllDatabases {
+/// Finds the databases that do not match the log at a start, and replaces them.
+#[derive(Clone, Copy)]
+pub(crate) struct LostDatabases<'a> {
+    catalog: &'a Arc<Catalog>,
+}
+
+impl<'a> LostDatabases<'a> {
+    pub(crate) fn new(catalog: &'a Arc<Catalog>) -> Self {
+        Self { catalog }
+    }
+
     /// Compares the files with the state on which the log is replayed. A database that is missing or older than that
     /// state is lost, because no entry can bring it back.
-    pub(crate) fn replay_begins(&self, state: &cluster::State) -> Result<(), StoreError> {
+    pub(crate) fn replay_begins(self, state: &cluster::State) -> Result<(), StoreError> {
         for (name, at) in state.databases() {
             // nothing-discarded: an interrupted snapshot may have set the database aside.
-            let found = match self.find(name) {
+            let found = match self.catalog.find(name) {
                 None => self.take_back(name, at.incarnation)?,
                 found => found,
             };
             // A later incarnation is complete, because all its entries are still in the log.
             let whole = found.as_ref().is_some_and(|found| {
-                found.incarnation() >= Some(at.incarnation)
+                found.state().incarnation() >= Some(at.incarnation)
                     && found.store().applied().index >= at.index
             });
             if whole {
-                self.knows(name, at.index);
+                self.catalog.last_entries().note(name, at.index);
                 continue;
             }
-            // The log may still delete it. So only `begin_to_serve` reports which databases are lost.
+            // The log may still delete it. So only `serve_or_set_aside` reports which databases are lost.
             if let Some(found) = found {
                 tracing::error!(database = %name, "the database's files are damaged, or older than the log expects");
-                self.put_aside(&found, "its files were of another time than the log")?;
+                put_aside(self.catalog, &found, "its files were of another time than the log")?;
             }
-            self.knows(name, at.index);
+            self.catalog.last_entries().note(name, at.index);
             self.lose(name, at.incarnation, u64::from(at.pages) * u64::from(at.page_size))?;
         }
-        self.passed(state.applied());
+        self.catalog.shared().applied.send_replace(state.applied());
         Ok(())
     }
 
     fn take_back(
-        &self,
+        self,
         name: &DatabaseName,
         incarnation: Incarnation,
     ) -> Result<Option<Arc<Database>>, StoreError> {
-        let Some(store) = self.store().take_back(name, incarnation)? else { return Ok(None) };
+        let Some(store) = self.catalog.store().take_back(name, incarnation)? else {
+            return Ok(None);
+        };
         let visible = store.applied().index;
         tracing::info!(database = %name, "the database was restored from aside/, because the snapshot that was to replace it was interrupted");
-        let database = self.new_database(store, name.clone(), Some(incarnation), visible);
-        self.adopt(Arc::clone(&database));
+        let database = self.catalog.new_database(store, name.clone(), Some(incarnation), visible);
+        self.catalog.adopt(Arc::clone(&database));
         Ok(Some(database))
     }
 
+    /// Gives applications access once the log is replayed into the files. A database whose files do not match the log
+    /// is set aside, and stays closed until [`Self::fetch_all`] has fetched it (Rule 13).
+    ///
+    /// # Errors
+    /// The files cannot be read or moved.
+    pub(crate) fn serve_or_set_aside(self) -> Result<(), StoreError> {
+        // This comes first, so that a database that appears meanwhile is served at once.
+        self.catalog.serve_new_databases();
+        for database in self.catalog.all() {
+            // This node has no files of it.
+            if database.state().is_lost() && database.store().incarnation().is_none() {
+                self.tell_of_lost(&database.name, "its files are missing");
+                continue;
+            }
+            match serve_when_ready(&database) {
+                Ok(()) => {}
+                Err(error) if error.is_damage() || database.state().is_lost() => {
+                    tracing::error!(database = %database.name, %error, "not what the log says");
+                    self.replace_damaged(&database, &error.to_string())?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     /// Sets the files aside, and replaces them with a lost database that nobody can open.
-    pub(crate) fn replace_damaged(
-        &self,
-        database: &Arc<Database>,
-        why: &str,
-    ) -> Result<(), StoreError> {
+    fn replace_damaged(self, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
         let store = database.store();
         let bytes = u64::from(store.pages()) * u64::from(store.page_size());
-        let incarnation = database.incarnation().or(store.incarnation()).unwrap_or_default();
+        let incarnation =
+            database.state().incarnation().or(store.incarnation()).unwrap_or_default();
         // This comes first, so that an entry that arrives meanwhile finds the lost database instead of creating a new
         // one.
         self.lose(&database.name, incarnation, bytes)?;
         database.delete();
         self.tell_of_lost(&database.name, "its files are not what the log says");
-        self.keep_aside(database, why)
+        keep_aside(self.catalog, database, why)
     }
 
     fn lose(
-        &self,
+        self,
         name: &DatabaseName,
         incarnation: Incarnation,
         bytes: u64,
     ) -> Result<(), StoreError> {
-        let slot = self.store().create_slot(name)?;
-        let database = self.new_database(slot, name.clone(), Some(incarnation), 0);
-        database.state.lock().gate.lose(bytes);
-        self.adopt(database);
+        let slot = self.catalog.store().create_slot(name)?;
+        let database = self.catalog.new_database(slot, name.clone(), Some(incarnation), 0);
+        database.state().lock().gate.lose(bytes);
+        self.catalog.adopt(database);
         Ok(())
     }
 
-    pub(crate) fn tell_of_lost(&self, name: &DatabaseName, why: &str) {
-        let others = self.shared().group.others().len();
+    fn tell_of_lost(self, name: &DatabaseName, why: &str) {
+        let others = self.catalog.shared().group.others().len();
         if others == 0 {
             tracing::error!(
                 database = %name, why,
@@ -135,15 +170,15 @@ impl AllDatabases {
     }
 
     /// The databases that this node has to fetch.
-    pub fn lost(&self) -> Vec<Arc<Database>> {
-        self.all().into_iter().filter(|database| database.is_lost()).collect()
+    pub(crate) fn list(self) -> Vec<Arc<Database>> {
+        self.catalog.all().into_iter().filter(|database| database.state().is_lost()).collect()
     }
 
     /// Fetches lost databases until none is left (converges). A single node has nobody to ask, and returns at once.
-    pub async fn fetch_lost(self: Arc<Self>) {
+    pub(crate) async fn fetch_all(self) {
         let mut rounds = 0_u32;
-        while !self.shared().group.others().is_empty() {
-            let lost = self.lost();
+        while !self.catalog.shared().group.others().is_empty() {
+            let lost = self.list();
             if lost.is_empty() {
                 return;
             }
@@ -172,11 +207,8 @@ impl AllDatabases {
     }
 
     /// Asks the leader first, and then the other nodes.
-    async fn fetch_from_any(
-        self: &Arc<Self>,
-        database: &Arc<Database>,
-    ) -> Result<NodeId, FetchError> {
-        let group = &self.shared().group;
+    async fn fetch_from_any(self, database: &Arc<Database>) -> Result<NodeId, FetchError> {
+        let group = &self.catalog.shared().group;
         let leader = group.leadership().borrow().leader;
         let mut others = group.others();
         others.sort_by_key(|other| Some(*other) != leader);
@@ -190,67 +222,42 @@ impl AllDatabases {
         Err(FetchError::AllNodes(whys))
     }
 
-    async fn fetch(
-        self: &Arc<Self>,
-        database: &Arc<Database>,
-        from: NodeId,
-    ) -> Result<(), FetchError> {
+    async fn fetch(self, database: &Arc<Database>, from: NodeId) -> Result<(), FetchError> {
         let name = database.name.clone();
-        let incarnation = database.begin_fetch().ok_or(FetchError::Deleted)?;
+        let incarnation = database.state().begin_fetch().ok_or(FetchError::Deleted)?;
         // This is read after the queue was emptied, so that the copy covers every entry that was in it.
-        let at_least = self.last_index(&name);
-        let group = &self.shared().group;
+        let at_least = self.catalog.last_index(&name);
+        let group = &self.catalog.shared().group;
         let incoming = group.fetch_database(from, name, incarnation, at_least).await;
         let incoming = incoming.map_err(|error| FetchError::Transfer(error.into()))?;
-        // Rule 10: only what this node's own log has flushed is put into its files.
+        // Rule 10: only what this node's own log has flushed is put into its files, so that they are not ahead of it.
         let index = incoming.index;
-        let mut applied = self.applied();
+        let mut applied = self.catalog.shared().applied.subscribe();
         let reached = applied.wait_for(|entry| entry.index >= index);
         match timeout(LOG_TIMEOUT, reached).await {
             Ok(Ok(entry)) => drop(entry),
             _ => return Err(FetchError::LogBehind { index }),
         }
-        // Rule 73.
-        if let Some(tree) = self.find(&DatabaseName::of_tree()) {
-            tree.until_shown(index).await;
+        // Rule 73: the copy must not show a row before the tree shows its file.
+        if let Some(tree) = self.catalog.find(&DatabaseName::of_tree()) {
+            tree.state().until_shown(index).await;
         }
-        let all = Arc::clone(self);
+        let catalog = Arc::clone(self.catalog);
         let database = Arc::clone(database);
-        let work = move || all.put_in_place(&database, incoming);
+        let work = move || put_in_place(&catalog, &database, incoming);
         Ok(tokio::task::spawn_blocking(work).await??)
     }
+}
 
-    fn put_in_place(&self, database: &Arc<Database>, incoming: IncomingDatabase) -> io::Result<()> {
-        let term = self.applied().borrow().term;
-        let entry = EntryId { term, index: incoming.index };
-        let gone = || io::Error::other("deleted meanwhile");
-        let held = database.hold_to_apply(incoming.incarnation, None, &|| true).ok_or_else(gone)?;
-        self.install_one(database, held, incoming, term).map_err(io::Error::other)?;
-        database.make_durable(entry).map_err(io::Error::other)
-    }
-
-    /// Reads a database for a node that has lost its own copy.
-    pub(crate) fn database_for(
-        &self,
-        name: &DatabaseName,
-        incarnation: Incarnation,
-        at_least: u64,
-    ) -> io::Result<SnapshotDatabase> {
-        let refused = |why: &str| io::Error::other(format!("{name} {why}"));
-        let database = self.find(name).ok_or_else(|| refused("is not served by this node"))?;
-        super::snapshots::wait_until(
-            &database,
-            SHOW_TIMEOUT,
-            "to show the requested entry",
-            || self.shared().applied.borrow().index >= at_least && database.shows(at_least),
-        )?;
-        let mut found = self.snapshot_of(name, &database)?;
-        if found.incarnation != incarnation {
-            return Err(refused("has another incarnation on this node"));
-        }
-        // No other entry up to `at_least` changed this database. A node that got it in a Raft snapshot knows it by the
-        // snapshot's index, not by that of its last transaction.
-        found.index = found.index.max(at_least);
-        Ok(found)
-    }
+fn put_in_place(
+    catalog: &Catalog,
+    database: &Arc<Database>,
+    incoming: IncomingDatabase,
+) -> io::Result<()> {
+    let term = catalog.shared().applied.borrow().term;
+    let entry = EntryId { term, index: incoming.index };
+    let gone = || io::Error::other("deleted meanwhile");
+    let held = hold_to_apply(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
+    install_one(catalog, database, held, incoming, term).map_err(io::Error::other)?;
+    database.make_durable(entry).map_err(io::Error::other)
 }

@@ -1,20 +1,20 @@
 //! Transfers of whole databases into and out of a node.
 //!
-//! Between nodes, [`snapshots`] serve a node that is too far behind for the log, and carry only the [`pages`] that
-//! differ. [`lost`] replaces damaged files, and [`repair`] replaces single pages. For operators, there are [`import`]
-//! with its [`uploads`], [`export`], [`check`], and access to [`diverged`] states that were set aside.
+//! The databases are the Raft snapshot. For a node that is too far behind for the log, the [`snapshot_source`] reads them,
+//! or only the [`pages`] that differ, and [`snapshots`] installs them. [`durability`] lets the log be purged. [`lost`]
+//! replaces damaged files, and [`repair`] replaces single pages. What they replace is set [`aside`]. For operators, there
+//! are [`import`] with its [`uploads`], [`export`], [`check`], and access to the [`diverged`] data that was set aside.
 
-mod check;
-mod diverged;
+mod aside;
+pub mod check;
+pub mod diverged;
+pub mod durability;
 mod errors;
-mod export;
-mod import;
+pub mod export;
+pub mod import;
 pub mod lost;
 mod pages;
-mod repair;
+pub mod repair;
+pub mod snapshot_source;
 pub mod snapshots;
-mod uploads;
-
-pub use import::look_through;
-pub(super) use import::prepare_file;
-pub use uploads::{Intake, Uploads};
+pub mod uploads;

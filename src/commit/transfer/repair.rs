@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::catalog::Catalog;
 use crate::counters::count;
-use crate::databases::AllDatabases;
 use crate::retry::retry_while_busy;
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_store::{Scrubbed, StoreError};
@@ -24,24 +24,35 @@ pub enum PageError {
     Store(#[from] StoreError),
 }
 
-impl AllDatabases {
+/// Both sides of a repair: the node with the corrupt page, and the node that has a sound one.
+#[derive(Clone, Copy)]
+pub struct PageRepair<'a> {
+    catalog: &'a Catalog,
+}
+
+impl<'a> PageRepair<'a> {
+    pub(crate) fn new(catalog: &'a Catalog) -> Self {
+        Self { catalog }
+    }
+
     /// Reads all pages of a database, and lists the corrupt ones. Returns `None` if there is no such database, or it is
     /// being fetched. Blocks.
     ///
     /// # Errors
     /// The disk fails, or writers block the scrub until the timeout.
     pub fn scrub(
-        &self,
+        self,
         name: &DatabaseName,
         pause: &dyn Fn(),
     ) -> Result<Option<(Incarnation, Scrubbed)>, StoreError> {
-        let Some(database) = self.find(name).filter(|database| !database.is_lost()) else {
+        let Some(database) = self.catalog.find(name).filter(|database| !database.state().is_lost())
+        else {
             return Ok(None);
         };
-        let Some(incarnation) = database.incarnation() else { return Ok(None) };
+        let Some(incarnation) = database.state().incarnation() else { return Ok(None) };
         let scrubbed = retry_while_busy(BUSY_TIMEOUT, || database.store().scrub(pause))?;
         for _ in &scrubbed.rotten {
-            count(&self.shared().counters.rotten);
+            count(&self.catalog.shared().counters.rotten);
         }
         Ok(Some((incarnation, scrubbed)))
     }
@@ -51,14 +62,14 @@ impl AllDatabases {
     /// # Errors
     /// This node has no intact copy of that page in that incarnation.
     pub fn page_for(
-        &self,
+        self,
         name: &DatabaseName,
         incarnation: Incarnation,
         pgno: u32,
     ) -> Result<Vec<u8>, PageError> {
-        let database = self.find(name).filter(|database| !database.is_lost());
+        let database = self.catalog.find(name).filter(|database| !database.state().is_lost());
         let database = database.ok_or_else(|| PageError::Missing(name.clone()))?;
-        if database.incarnation() != Some(incarnation) {
+        if database.state().incarnation() != Some(incarnation) {
             return Err(PageError::OtherIncarnation(name.clone()));
         }
         let page = retry_while_busy(BUSY_TIMEOUT, || database.store().sound_page(pgno))?;
@@ -70,15 +81,15 @@ impl AllDatabases {
     /// # Errors
     /// The disk fails, or writers block the repair until the timeout.
     pub fn repair_page(
-        &self,
+        self,
         name: &DatabaseName,
         pgno: u32,
         bytes: &[u8],
     ) -> Result<bool, StoreError> {
-        let Some(database) = self.find(name) else { return Ok(false) };
+        let Some(database) = self.catalog.find(name) else { return Ok(false) };
         let mended = retry_while_busy(BUSY_TIMEOUT, || database.store().repair_page(pgno, bytes))?;
         if mended {
-            count(&self.shared().counters.mended);
+            count(&self.catalog.shared().counters.mended);
         }
         Ok(mended)
     }

@@ -1,49 +1,118 @@
-//! The daemon's background work on a database: checkpoints, closing it when it is idle, and the switch to WAL mode.
+//! The daemon's background work on a database: applying other nodes' transactions, checkpoints, closing it when it is
+//! idle, and the switch to WAL mode. This file says when each runs, and tells the gate. The parts do the work.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::checkpoint::{self, CheckpointLock};
+use super::applier::Applier;
+use super::checkpoint;
 use super::idle::IDLE_TIME;
 use super::lifecycle::Database;
+use super::lock_caches::READ_LOCKS;
 use super::open_transaction::{Follow, JournalAnswer, JournalEnd, OpenTransaction, Withheld};
 use super::state::State;
 use crate::counters::count;
 use crate::file_api::Errno;
-use litefs_py_base::EntryId;
-use litefs_py_logic::gate::{Event, Life, RequestId};
-use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
-
-/// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
-/// file, so that the log can be purged. With more, the purge waits for the reader.
-const PINNED_BYTES_MAX: u64 = 1 << 30;
+use litefs_py_logic::gate::{Event, Life, Queued, RequestId};
+use litefs_py_store::StoreError;
 
 /// The delay before closing is retried after an error, such as a full disk.
 const CLOSE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// An idle tree keeps a WAL of up to this size, and reuses it.
-const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
-
 impl Database {
-    pub(super) fn count_wal_read(&self) {
-        if self.checkpointer.count_wal_read()
-            && let Some(me) = self.me.upgrade()
-        {
-            self.shared.runtime.spawn_blocking(move || me.checkpoint_now());
+    /// Starts to apply the queue on another thread, if it is not empty.
+    pub(crate) fn apply_in_background(self: &Arc<Self>) {
+        if self.state.behind() > 0 {
+            let database = Arc::clone(self);
+            self.shared.runtime.spawn_blocking(move || database.apply_queued());
         }
+    }
+
+    pub(super) fn apply_as_scheduled(self: &Arc<Self>) {
+        self.is_apply_scheduled.store(false, Ordering::SeqCst);
+        self.apply_queued();
+    }
+
+    /// Applies the queue as far as the locks allow, on one thread at a time. The gate asks for another call when a
+    /// blocking lock is released.
+    fn apply_queued(self: &Arc<Self>) {
+        let applier = Applier::new(&self.storage, &self.state);
+        while let Some(queued) = self.next_to_apply() {
+            if let Err(error) = applier.apply(&queued) {
+                return applier.handle_failure(&queued, &error);
+            }
+            count(&self.shared.counters.applied);
+            self.with_state(|state, deferred| {
+                state.lock_caches.offer_read_mark(&self.storage, state.gate.locks());
+                let incarnation = queued.incarnation;
+                let index = queued.entry.index;
+                self.step_in(state, Event::Applied { incarnation, index }, deferred);
+                if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
+                    self.state.notify_replayed();
+                }
+                deferred.checkpoint |= self.checkpointer.is_due(&self.storage);
+                // This thread goes on with the queue.
+                deferred.apply = false;
+            });
+        }
+    }
+
+    /// Rule 73 (file-before-row): returns true if the tree does not yet show what the log has before this entry.
+    /// Applying then continues when it does. No thread waits meanwhile, because a node may have thousands of databases.
+    fn waits_for_tree(self: &Arc<Self>, index: u64) -> bool {
+        let tree =
+            self.unshown.tree().filter(|tree| !self.name.is_tree() && !tree.state.shows(index));
+        let Some(tree) = tree else { return false };
+        if !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
+            let database = Arc::clone(self);
+            self.shared.runtime.spawn(async move {
+                tree.state.until_shown(index).await;
+                tokio::task::spawn_blocking(move || database.apply_as_scheduled());
+            });
+        }
+        true
+    }
+
+    /// Rule 87: returns true if this is the tree, and the kernel may still have names that it is about to change.
+    /// Applying then continues when those have run out.
+    fn waits_for_kernel(self: &Arc<Self>) -> bool {
+        let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
+        left.inspect(|left| self.after(*left, Self::apply_in_background)).is_some()
+    }
+
+    fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
+        let first_of = |state: &State| state.gate.queue.front().map(|next| next.entry.index);
+        // The tree is asked without this database's mutex, which its readers need.
+        let first = first_of(&self.state.lock());
+        if first.is_some_and(|index| self.waits_for_tree(index) || self.waits_for_kernel()) {
+            return None;
+        }
+        self.with_state(|state, deferred| {
+            if self.shared.stopped.load(Ordering::Acquire) {
+                return None;
+            }
+            if first_of(state) != first {
+                deferred.apply = true;
+                return None;
+            }
+            let page_size = self.store.page_size();
+            let resizes = state.gate.next_resizes(page_size);
+            self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
+            let next = state.gate.begin_to_apply(self.storage.gate_mode(), page_size);
+            if next.is_none() {
+                Applier::new(&self.storage, &self.state).warn_of_blocking_readers(state);
+            }
+            next
+        })
     }
 
     /// Runs a checkpoint unless one is running, in which case a second one would find nothing to do.
     pub(super) fn checkpoint_now(self: &Arc<Self>) {
         let Some(lock) = self.checkpointer.try_lock() else { return };
-        if let Err(error) = self.run_checkpoint(&lock) {
+        if let Err(error) = self.file_upkeep().run_checkpoint(&lock) {
             checkpoint::log_failure(&self.storage, &error);
         }
-    }
-
-    pub(super) fn run_checkpoint(&self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
-        lock.run(&self.storage, || self.state.lock().gate.locks().reader_pids())
     }
 
     /// Runs the checkpoint that an application has asked for, and then grants the application's lock.
@@ -53,7 +122,10 @@ impl Database {
         let busy =
             || StoreError::Busy { name: self.name.clone(), what: "another checkpoint is running" };
         let lock = self.checkpointer.try_lock_for(self.shared.settings.now().lock_wait);
-        let done = lock.ok_or_else(busy).and_then(|lock| self.run_checkpoint(&lock));
+        let done = match lock {
+            Some(lock) => self.file_upkeep().run_checkpoint(&lock),
+            None => Err(busy()),
+        };
         self.with_state(|state, deferred| {
             if let Err(error) = done {
                 checkpoint::log_failure(&self.storage, &error);
@@ -61,21 +133,10 @@ impl Database {
                     deferred.answer(reply, Err(Errno(libc::EAGAIN)));
                 }
             } else if let Some(request) = state.requests.find(id) {
-                state.marked_at = None;
+                state.set_marked_at(None);
                 self.step_in(state, Event::Checkpointed { id, request }, deferred);
             }
         });
-    }
-
-    /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that (Rule 11).
-    pub fn make_durable(&self, up_to: EntryId) -> Result<(), StoreError> {
-        let lock = self.checkpointer.lock();
-        match self.run_checkpoint(&lock) {
-            // A frozen application with a lock must not prevent a purge. The pages are then saved beside the file.
-            Err(StoreError::Busy { .. }) => {}
-            done => done?,
-        }
-        self.store.make_durable(up_to, PINNED_BYTES_MAX)
     }
 
     /// Records a use. The database is closed if no other use follows for a while.
@@ -88,7 +149,7 @@ impl Database {
     /// finds the file complete.
     pub(super) fn schedule_idle_check(&self, state: &mut State) {
         let is_gone = state.gate.life == Life::Deleted;
-        if !is_gone && state.handles.open.is_empty() && state.idle.arm() {
+        if !is_gone && state.handles.is_empty() && state.idle.arm() {
             self.after(IDLE_TIME, Self::close_if_idle);
         }
     }
@@ -96,7 +157,7 @@ impl Database {
     fn close_if_idle(self: &Arc<Self>) {
         let mut state = self.state.lock();
         // If the database is in use, the end of that use schedules the next check.
-        if !state.is_idle() || self.is_at_rest() {
+        if !state.is_idle() || self.file_upkeep().is_at_rest() {
             state.idle.disarm();
             return;
         }
@@ -109,30 +170,8 @@ impl Database {
         self.shared.runtime.spawn_blocking(move || database.close_idle());
     }
 
-    /// Whether nothing is left to do for an idle database. The tree keeps its files open, because the daemon reads it
-    /// every few seconds, and opening them writes to the disk.
-    fn is_at_rest(&self) -> bool {
-        if self.name.is_tree() {
-            self.store.sizes().is_ok_and(|sizes| {
-                sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
-            })
-        } else {
-            self.store.has_closed_files()
-        }
-    }
-
-    fn bring_to_rest(&self) -> Result<(), StoreError> {
-        if !self.name.is_tree() {
-            self.empty_wal().and_then(|()| self.close_files())
-        } else if self.store.sizes()?.wal > IDLE_TREE_WAL_BYTES_MAX {
-            self.empty_wal()
-        } else {
-            self.run_checkpoint(&self.checkpointer.lock())
-        }
-    }
-
     fn close_idle(self: &Arc<Self>) {
-        if let Err(error) = self.bring_to_rest() {
+        if let Err(error) = self.file_upkeep().bring_to_rest() {
             checkpoint::log_failure(&self.storage, &error);
             if !matches!(error, StoreError::Busy { .. }) {
                 return self.after(CLOSE_RETRY_DELAY, Self::close_if_idle);
@@ -145,33 +184,10 @@ impl Database {
             }
             // The cluster's lock is released, because each grant makes the leader go through all locks that are held.
             self.step_in(state, Event::Idle, deferred);
-            if !self.is_at_rest() {
+            if !self.file_upkeep().is_at_rest() {
                 self.note_use(state);
             }
         });
-    }
-
-    fn empty_wal(&self) -> Result<(), StoreError> {
-        let _one = self.checkpointer.lock();
-        if self.storage.mode() == JournalMode::Wal {
-            self.store.checkpoint(CheckpointMode::Truncate)?;
-            count(&self.shared.counters.checkpoints);
-        }
-        Ok(())
-    }
-
-    fn close_files(&self) -> Result<(), StoreError> {
-        let state = self.state.lock();
-        if !state.is_idle() {
-            return Ok(());
-        }
-        if self.storage.journal_exists() && !self.storage.journal_is_hot() {
-            // The journal modes TRUNCATE and PERSIST leave a journal behind.
-            self.store.remove_journal()?;
-        }
-        let closed = self.store.close_files()?;
-        drop(state);
-        closed.as_ref().map_or(Ok(()), OpenFiles::remove_index)
     }
 
     /// Switches a new database to WAL mode while nobody uses it ([`super::wal_switch`]).

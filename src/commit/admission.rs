@@ -1,0 +1,59 @@
+//! Whether new write transactions may begin on this node.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+use super::file_api::{LockRequest, Reply};
+use litefs_py_base::ports::LockFile;
+
+/// Running transactions are not affected by anything here.
+#[derive(Default)]
+pub struct Admission {
+    /// The node is stopping.
+    closing: AtomicBool,
+    /// The next daemon is about to replace this one.
+    restarting: AtomicBool,
+    /// Requests that this daemon leaves unanswered. The kernel sends them again to the next daemon.
+    left_requests: Mutex<Vec<Reply<()>>>,
+    /// The node is a learner: it replicates, and its applications only read.
+    read_only: AtomicBool,
+}
+
+impl Admission {
+    /// Admits no further write transaction, because the node is stopping.
+    pub fn close(&self) {
+        self.closing.store(true, Ordering::Release);
+    }
+
+    pub fn begin_restart(&self) {
+        self.restarting.store(true, Ordering::Release);
+    }
+
+    /// Returns the previous value.
+    pub fn set_read_only(&self, read_only: bool) -> bool {
+        self.read_only.swap(read_only, Ordering::AcqRel)
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.read_only.load(Ordering::Acquire)
+    }
+
+    /// Whether no new write transaction may begin.
+    pub fn is_closed(&self) -> bool {
+        self.closing.load(Ordering::Acquire) || self.is_read_only()
+    }
+
+    /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
+    /// during a restart, because its changes would be in the memory of the daemon that ends.
+    pub fn leaves(&self, request: LockRequest) -> bool {
+        self.restarting.load(Ordering::Acquire)
+            && request.file == LockFile::Database
+            && request.is_to_write()
+    }
+
+    /// Keeps a request unanswered until this daemon ends.
+    pub fn leave(&self, reply: Reply<()>) {
+        self.left_requests.lock().push(reply);
+    }
+}

@@ -1,0 +1,231 @@
+//! Finds the databases of this node by name, and adds and removes them.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::consensus::arbiter::Holder;
+use super::database::{Database, Shared, Unshown};
+use super::deletions::Deletions;
+use super::file_api::Errno;
+use super::last_entries::LastEntries;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position};
+use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::gate;
+use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
+
+/// Owns the store and its databases. A name has at most one database at a time.
+///
+/// The lock of the names is taken before a database's mutex. A database cannot reach the catalog.
+pub struct Catalog {
+    shared: Arc<Shared>,
+    store: Store,
+    by_name: DiskRwLock<BTreeMap<DatabaseName, Arc<Database>>>,
+    unshown: Arc<Unshown<Database>>,
+    last_entries: LastEntries,
+    deletions: Deletions,
+    /// The log is replayed, so a new database is open to applications at once.
+    serving: AtomicBool,
+}
+
+impl Catalog {
+    /// `found` has the databases that were in the store at the start.
+    pub fn new(shared: &Arc<Shared>, store: Store, found: Vec<Arc<store::Database>>) -> Self {
+        let catalog = Self {
+            shared: Arc::clone(shared),
+            store,
+            by_name: DiskRwLock::default(),
+            unshown: Arc::new(Unshown::new()),
+            last_entries: LastEntries::default(),
+            deletions: Deletions::default(),
+            serving: AtomicBool::new(false),
+        };
+        for store in found {
+            let name = store.name().clone();
+            let incarnation = store.incarnation();
+            let visible = store.applied().index;
+            catalog.adopt(catalog.new_database(store, name, incarnation, visible));
+        }
+        catalog
+    }
+
+    pub fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    pub fn last_entries(&self) -> &LastEntries {
+        &self.last_entries
+    }
+
+    pub fn deletions(&self) -> &Deletions {
+        &self.deletions
+    }
+
+    /// The databases that may lag behind the log. Looking only at these matters on a node with thousands.
+    pub fn unshown(&self) -> Vec<Arc<Database>> {
+        self.unshown.all()
+    }
+
+    pub fn new_database(
+        &self,
+        store: Arc<store::Database>,
+        name: DatabaseName,
+        incarnation: Option<Incarnation>,
+        visible: u64,
+    ) -> Arc<Database> {
+        Database::new(&self.shared, &self.unshown, store, name, incarnation, visible)
+    }
+
+    pub fn all(&self) -> Vec<Arc<Database>> {
+        self.by_name.read().values().cloned().collect()
+    }
+
+    pub fn names_with(&self, prefix: &str) -> Vec<DatabaseName> {
+        let all = self.by_name.read();
+        let later =
+            all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).map(|(name, _)| name);
+        later.take_while(|name| name.as_str().starts_with(prefix)).cloned().collect()
+    }
+
+    pub fn find(&self, name: &DatabaseName) -> Option<Arc<Database>> {
+        self.by_name.read().get(name).cloned()
+    }
+
+    /// What a new reader on this node sees.
+    pub fn position_of(&self, name: &DatabaseName) -> Position {
+        self.find(name).map_or(Position::EMPTY, |found| found.store().position())
+    }
+
+    /// The databases in an application's directory.
+    pub fn databases_in(&self, directory: &str) -> Vec<Arc<Database>> {
+        let names = self.names_with(&format!("{directory}/"));
+        names.iter().filter_map(|name| self.find(name)).collect()
+    }
+
+    /// The last entry of the log that changed the database. For an unknown name it is the last applied entry, because a
+    /// node that creates the database again must have seen its deletion.
+    pub fn last_index(&self, name: &DatabaseName) -> u64 {
+        let known = self.last_entries.index_of(name);
+        known.unwrap_or_else(|| {
+            let applied = self.shared.applied.borrow().index;
+            applied.max(self.deletions.last_index())
+        })
+    }
+
+    /// Adds a database to those that are served.
+    pub fn adopt(&self, database: Arc<Database>) {
+        let name = database.name.clone();
+        self.last_entries.note(&name, database.store().applied().index);
+        self.by_name.write().insert(name, database);
+    }
+
+    /// Like [`Self::find_or_create`], but logs the error.
+    pub fn make(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
+        self.find_or_create(name).map_err(|error| {
+            tracing::error!(database = %name, %error, "cannot create the database's directory");
+            Errno(libc::EIO)
+        })
+    }
+
+    /// Returns the database of that name, and creates it if there is none.
+    pub fn find_or_create(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
+        let mut names = self.by_name.write();
+        if let Some(database) = names.get(name) {
+            return Ok(Arc::clone(database));
+        }
+        let slot = off_worker(|| self.store.create_slot(name))?;
+        let database = self.new_database(slot, name.clone(), None, 0);
+        if self.serving.load(Ordering::Acquire) {
+            off_worker(|| database.begin_to_serve())?;
+        }
+        names.insert(name.clone(), Arc::clone(&database));
+        Ok(database)
+    }
+
+    /// Serves a database that arrived in a snapshot. Returns false if the name has been taken meanwhile.
+    pub fn adopt_new(
+        &self,
+        name: &DatabaseName,
+        store: &Arc<store::Database>,
+        incarnation: Incarnation,
+        entry: EntryId,
+    ) -> Result<bool, StoreError> {
+        let mut names = self.by_name.write();
+        if names.contains_key(name) {
+            return Ok(false);
+        }
+        let store = Arc::clone(store);
+        let life = Some(incarnation);
+        let database = self.new_database(store, name.clone(), life, entry.index);
+        if self.serving.load(Ordering::Acquire) {
+            database.begin_to_serve()?;
+        }
+        names.insert(name.clone(), database);
+        Ok(true)
+    }
+
+    /// Stops serving the name, and deletes the files.
+    pub fn remove(&self, name: &DatabaseName) {
+        let Some(database) = self.withdraw(name) else { return };
+        if let Err(error) = self.store.delete(database.store()) {
+            tracing::warn!(database = %name, %error, "files of a deleted database remain");
+        }
+        database.let_go();
+    }
+
+    /// Stops serving the name. Programs that have the database open get errors.
+    pub fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
+        let database = self.by_name.write().remove(name)?;
+        self.last_entries.forget(name);
+        self.shared.proposer.leave_open(name);
+        database.delete();
+        Some(database)
+    }
+
+    pub fn is_serving(&self) -> bool {
+        self.serving.load(Ordering::Acquire)
+    }
+
+    /// From now on, each new database is open to applications at once.
+    pub fn serve_new_databases(&self) {
+        self.serving.store(true, Ordering::Release);
+    }
+}
+
+impl Holder for Catalog {
+    fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
+        match self.find(database) {
+            Some(database) => database.step(gate::Event::Recalled { ticket, term }),
+            // The database was deleted meanwhile. A node that creates it again must not wait for us.
+            None => self.shared.tell_release(database, term, ticket),
+        }
+    }
+
+    fn is_granted(&self, node: NodeId, database: &DatabaseName) -> bool {
+        self.shared.applications.borrow().may_write(node, database.as_str().as_bytes())
+    }
+
+    fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)> {
+        self.all()
+            .into_iter()
+            .filter_map(|database| {
+                Some((database.name.clone(), database.state().lock().gate.held_from(term)?))
+            })
+            .collect()
+    }
+}
+
+/// Waits until the current queue is applied, and gives applications access.
+pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
+    while !database.begin_to_serve()? {
+        database.state().wait_until_replayed();
+    }
+    // Applying goes on for as long as entries arrive, so this thread must not do it.
+    database.apply_in_background();
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! Writes other nodes' transactions into this node's files.
+
+use std::time::Duration;
+
+use super::monitor::StateMonitor;
+use super::staging::open_payload;
+use super::state::State;
+use super::storage::Storage;
+use litefs_py_logic::gate::{Life, Queued};
+use litefs_py_store::{JournalMode, StoreError};
+
+/// The log warns if transactions of other nodes wait longer than this for a reader.
+const LONG_READ: Duration = Duration::from_secs(5);
+
+/// Applies the entries that the gate has taken from its queue.
+#[derive(Clone, Copy)]
+pub struct Applier<'a> {
+    storage: &'a Storage,
+    state: &'a StateMonitor,
+}
+
+impl<'a> Applier<'a> {
+    pub fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
+        Self { storage, state }
+    }
+
+    /// Writes one transaction into the files. The gate has given the daemon the write lock for it.
+    pub fn apply(self, queued: &Queued) -> Result<(), StoreError> {
+        let reader = open_payload(self.storage.shared(), &queued.payload)?;
+        let serving = self.state.lock().gate.is_open_to_applications();
+        let appends = serving && self.storage.mode() == JournalMode::Wal;
+        if appends && queued.page_size == self.storage.store().page_size() {
+            // No application can begin a checkpoint during the append, but one may have begun earlier. Its SQLite
+            // may have the WAL-reset bug, so the WAL is not restarted beneath it. We cannot wait for it either: it may
+            // be waiting for the very lock that this node has to catch up for.
+            let may_restart = !self.state.lock().gate.locks().app_checkpoints();
+            self.storage.store().append(reader, queued.entry, may_restart)?;
+        } else {
+            if appends {
+                // A WAL has pages of one size.
+                self.storage.store().end_wal()?;
+            }
+            self.storage.store().apply_in_place(reader, queued.entry)?;
+            self.storage.mode_may_have_changed()?;
+        }
+        let found = self.storage.store().head();
+        if found != queued.new {
+            return Err(StoreError::Diverged {
+                name: self.storage.name().clone(),
+                what: "what an entry of the log leads to",
+                expected: queued.new,
+                found,
+            });
+        }
+        Ok(())
+    }
+
+    /// Rule 13: if an entry does not fit a database that is not served yet, the database is lost and fetched again.
+    /// Otherwise the process stops, because a committed entry can be neither skipped nor refused (Rule 7).
+    pub fn handle_failure(self, queued: &Queued, error: &StoreError) {
+        let mut state = self.state.lock();
+        if state.gate.life == Life::Deleted {
+            // The files were removed while the entry was being applied.
+            state.gate.stop_applying();
+            return tracing::debug!(database = %self.storage.name(), %error, "the database was deleted while a transaction was being applied");
+        }
+        if state.gate.life == Life::Serving || !error.is_damage() {
+            drop(state);
+            self.storage.log().stop_after_quorum("applying", error);
+        }
+        tracing::error!(database = %self.storage.name(), %error, "its files are not what the log says");
+        // The entry may be the database's first, so the incarnation may be unknown so far.
+        state.gate.incarnation = Some(queued.incarnation);
+        state.gate.lose(
+            u64::from(self.storage.store().pages()) * u64::from(self.storage.store().page_size()),
+        );
+        self.state.notify_applied();
+    }
+
+    /// With a rollback journal, this node lags for as long as programs read.
+    pub fn warn_of_blocking_readers(self, state: &State) {
+        let behind = state
+            .gate
+            .behind_since()
+            .map(|since| self.storage.shared().now().saturating_sub(since));
+        let Some(behind) = behind.filter(|behind| *behind >= LONG_READ) else { return };
+        let behind_ms = behind.as_millis();
+        let resizes = state.gate.next_resizes(self.storage.store().page_size());
+        if (self.storage.is_wal() && !resizes)
+            || !self.storage.log().is_due("a read transaction that is in the way")
+        {
+            return;
+        }
+        if self.storage.is_wal() {
+            tracing::warn!(
+                database = %self.storage.name(), pids = ?state.gate.locks().reader_pids(), behind_ms,
+                "transactions of other nodes wait for programs that read, because the page size changes; end their \
+                 read transactions"
+            );
+        } else {
+            tracing::warn!(
+                database = %self.storage.name(), pids = ?state.gate.locks().database_pids(), behind_ms,
+                "transactions of other nodes wait for programs that read, because the database has a rollback \
+                 journal on this node; use WAL mode, or read in short transactions"
+            );
+        }
+    }
+}

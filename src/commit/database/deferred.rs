@@ -1,0 +1,61 @@
+//! Collects what must not happen under the mutex of a database.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle as Runtime;
+
+use super::open_transaction::{JournalAnswer, Withheld};
+use crate::file_api::{Errno, Reply};
+use litefs_py_base::panics;
+
+/// Answers and background work that have to wait until the database's mutex is released.
+#[derive(Default)]
+pub struct Deferred {
+    answers: Vec<Box<dyn FnOnce() + Send>>,
+    tasks: Vec<Box<dyn FnOnce() + Send>>,
+    /// The queue of other nodes' transactions has to be applied.
+    pub apply: bool,
+    /// A checkpoint is due.
+    pub checkpoint: bool,
+}
+
+impl Deferred {
+    pub fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Errno>) {
+        self.answers.push(Box::new(move || reply(result)));
+    }
+
+    pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
+        match answer {
+            JournalAnswer::Done(reply) => self.answer(reply, result),
+            JournalAnswer::Written(reply, len) => self.answer(reply, result.map(|()| len)),
+        }
+    }
+
+    /// Fails the withheld operation, which makes SQLite roll back.
+    pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
+        match withheld {
+            Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
+            Withheld::Journal { answer, .. } => self.reply(answer, Err(errno)),
+        }
+    }
+
+    /// Runs `work` on a thread that may block.
+    pub fn task<D: Send + Sync + 'static>(
+        &mut self,
+        database: &Arc<D>,
+        work: impl FnOnce(&Arc<D>) + Send + 'static,
+    ) {
+        let database = Arc::clone(database);
+        self.tasks.push(Box::new(move || work(&database)));
+    }
+
+    /// Gives the answers, and then starts the tasks. Call it after the mutex is released.
+    pub fn run(self, runtime: &Runtime) {
+        for answer in self.answers {
+            answer();
+        }
+        for task in self.tasks {
+            runtime.spawn_blocking(panics::watch(task));
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Logs the failures and refusals of one database, and says what the application is told.
+
+use std::{fmt, io};
+
+use crate::file_api::Errno;
+use crate::notice::Notices;
+use crate::stop::stop_to_recover;
+use litefs_py_base::DatabaseName;
+use litefs_py_store::StoreError;
+
+pub struct ErrorLog {
+    name: DatabaseName,
+    notices: Notices,
+}
+
+impl ErrorLog {
+    pub fn new(name: DatabaseName) -> Self {
+        Self { name, notices: Notices::default() }
+    }
+
+    /// Whether this kind of warning may be logged now. If so, its interval starts again.
+    pub fn is_due(&self, kind: &'static str) -> bool {
+        self.notices.is_due(kind)
+    }
+
+    /// Logs why an operation of process `pid` is refused.
+    pub fn refuse(&self, kind: &'static str, pid: u32, why: &str) {
+        self.notices.refuse(self.name.as_str(), kind, pid, why);
+    }
+
+    /// Logs why a reader with a foreign wal-index is refused ([`super::handles`]).
+    pub fn refuse_foreign_index(&self, pid: u32) {
+        self.refuse(
+            "a database file without its directory",
+            pid,
+            "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
+             file alone is bound into a container, where changes would be lost. Bind the directory, \
+             not the file",
+        );
+    }
+
+    /// Logs the error. A full disk becomes `ENOSPC`, so that SQLite reports `SQLITE_FULL`. All else becomes `EIO`.
+    pub fn errno(&self, error: &StoreError) -> Errno {
+        match error {
+            StoreError::Io { source, .. } if is_full(source) => {
+                tracing::error!(database = %self.name, %error, "the disk is full");
+                Errno(libc::ENOSPC)
+            }
+            _ => {
+                tracing::error!(database = %self.name, %error, "a file operation failed");
+                Errno(libc::EIO)
+            }
+        }
+    }
+
+    pub fn io<T>(&self, result: io::Result<T>) -> Result<T, Errno> {
+        result.map_err(|error| {
+            tracing::error!(database = %self.name, %error, "a file operation failed");
+            Errno(if is_full(&error) { libc::ENOSPC } else { libc::EIO })
+        })
+    }
+
+    /// Logs the failure of an operation that has promised nothing yet.
+    pub fn failed(&self, what: &str, error: &dyn fmt::Display) -> Errno {
+        tracing::error!(database = %self.name, %error, "{what} failed");
+        Errno(libc::EIO)
+    }
+
+    /// Rule 7: a failure after the quorum has committed can be neither undone nor reported to the application. The
+    /// process stops, and the next start recovers from the log.
+    pub fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
+        tracing::error!(
+            database = %self.name, %error,
+            "{what} failed after the cluster committed it; stopping to recover from the log"
+        );
+        stop_to_recover()
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
+}

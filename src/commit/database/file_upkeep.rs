@@ -1,0 +1,125 @@
+//! Keeps the files of a database small, durable and closed.
+
+use std::time::{Duration, Instant};
+
+use super::checkpoint::{CheckpointLock, Checkpointer};
+use super::monitor::StateMonitor;
+use super::storage::Storage;
+use crate::counters::count;
+use crate::file_api::Errno;
+use litefs_py_base::EntryId;
+use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
+
+/// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
+/// file, so that the log can be purged. With more, the purge waits for the reader.
+const PINNED_BYTES_MAX: u64 = 1 << 30;
+
+/// An idle tree keeps a WAL of up to this size, and reuses it.
+const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
+
+const RETRY_DELAY: Duration = Duration::from_millis(1);
+
+/// Runs the daemon's checkpoints. It takes the [`Checkpointer`]'s lock before the database's mutex. All calls block.
+#[derive(Clone, Copy)]
+pub struct FileUpkeep<'a> {
+    storage: &'a Storage,
+    state: &'a StateMonitor,
+    checkpointer: &'a Checkpointer,
+}
+
+impl<'a> FileUpkeep<'a> {
+    pub fn new(
+        storage: &'a Storage,
+        state: &'a StateMonitor,
+        checkpointer: &'a Checkpointer,
+    ) -> Self {
+        Self { storage, state, checkpointer }
+    }
+
+    pub fn run_checkpoint(self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
+        lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())
+    }
+
+    /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that. So the log
+    /// drops no entry that the file lacks (Rule 11).
+    pub fn make_durable(self, up_to: EntryId) -> Result<(), StoreError> {
+        let lock = self.checkpointer.lock();
+        match self.run_checkpoint(&lock) {
+            // A frozen application with a lock must not prevent a purge. The pages are then saved beside the file.
+            Err(StoreError::Busy { .. }) => {}
+            done => done?,
+        }
+        self.storage.store().make_durable(up_to, PINNED_BYTES_MAX)
+    }
+
+    /// Copies the whole WAL into the database file.
+    /// It gives up on a database that programs use meanwhile, because no copy of that is sure to be complete. Blocks.
+    pub fn checkpoint_fully(self, retry_for: Duration) -> Result<(), Errno> {
+        let position = self.storage.store().position();
+        let deadline = Instant::now() + retry_for;
+        loop {
+            match self.run_checkpoint(&self.checkpointer.lock()) {
+                Ok(()) | Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
+                Err(_) if self.state.is_deleted() => return Ok(()),
+                Err(error) => return Err(self.storage.log().errno(&error)),
+            }
+            if !self.storage.has_frames()
+                || self.state.lock().handles.is_used()
+                || self.storage.store().position() != position
+            {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(Errno(libc::EBUSY));
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    /// Whether nothing is left to do for an idle database. The tree keeps its files open, because the daemon reads it
+    /// every few seconds, and opening them writes to the disk.
+    pub fn is_at_rest(self) -> bool {
+        if self.storage.name().is_tree() {
+            self.storage.store().sizes().is_ok_and(|sizes| {
+                sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
+            })
+        } else {
+            self.storage.store().has_closed_files()
+        }
+    }
+
+    /// Empties the WAL of an idle database into its file, and closes the files.
+    pub fn bring_to_rest(self) -> Result<(), StoreError> {
+        if !self.storage.name().is_tree() {
+            self.empty_wal()?;
+            self.close_files()
+        } else if self.storage.store().sizes()?.wal > IDLE_TREE_WAL_BYTES_MAX {
+            self.empty_wal()
+        } else {
+            self.run_checkpoint(&self.checkpointer.lock())
+        }
+    }
+
+    fn empty_wal(self) -> Result<(), StoreError> {
+        let _one = self.checkpointer.lock();
+        if self.storage.mode() == JournalMode::Wal {
+            self.storage.store().checkpoint(CheckpointMode::Truncate)?;
+            count(&self.storage.shared().counters.checkpoints);
+        }
+        Ok(())
+    }
+
+    fn close_files(self) -> Result<(), StoreError> {
+        let state = self.state.lock();
+        if !state.is_idle() {
+            return Ok(());
+        }
+        if self.storage.journal_exists() && !self.storage.journal_is_hot() {
+            // The journal modes TRUNCATE and PERSIST leave a journal behind.
+            self.storage.store().remove_journal()?;
+        }
+        let closed = self.storage.store().close_files()?;
+        drop(state);
+        closed.as_ref().map_or(Ok(()), OpenFiles::remove_index)
+    }
+}

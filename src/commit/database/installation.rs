@@ -1,0 +1,113 @@
+//! Replaces the content of a database with a snapshot, under the daemon's write lock.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::lifecycle::Database;
+use super::lock_caches::READ_LOCKS;
+use litefs_py_base::{EntryId, Incarnation};
+use litefs_py_logic::gate::{Event, SnapshotLock};
+use litefs_py_raft::{Content, IncomingDatabase};
+use litefs_py_store::StoreError;
+
+/// How often the log warns that an application delays a snapshot.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Proof that the daemon holds the write lock to install a snapshot.
+pub struct Installing {
+    /// Applications may have the database open.
+    serving: bool,
+}
+
+/// Takes the daemon's write lock for a snapshot, as soon as applications release theirs. There is no timeout:
+/// readers go on meanwhile, and the node is not ready.
+///
+/// `page_size` is the snapshot's, if known. `is_needed` is asked before each attempt. Returns `None` if it says no,
+/// if the database was deleted, or if the queue has begun another incarnation than the snapshot's.
+pub fn hold_to_apply(
+    database: &Arc<Database>,
+    incarnation: Incarnation,
+    page_size: Option<u32>,
+    is_needed: &dyn Fn() -> bool,
+) -> Option<Installing> {
+    let mut told = Instant::now();
+    while is_needed() {
+        let taken = database.with_state(|state, deferred| {
+            let resizes = page_size.is_some_and(|size| size != database.store.page_size());
+            database.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
+            state.gate.lock_for_snapshot(incarnation, database.storage.gate_mode(), resizes)
+        });
+        let pid = match taken {
+            SnapshotLock::Gone => return None,
+            SnapshotLock::Taken { serving } => return Some(Installing { serving }),
+            SnapshotLock::Busy { pid } => pid,
+        };
+        if told.elapsed() >= WARNING_INTERVAL {
+            told = Instant::now();
+            tracing::warn!(
+                database = %database.name, pid,
+                "this node cannot catch up: an application keeps the database's lock; end it"
+            );
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    None
+}
+
+/// Replaces the content with a snapshot, beneath open applications if there are any.
+pub fn install(
+    database: &Arc<Database>,
+    held: Installing,
+    incoming: IncomingDatabase,
+    entry: EntryId,
+) -> Result<(), StoreError> {
+    let IncomingDatabase { incarnation, index, content, .. } = incoming;
+    if !database.local_copy().holds_entry(incarnation, index) {
+        let store = database.store();
+        let has_wal = held.serving && database.is_wal();
+        let resizes = content.page_size().is_some_and(|size| size != store.page_size());
+        let appends = has_wal && !resizes;
+        if has_wal && resizes {
+            store.end_wal()?;
+        }
+        match content {
+            Content::Ltx(reader) => {
+                let reader = io::BufReader::with_capacity(1 << 20, reader);
+                if appends {
+                    store.append_snapshot(reader, entry, incarnation)?;
+                } else {
+                    store.install_in_place(reader, entry, incarnation)?;
+                }
+            }
+            // Later entries have only advanced the database from there.
+            Content::Here(at) if store.head().txid >= at.txid => {}
+            Content::Here(_) => return Err(store.gone_back()),
+            Content::Pages(pages) if appends => {
+                store.append_pages(pages.file(), entry, incarnation)?;
+            }
+            Content::Pages(pages) => {
+                store.install_pages_in_place(pages.file(), entry, incarnation)?;
+            }
+        }
+        if !appends {
+            database.storage.mode_may_have_changed()?;
+        }
+    }
+    installed(database, held, incarnation, entry);
+    Ok(())
+}
+
+/// Tells the gate that the snapshot is in the files, so that the entries that it covers are not applied again.
+fn installed(
+    database: &Arc<Database>,
+    _held: Installing,
+    incarnation: Incarnation,
+    entry: EntryId,
+) {
+    database.step(Event::Installed { incarnation, index: entry.index });
+}

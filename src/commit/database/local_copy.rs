@@ -1,0 +1,48 @@
+//! Compares this node's copy of a database with a snapshot.
+
+use super::monitor::StateMonitor;
+use super::storage::Storage;
+use litefs_py_base::{Incarnation, Position};
+use litefs_py_logic::cluster;
+use litefs_py_logic::gate::Life;
+
+/// Says how far the files of a database are.
+#[derive(Clone, Copy)]
+pub(crate) struct LocalCopy<'a> {
+    storage: &'a Storage,
+    state: &'a StateMonitor,
+}
+
+impl<'a> LocalCopy<'a> {
+    pub(super) fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
+        Self { storage, state }
+    }
+
+    /// Whether the files hold everything that a snapshot's state says of this database. They may hold more, because
+    /// each database is sent as it is at its turn.
+    pub(crate) fn has_reached(self, snapshot: &cluster::State) -> bool {
+        let Some(at) = snapshot.database(self.storage.name()) else {
+            return self.state.incarnation().is_none();
+        };
+        self.is_at(at.position, at.incarnation)
+            || self.holds_entry(at.incarnation, snapshot.applied().index)
+    }
+
+    /// Whether the files hold this incarnation as of the entry `index`, or of a later one.
+    pub(super) fn holds_entry(self, incarnation: Incarnation, index: u64) -> bool {
+        let state = self.state.lock();
+        !matches!(state.gate.life, Life::Lost { .. })
+            && state.gate.incarnation == Some(incarnation)
+            && self.storage.store().applied().index >= index
+    }
+
+    /// Whether the files hold this incarnation at this position, and nothing is queued.
+    pub(crate) fn is_at(self, position: Position, incarnation: Incarnation) -> bool {
+        let state = self.state.lock();
+        !matches!(state.gate.life, Life::Lost { .. })
+            && !state.gate.is_applying()
+            && state.gate.queue.is_empty()
+            && state.gate.incarnation == Some(incarnation)
+            && self.storage.store().head() == position
+    }
+}

@@ -1,0 +1,182 @@
+//! The mutex of one database, with the signals of its changes and the questions that need nothing else.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, MutexGuard};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+use super::state::State;
+use litefs_py_base::{EntryId, Incarnation};
+use litefs_py_logic::gate::{ClusterLock, Gate, Hold, Life};
+use litefs_py_store::DiskMutex;
+
+/// How often a database is checked while its log is replayed.
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often a snapshot checks whether the entry that is being applied has finished.
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Guards a database's [`State`]. Each method takes the mutex for itself, unless it is given the guard or only signals.
+pub struct StateMonitor {
+    state: DiskMutex<State>,
+    /// Notified when a transaction was applied or became visible.
+    applied: Notify,
+    /// Notified when the entries that must be applied before applications get access are applied.
+    replayed: Condvar,
+    /// Notified after each step of the gate.
+    stepped: Condvar,
+}
+
+impl StateMonitor {
+    pub(super) fn new(gate: Gate) -> Self {
+        Self {
+            state: DiskMutex::new(State::new(gate)),
+            applied: Notify::new(),
+            replayed: Condvar::new(),
+            stepped: Condvar::new(),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    pub(super) fn notify_applied(&self) {
+        self.applied.notify_waiters();
+    }
+
+    pub(super) fn notify_replayed(&self) {
+        self.replayed.notify_all();
+    }
+
+    pub(super) fn notify_stepped(&self) {
+        self.stepped.notify_all();
+    }
+
+    /// Ends when the next transaction is applied or becomes visible.
+    pub(crate) fn next_applied(&self) -> Notified<'_> {
+        self.applied.notified()
+    }
+
+    /// Releases the mutex until the gate's next step. Returns false if none came before `deadline`.
+    pub(crate) fn wait_for_step(
+        &self,
+        state: &mut MutexGuard<'_, State>,
+        deadline: Instant,
+    ) -> bool {
+        !self.stepped.wait_until(state, deadline).timed_out()
+    }
+
+    /// Returns `None` until the first commit, while the database is only a file on this node.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.state.lock().gate.incarnation
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.state.lock().gate.life == Life::Deleted
+    }
+
+    /// Whether the files were damaged and are not replaced yet.
+    pub fn is_lost(&self) -> bool {
+        self.lost_bytes().is_some()
+    }
+
+    /// The size that a lost database had.
+    pub(super) fn lost_bytes(&self) -> Option<u64> {
+        match self.state.lock().gate.life {
+            Life::Lost { bytes } => Some(bytes),
+            _ => None,
+        }
+    }
+
+    /// The number of committed entries that readers on this node do not see yet.
+    pub fn behind(&self) -> usize {
+        self.state.lock().gate.queue.len()
+    }
+
+    /// Whether this node has the cluster's write lock.
+    pub fn holds_cluster_lock(&self) -> bool {
+        matches!(self.state.lock().gate.cluster, ClusterLock::Held(_))
+    }
+
+    /// Whether no other node can know of this database.
+    pub(crate) fn is_nowhere_else(&self) -> bool {
+        self.state.lock().gate.is_only_here()
+    }
+
+    /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
+    /// where each connection keeps a lock.
+    pub(crate) fn is_idle_in(&self, pid: u32) -> bool {
+        let gate = &self.state.lock().gate;
+        !gate.is_written() && gate.locks().pids().into_iter().eq([pid])
+    }
+
+    /// Whether an application holds the write lock with exclusive use.
+    pub(crate) fn has_lone_writer(&self) -> bool {
+        let gate = &self.state.lock().gate;
+        gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
+    }
+
+    /// Marks the database as deleted if no other node knows of it. The caller then removes its files.
+    pub(crate) fn delete_if_only_here(&self) -> bool {
+        self.state.lock().gate.delete_if_only_here()
+    }
+
+    /// Waits briefly for the end of the replay.
+    pub(crate) fn wait_until_replayed(&self) {
+        let mut state = self.state.lock();
+        // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
+        let waits = |state: &mut State| !state.gate.is_replayed();
+        let _over = self.replayed.wait_while_for(&mut state, waits, REPLAY_POLL_INTERVAL);
+    }
+
+    /// Whether a transaction waits for its verdict, or is indeterminate.
+    pub(crate) fn awaits_verdict(&self) -> bool {
+        self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
+    }
+
+    /// Drops the queue up to a snapshot that has no database of this name. Returns whether the files hold a committed
+    /// database. If they do not, an application here has just created it, and it stays.
+    pub(crate) fn ends_before(&self, snapshot: EntryId) -> bool {
+        loop {
+            let mut state = self.state.lock();
+            if !state.gate.is_applying() {
+                state.gate.forget_queued(snapshot.index);
+                self.applied.notify_waiters();
+                return state.gate.incarnation.is_some();
+            }
+            drop(state);
+            std::thread::sleep(APPLY_POLL_INTERVAL);
+        }
+    }
+
+    /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy
+    /// that covers all entries so far.
+    pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
+        let mut state = self.state.lock();
+        if !matches!(state.gate.life, Life::Lost { .. }) {
+            return None;
+        }
+        state.gate.queue.clear();
+        state.gate.incarnation
+    }
+
+    /// Whether a new reader sees everything up to the entry of this index. A barrier that returned earlier would be
+    /// followed by a stale read (Rule 18).
+    pub fn shows(&self, index: u64) -> bool {
+        self.state.lock().gate.shows(index)
+    }
+
+    pub async fn until_shown(&self, index: u64) {
+        loop {
+            let changed = self.applied.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if self.shows(index) {
+                return;
+            }
+            changed.await;
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! The changes that applications make to the files, as far as they cannot be a commit point. They are checked and
+//! performed at once.
+
+use super::monitor::StateMonitor;
+use super::open_transaction::{Follow, JournalEnd};
+use super::storage::Storage;
+use super::{exclusive_use, write_checks};
+use crate::file_api::{Errno, FileKind, Handle, Owner};
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::gate::Phase;
+use litefs_py_logic::sqlite::wal::frame_offset;
+use litefs_py_store::JournalMode;
+
+/// What became of a write to the database file.
+#[derive(Debug, PartialEq, Eq)]
+pub enum DatabaseWrite {
+    Done,
+    /// Nothing was written. It is the first write of a checkpoint, and the log's mark has to be synced before it.
+    NeedsMark,
+}
+
+/// Each call holds the database's mutex from its check to its change, and has released it when it returns.
+#[derive(Clone, Copy)]
+pub struct PlainWrites<'a> {
+    storage: &'a Storage,
+    state: &'a StateMonitor,
+}
+
+impl<'a> PlainWrites<'a> {
+    pub fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
+        Self { storage, state }
+    }
+
+    /// SQLite truncates the WAL in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind
+    /// the commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
+    pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
+        let mut state = self.state.lock();
+        let alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
+        if alone && len == 0 {
+            return exclusive_use::empty_wal(self.storage, &mut state);
+        }
+        let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
+        let allowed =
+            match (phase, state.transaction.as_ref().map(|transaction| &transaction.follow)) {
+                (Some(Phase::Writing), _) => true,
+                (Some(Phase::Committed { .. }), Some(Follow::Wal(capture))) => {
+                    capture.tip().is_some_and(|tip| {
+                        len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
+                    })
+                }
+                _ => false,
+            };
+        if allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
+    }
+
+    /// Removes the WAL for the application that has exclusive use. Blocks.
+    pub fn end_wal(self, owner: Owner) -> Result<(), Errno> {
+        let has_ended =
+            self.storage.store().end_wal().map_err(|error| self.storage.log().errno(&error))?;
+        if has_ended {
+            self.storage.kernel_cache().invalidate(0, 0);
+        }
+        exclusive_use::continue_after_wal(self.storage, &mut self.state.lock(), owner)
+    }
+
+    /// The shm never shrinks (Rule 3), because readers have it mapped. SQLite grows it before it maps a new region.
+    pub fn shm_truncate(self, len: u64) -> Result<(), Errno> {
+        if len < self.storage.len_of(FileKind::Shm)? {
+            return Err(Errno(libc::EPERM));
+        }
+        self.storage.set_len(FileKind::Shm, len)
+    }
+
+    /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs
+    /// to a transaction, and goes to the overlay, so that the file never has uncommitted pages (Rule 8).
+    pub fn database_write(
+        self,
+        handle: Handle,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<DatabaseWrite, Errno> {
+        let mut state = self.state.lock();
+        if self.storage.mode() == JournalMode::Wal {
+            if state.gate.locks().app_checkpoints() && !state.is_marked(self.storage) {
+                return Ok(DatabaseWrite::NeedsMark);
+            }
+            write_checks::checkpoint_write(self.storage, &state, offset, data)?;
+        } else {
+            write_checks::journal_writer(self.storage, &state, Some(handle))?;
+            write_checks::follow_database(self.storage, &mut state, |capture| {
+                capture.db_write(offset, data)
+            })?;
+            self.storage
+                .store()
+                .overlay_write(offset, data)
+                .map_err(|error| self.storage.log().errno(&error))?;
+        }
+        Ok(DatabaseWrite::Done)
+    }
+
+    pub fn database_truncate(self, handle: Option<Handle>, len: u64) -> Result<(), Errno> {
+        let mut state = self.state.lock();
+        let wal = self.storage.mode() == JournalMode::Wal;
+        let size = self.storage.len_of(FileKind::Database).unwrap_or(u64::MAX);
+        if len == size && len == 0 {
+            // O_TRUNC on a file that nobody has written yet.
+            Ok(())
+        } else if wal {
+            if state.gate.locks().app_checkpoints() {
+                write_checks::checkpoint_truncate(self.storage, &state, len)
+            } else {
+                self.storage.log().refuse(
+                    "truncate",
+                    0,
+                    "a database is not emptied by truncation, and cp cannot be followed; put another \
+                     in its place with SQLite's .restore, or remove the file to delete the database \
+                     on all nodes",
+                );
+                Err(Errno(libc::EPERM))
+            }
+        } else {
+            let phase = write_checks::journal_writer(self.storage, &state, handle)?;
+            // VACUUM truncates the file after its commit point, when the file has its new size already.
+            if matches!(phase, Phase::Committed { .. }) {
+                return Ok(());
+            }
+            write_checks::follow_database(self.storage, &mut state, |capture| {
+                capture.db_truncate(len)
+            })?;
+            self.storage
+                .store()
+                .overlay_truncate(len)
+                .map_err(|error| self.storage.log().errno(&error))
+        }
+    }
+
+    /// SQLite creates a journal when it is about to write, and a WAL when it finds none.
+    pub fn create_companion(self, kind: FileKind, pid: u32) -> Result<(), Errno> {
+        match kind {
+            FileKind::Database | FileKind::Shm => Ok(()),
+            FileKind::Wal => {
+                let mut state = self.state.lock();
+                state.resume_wal(self.storage);
+                let alone = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
+                if self.storage.is_wal() && alone.is_some_and(|hold| hold.has_journal()) {
+                    // The application has switched to WAL mode, and keeps its lock.
+                    exclusive_use::begin_next(self.storage, &mut state, LockFile::Shm)?;
+                }
+                Ok(())
+            }
+            FileKind::Journal => {
+                let state = self.state.lock();
+                let has_begun = state.gate.hold.is_some_and(|hold| hold.has_journal());
+                if self.storage.mode() == JournalMode::Wal
+                    && !has_begun
+                    && !self.storage.journal_exists()
+                {
+                    self.storage.log().refuse(
+                        "leave WAL mode",
+                        pid,
+                        "the database is in WAL mode, and stays there: a rollback journal beside \
+                         it would be a second way to write",
+                    );
+                    return Err(Errno(libc::EACCES));
+                }
+                if exclusive_use::unasked_write_lock(&state).is_none() {
+                    write_checks::journal_hold(&state)?;
+                }
+                self.storage
+                    .store()
+                    .journal(true)
+                    .map(drop)
+                    .map_err(|error| self.storage.log().errno(&error))
+            }
+        }
+    }
+
+    /// Handles the unlink of a journal that no transaction uses. Returns `None` if one does, so that the unlink may be
+    /// its commit point.
+    pub fn unlink_unused_journal(self, pid: u32) -> Option<Result<(), Errno>> {
+        let state = self.state.lock();
+        let is_unused = state.gate.hold.is_none();
+        // The journal modes TRUNCATE and PERSIST leave one behind, and `rm -r` removes it first.
+        let is_left_over = is_unused && !self.storage.journal_is_hot();
+        // Rule 8: the daemon is about to remove the journal of a writer that has gone, and does not read it.
+        let removed = (is_left_over || state.gate.has_hidden_changes())
+            .then(|| JournalEnd::Unlink.perform(self.storage));
+        drop(state);
+        if removed.is_some() {
+            return removed;
+        }
+        if is_unused {
+            self.storage.log().refuse(
+                "unlink of the journal",
+                pid,
+                "only SQLite may remove a journal, while it holds the database's write lock",
+            );
+            return Some(Err(Errno(libc::EACCES)));
+        }
+        None
+    }
+}

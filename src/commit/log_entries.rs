@@ -1,0 +1,119 @@
+//! Hands each applied entry of the log to the proposer that waits for it, or to the queue of its database.
+
+use super::catalog::Catalog;
+use super::stop::stop_to_recover;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation};
+use litefs_py_logic::cluster::{Command, Commit, Effect, Verdict};
+use litefs_py_logic::gate::Queued;
+use litefs_py_store::off_worker;
+
+/// Used by the one thread that applies the log.
+#[derive(Clone, Copy)]
+pub struct LogEntries<'a> {
+    catalog: &'a Catalog,
+}
+
+impl<'a> LogEntries<'a> {
+    pub(crate) fn new(catalog: &'a Catalog) -> Self {
+        Self { catalog }
+    }
+
+    /// Handles the next entry of the log. Slow work is queued, not done here.
+    pub fn apply(self, entry: EntryId, command: Option<&Command>, effect: Option<Effect>) {
+        if let (Some(command), Some(effect)) = (command, effect) {
+            self.command(entry, command, effect);
+        }
+        self.catalog.shared().applied.send_replace(entry);
+    }
+
+    fn command(self, entry: EntryId, command: &Command, effect: Effect) {
+        let verdict = effect.verdict();
+        let fresh = !matches!(effect, Effect::Duplicate(_));
+        if matches!(effect, Effect::Accepted { .. }) {
+            self.catalog.shared().batches.apply(entry.index, command);
+        }
+        if matches!(command, Command::Folded { .. }) {
+            let shown = self.catalog.position_of(&DatabaseName::of_tree());
+            self.catalog.shared().batches.lock().drop_folded(shown.txid.0);
+        }
+        if let (Some(commit), Verdict::Accepted { incarnation, .. }, true) =
+            (command.commit(), verdict, fresh)
+        {
+            self.catalog.last_entries().note(&commit.database, entry.index);
+            if let Some(database) = self.catalog.find(&commit.database) {
+                database.storage().last_commit().note_commit(
+                    self.catalog.shared(),
+                    entry.index,
+                    commit,
+                );
+            }
+            if !self.catalog.shared().proposer.decide(commit.id, verdict, entry) {
+                self.enqueue(entry, commit, incarnation);
+            }
+        } else if let (
+            Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. },
+            Verdict::Accepted { .. },
+            true,
+        ) = (command, verdict, fresh)
+        {
+            off_worker(|| self.apply_deletion(database, entry));
+            self.catalog.shared().proposer.decide(*id, verdict, entry);
+        } else {
+            self.catalog.shared().proposer.decide(command.id(), verdict, entry);
+        }
+        self.catalog.shared().arbiter().proposal_finished(command.id());
+    }
+
+    fn apply_deletion(self, database: &DatabaseName, entry: EntryId) {
+        let tree_shows = |index| {
+            self.catalog.find(&DatabaseName::of_tree()).is_none_or(|tree| tree.state().shows(index))
+        };
+        self.catalog.deletions().note(database, entry.index, tree_shows);
+        // Recovery: files that hold a later entry belong to a newer database of this name, which programs may have open.
+        if self
+            .catalog
+            .find(database)
+            .is_some_and(|found| found.store().applied().index > entry.index)
+        {
+            return;
+        }
+        self.catalog.last_entries().forget(database);
+        // Rule 10: a database's files are removed only once the log's deletion would survive a power loss.
+        if let Err(error) = self.catalog.shared().group.sync_committed_mark() {
+            tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
+            stop_to_recover();
+        }
+        self.catalog.remove(database);
+    }
+
+    fn enqueue(self, entry: EntryId, commit: &Commit, incarnation: Incarnation) {
+        let known = self.catalog.find(&commit.database).is_some();
+        let new = commit.new;
+        let payload = commit.payload.clone();
+        let page_size = commit.page_size;
+        let since = self.catalog.shared().now();
+        let queued = Queued { entry, incarnation, new, page_size, payload, since };
+        loop {
+            let database = match self.catalog.make(&commit.database) {
+                Ok(database) => database,
+                Err(_logged) => stop_to_recover(),
+            };
+            if !known {
+                database.storage().last_commit().note_commit(
+                    self.catalog.shared(),
+                    entry.index,
+                    commit,
+                );
+            }
+            // Recovery: files that already hold this entry are not changed by it again.
+            if database.store().applied().index >= entry.index {
+                return;
+            }
+            if database.enqueue(&queued) {
+                break;
+            }
+            // An application has just removed an empty file of this name. Its database is about to disappear.
+            std::thread::yield_now();
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Proposes the daemon's own commands, such as the records of this node's changes of files. The crate `files` makes
+//! those, and folds them into the tree.
+
+use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::consensus::propose::Event;
+use super::database::Shared;
+use super::unavailable::unavailable;
+use litefs_py_base::TransactionId;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_logic::cluster::{Batch, Command, Verdict};
+
+/// How often a proposal that waits for its verdict checks that a quorum still answers.
+const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits for each verdict, but gives up as soon as no quorum answers.
+#[derive(Clone, Copy)]
+pub struct OwnProposals<'a> {
+    shared: &'a Arc<Shared>,
+}
+
+impl<'a> OwnProposals<'a> {
+    pub(crate) fn new(shared: &'a Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    /// Returns whether the log has accepted the batch. After an error it may still do that. Works with any executor.
+    pub async fn commit_batch(
+        self,
+        batch: Batch,
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        self.is_accepted(|id| Command::Records { id, batch }, timeout).await
+    }
+
+    /// Tells the cluster that the tree has all records up to the entry `index`.
+    pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
+        self.is_accepted(|id| Command::Folded { id, index }, timeout).await.map(drop)
+    }
+
+    async fn is_accepted(
+        self,
+        make: impl FnOnce(TransactionId) -> Command,
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        if !self.shared.hears_majority() {
+            return Err(unavailable("no quorum answers in time"));
+        }
+        let (tell, mut told) = mpsc::unbounded_channel();
+        let on_silence = tell.clone();
+        // Nobody listens for a verdict that comes late.
+        let on_event = Box::new(move |_, event| _ = tell.send(event));
+        self.shared.proposer.submit_from_outside(make, timeout, on_event);
+        let shared = Arc::clone(self.shared);
+        let watch = self.shared.runtime.spawn(async move {
+            while shared.hears_majority() {
+                tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
+            }
+            let _ = on_silence.send(Event::TimedOut);
+        });
+        let event = told.recv().await;
+        watch.abort();
+        match event {
+            Some(Event::Verdict { verdict, .. }) => Ok(matches!(verdict, Verdict::Accepted { .. })),
+            _ => Err(unavailable("no quorum answered in time, and the outcome is open")),
+        }
+    }
+
+    /// Proposes a command whose pages are not in this node's files.
+    pub(crate) fn verdict_on(
+        self,
+        make: impl FnOnce(TransactionId) -> Command,
+        timeout: Duration,
+    ) -> Result<Verdict, TransferError> {
+        let (tell, told) = std::sync::mpsc::channel();
+        // Nobody listens for a verdict that comes late.
+        self.shared.proposer.submit_from_outside(
+            make,
+            timeout,
+            Box::new(move |_, event| _ = tell.send(event)),
+        );
+        loop {
+            match told.recv_timeout(SILENCE_POLL_INTERVAL) {
+                Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
+                Err(RecvTimeoutError::Timeout) if self.shared.hears_majority() => {}
+                _ => {
+                    return Err(unavailable("no quorum answered in time, and the outcome is open"));
+                }
+            }
+        }
+    }
+}

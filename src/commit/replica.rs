@@ -1,0 +1,110 @@
+//! What Raft asks of the databases: to apply entries, to make them durable, and to send and install snapshots.
+
+use std::io;
+use std::time::Duration;
+
+use super::counters::count;
+use super::databases::AllDatabases;
+use super::retry::wait_until;
+use super::transfer::durability::all_durable;
+use super::transfer::snapshots::SnapshotInstall;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
+use litefs_py_logic::cluster::State;
+use litefs_py_raft::{Applied, IncomingDatabase, Offered, Pages, Replica, SnapshotDatabase};
+use litefs_py_store::StoreError;
+
+/// How long a purge waits for a database that an application keeps busy.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the tree waits for its records before it is sent. The fold may need the very node that is to get the snapshot,
+/// which then has the records from the state or the log.
+const FOLD_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Replica for AllDatabases {
+    fn begins(&self, state: &State) -> io::Result<()> {
+        self.shared().proposer.note_state(state);
+        self.shared().batches.take_state(state);
+        self.shared().set_applications(state.applications());
+        self.shared().set_learners(&state.registry().learners());
+        self.lost_databases().replay_begins(state).map_err(io::Error::other)
+    }
+
+    fn applied(&self, applied: Applied) {
+        if let Some(applications) = applied.applications {
+            self.shared().set_applications(&applications);
+        }
+        if let Some(learners) = applied.learners {
+            self.shared().set_learners(&learners);
+        }
+        self.log_entries().apply(applied.entry, applied.command.as_ref(), applied.effect);
+    }
+
+    /// Rule 11: the log may be purged up to there afterwards, without dropping an entry that a file lacks.
+    fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
+        let databases = self.all();
+        for database in &databases {
+            wait_until(
+                &database.name,
+                BUSY_TIMEOUT,
+                "to show all that is to be made durable",
+                || database.state().shows(up_to.index),
+            )?;
+        }
+        all_durable(&databases, up_to).map_err(not_yet)
+    }
+
+    fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>> {
+        self.snapshot_source().databases_for_snapshot(state)
+    }
+
+    fn database(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        at_least: u64,
+    ) -> io::Result<SnapshotDatabase> {
+        self.visibility().wait_for_fold_of(name, FOLD_TIMEOUT);
+        self.snapshot_source().database_for(name, incarnation, at_least)
+    }
+
+    fn offer(
+        &self,
+        name: &DatabaseName,
+        incarnation: Incarnation,
+        at_least: u64,
+    ) -> io::Result<Option<Offered>> {
+        self.visibility().wait_for_fold_of(name, FOLD_TIMEOUT);
+        self.snapshot_source().offered(name, incarnation, at_least).map(Some)
+    }
+
+    fn pages_here(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+        self.snapshot_source().pages_of(name)
+    }
+
+    fn is_at(&self, name: &DatabaseName, incarnation: Incarnation, position: Position) -> bool {
+        self.find(name).is_some_and(|database| database.local_copy().is_at(position, incarnation))
+    }
+
+    fn sends_snapshot(&self) {
+        count(&self.shared().counters.snapshots_sent);
+    }
+
+    fn install_snapshot(
+        &self,
+        state: &State,
+        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+    ) -> io::Result<()> {
+        SnapshotInstall::new(self.catalog(), state).run(databases)
+    }
+}
+
+/// Distinguishes temporary errors from those that stop the node.
+fn not_yet(error: StoreError) -> io::Error {
+    match error {
+        StoreError::Busy { .. } | StoreError::Unpublished { .. } => {
+            io::Error::new(io::ErrorKind::ResourceBusy, error)
+        }
+        _ if error.is_disk_full() => io::Error::new(io::ErrorKind::StorageFull, error),
+        _ => io::Error::other(error),
+    }
+}

@@ -1,0 +1,45 @@
+//! Sets the files of a database aside when another history takes its place (nothing-discarded).
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use crate::catalog::Catalog;
+use crate::counters::count;
+use crate::database::Database;
+use litefs_py_store::{Aside, StoreError};
+
+/// Sets a database aside for a snapshot (nothing-discarded). A lost one has no data, and is only removed.
+pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), StoreError> {
+    if database.state().is_lost() {
+        catalog.remove(&database.name);
+        return Ok(());
+    }
+    let why = "a snapshot of the cluster has another history in its place";
+    catalog.withdraw(&database.name);
+    let aside = catalog.store().give_way(database.store(), SystemTime::now(), why)?;
+    report(catalog, database, &aside, why);
+    database.let_go();
+    Ok(())
+}
+
+/// Sets the files aside (nothing-discarded), and frees the name.
+pub fn put_aside(catalog: &Catalog, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
+    catalog.withdraw(&database.name);
+    keep_aside(catalog, database, why)
+}
+
+/// Sets aside the files of a database that is no longer served.
+pub fn keep_aside(catalog: &Catalog, database: &Database, why: &str) -> Result<(), StoreError> {
+    let aside = catalog.store().set_aside(database.store(), SystemTime::now(), why)?;
+    report(catalog, database, &aside, why);
+    database.let_go();
+    Ok(())
+}
+
+fn report(catalog: &Catalog, database: &Database, aside: &Aside, why: &str) {
+    count(&catalog.shared().counters.set_aside);
+    tracing::warn!(
+        database = %database.name, kept = %aside.folder.display(), why,
+        "another history takes the database's place; what was here is set aside"
+    );
+}

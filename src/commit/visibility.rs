@@ -1,0 +1,198 @@
+//! Waits until readers on this node see what the log has committed.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::catalog::Catalog;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::TransferError;
+
+/// The delay before a barrier asks again for the committed index.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How often a database that does not exist yet is looked for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a barrier was not reached in time.
+#[derive(Debug, thiserror::Error)]
+pub enum BarrierError {
+    /// No leader has said how far the log is committed.
+    #[error(transparent)]
+    NoReadIndex(Box<dyn std::error::Error + Send + Sync>),
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("this node has not applied entry {index} in time")]
+    NotApplied { index: u64 },
+    #[error(
+        "{name} does not show entry {index} yet: it is being applied, or an application holds its write lock"
+    )]
+    NotShown { name: String, index: u64 },
+}
+
+/// Compares what the databases show with the log. It changes nothing.
+#[derive(Clone, Copy)]
+pub struct Visibility<'a> {
+    catalog: &'a Arc<Catalog>,
+}
+
+impl<'a> Visibility<'a> {
+    pub(crate) fn new(catalog: &'a Arc<Catalog>) -> Self {
+        Self { catalog }
+    }
+
+    /// Waits until a new reader on this node sees all that was committed before the call
+    /// (Rule 18). The answer is the index it waited for.
+    ///
+    /// # Errors
+    /// The error names the step that did not finish within `timeout`.
+    pub async fn barrier(self, timeout: Duration) -> Result<u64, BarrierError> {
+        let deadline = Instant::now() + timeout;
+        let index = self.until_applied(timeout).await?;
+        if tokio::time::timeout_at(deadline, self.until_all_show(index)).await.is_ok() {
+            return Ok(index);
+        }
+        let late =
+            self.catalog.unshown().into_iter().find(|database| !database.state().shows(index));
+        let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
+        Err(BarrierError::NotShown { name, index })
+    }
+
+    /// The first half of a barrier. It waits for this node's log but not for the databases, which a program may hold
+    /// back.
+    pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
+        let deadline = Instant::now() + timeout;
+        // The request is retried while there is no leader, or the leader keeps changing.
+        let index = loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.catalog.shared().group.read_index(left).await {
+                Ok(index) => break index,
+                Err(why) if Instant::now() + RETRY_DELAY >= deadline => {
+                    return Err(BarrierError::NoReadIndex(why.into()));
+                }
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        };
+        let mut applied = self.catalog.shared().applied.subscribe();
+        let reached = applied.wait_for(|entry| entry.index >= index);
+        match tokio::time::timeout_at(deadline, reached).await {
+            Ok(Ok(_)) => Ok(index),
+            Ok(Err(_)) => Err(BarrierError::Stopping),
+            Err(_) => Err(BarrierError::NotApplied { index }),
+        }
+    }
+
+    /// Waits until a new reader sees all up to the entry of this index, which the log has applied. No read after that
+    /// is stale (Rule 18).
+    pub async fn until_all_show(self, index: u64) {
+        for database in self.catalog.unshown() {
+            database.state().until_shown(index).await;
+        }
+    }
+
+    /// How long the oldest applied entry of any database has been waiting to become visible.
+    pub fn delay(self) -> Duration {
+        self.catalog.unshown().iter().map(|database| database.delay()).max().unwrap_or_default()
+    }
+
+    /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
+    pub async fn until_at(self, name: &DatabaseName, txid: u64, timeout: Duration) {
+        let catalog = Arc::clone(self.catalog);
+        let name = name.clone();
+        let reached = async move {
+            loop {
+                let Some(database) = catalog.find(&name) else {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                };
+                let mut applied = pin!(database.state().next_applied());
+                applied.as_mut().enable();
+                if database.store().position().txid.0 >= txid {
+                    return;
+                }
+                applied.await;
+            }
+        };
+        // The caller looks at the database again, whatever the outcome is.
+        let _ = self
+            .catalog
+            .shared()
+            .runtime
+            .spawn(async move { tokio::time::timeout(timeout, reached).await })
+            .await;
+    }
+
+    /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
+    pub async fn catch_up(self, name: &DatabaseName, timeout: Duration) {
+        let catalog = Arc::clone(self.catalog);
+        let name = name.clone();
+        let shown = async move {
+            if let Ok(index) = Visibility::new(&catalog).until_applied(timeout).await
+                && let Some(database) = catalog.find(&name)
+            {
+                database.state().until_shown(index).await;
+            }
+        };
+        // The caller goes on with what this node has.
+        let _ = self
+            .catalog
+            .shared()
+            .runtime
+            .spawn(async move { tokio::time::timeout(timeout, shown).await })
+            .await;
+    }
+
+    /// Rule 56: waits until the databases in a directory show everything up to this entry of the log, so that a new
+    /// instance reads no old data.
+    pub async fn until_directory_shows(self, directory: &str, index: u64) {
+        // It fails only when the node stops.
+        let _ =
+            self.catalog.shared().applied.subscribe().wait_for(|entry| entry.index >= index).await;
+        for database in self.catalog.databases_in(directory) {
+            database.state().until_shown(index).await;
+        }
+    }
+
+    /// If a database at this path was deleted, waits until the tree shows all entries before that deletion.
+    ///
+    /// # Errors
+    /// The tree has not caught up within `commit_timeout`.
+    pub async fn until_tree_shows_deletion(self, path: &[u8]) -> Result<(), TransferError> {
+        let Ok(path) = str::from_utf8(path) else { return Ok(()) };
+        let Some(index) = self.catalog.deletions().recent_index_of(path) else { return Ok(()) };
+        let tree =
+            self.catalog.find(&DatabaseName::of_tree()).filter(|tree| !tree.state().shows(index));
+        let Some(tree) = tree else { return Ok(()) };
+        let timeout = self.catalog.shared().settings.now().commit_timeout;
+        let shown =
+            async move { tokio::time::timeout(timeout, tree.state().until_shown(index)).await };
+        match self.catalog.shared().runtime.spawn(shown).await {
+            Ok(Ok(())) => Ok(()),
+            _ => Err(TransferError::Unavailable(format!(
+                "this node has not caught up with the last change of {path}; try again"
+            ))),
+        }
+    }
+
+    /// Rule 135: if this is the tree, waits until it has the records that are committed now, because a copy of it has only
+    /// its pages. Without a quorum nobody can fold them. Returns whether it has them. Blocks.
+    pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
+        let index = self.catalog.shared().applied.borrow().index;
+        let deadline = std::time::Instant::now() + timeout;
+        let is_folded = || {
+            let shown = self.catalog.position_of(name);
+            self.catalog.shared().batches.lock().is_folded(index, shown.txid.0)
+        };
+        while name.is_tree() && !is_folded() {
+            if std::time::Instant::now() >= deadline || !self.catalog.shared().hears_majority() {
+                return false;
+            }
+            std::thread::sleep(FOLD_POLL_INTERVAL);
+        }
+        true
+    }
+}
