@@ -57,3 +57,37 @@ impl Admission {
         self.left_requests.lock().push(reply);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::JournalWriter;
+    use litefs_py_base::ports::LockKind;
+    use litefs_py_logic::sqlite::locks::{RESERVED, SHARED_FIRST, WRITE};
+
+    #[test]
+    fn a_learner_can_be_admitted_again_but_a_node_that_stops_cannot() {
+        let admission = Admission::default();
+        assert!(!admission.set_read_only(true));
+        assert!(admission.is_closed());
+        assert!(admission.set_read_only(false));
+        assert!(!admission.is_closed());
+        admission.close();
+        admission.set_read_only(false);
+        assert!(admission.is_closed() && !admission.is_read_only());
+    }
+
+    #[test]
+    fn a_restart_leaves_only_writers_with_a_journal_to_the_next_daemon() {
+        let admission = Admission::default();
+        let journal = JournalWriter::request(LockKind::Exclusive, RESERVED, RESERVED);
+        let wal = LockRequest {
+            file: LockFile::Shm,
+            ..JournalWriter::request(LockKind::Exclusive, WRITE, WRITE)
+        };
+        let reader = JournalWriter::request(LockKind::Shared, SHARED_FIRST, SHARED_FIRST);
+        assert!(!admission.leaves(journal));
+        admission.begin_restart();
+        assert_eq!([journal, wal, reader].map(|it| admission.leaves(it)), [true, false, false]);
+    }
+}

@@ -36,6 +36,7 @@ impl<'a> AnnouncedChanges<'a> {
 
     /// Waits until this node shows the change, but no longer than `timeout`.
     pub async fn until_shown(self, change: Announced, timeout: Duration) {
+        let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let shown = async move {
             let mut applied = catalog.shared().applied.subscribe();
@@ -51,23 +52,20 @@ impl<'a> AnnouncedChanges<'a> {
             }
         };
         // The caller reads what this node has, whatever the outcome is.
-        let _ = self
-            .catalog
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::timeout(timeout, shown).await })
-            .await;
+        let _ =
+            shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
     /// Rule 49: tells the other nodes that a batch will change these keys. The future ends when they know, but the call
     /// is made without it.
     pub fn announce_batch(self, batch: &Batch, keys: Vec<u64>) -> impl Future<Output = ()> + use<> {
+        let shared = self.catalog.shared();
         let change = Announced::Records {
-            node: self.catalog.shared().group.me(),
+            node: shared.group.me(),
             directory: batch.directory.clone(),
             number: batch.last_number,
         };
-        let announced = self.announcements.send(self.catalog.shared(), change, keys);
+        let announced = self.announcements.send(shared, change, keys);
         // It only fails if the node is stopping.
         async move { drop(OptionFuture::from(announced).await) }
     }
@@ -81,5 +79,28 @@ fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
             let last = shared.batches.lock().last_of(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TIMEOUT, TestNode};
+
+    #[test]
+    fn a_change_is_pending_until_the_tree_shows_it() {
+        let node = TestNode::serving();
+        let changes = node.databases.announced_changes();
+        let change = Announced::Transaction(1);
+        node.databases.announcements.hear(
+            change.clone(),
+            vec![5],
+            |_| false,
+            Instant::now() + TIMEOUT,
+        );
+        assert_eq!(changes.pending(5).map(|(change, _)| change), Some(change));
+        assert_eq!(changes.pending(6), None);
+        node.commit(&DatabaseName::of_tree(), "CREATE TABLE a(x)");
+        assert_eq!(changes.pending(5), None);
     }
 }

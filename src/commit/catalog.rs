@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::consensus::arbiter::Holder;
-use super::database::{Database, Shared, Unshown};
+use super::database::{Database, Shared, Unshown, tell_release};
 use super::deletions::Deletions;
 use super::file_api::Errno;
 use super::last_entries::LastEntries;
@@ -202,7 +202,7 @@ impl Holder for Catalog {
         match self.find(database) {
             Some(database) => database.step(gate::Event::Recalled { ticket, term }),
             // The database was deleted meanwhile. A node that creates it again must not wait for us.
-            None => self.shared.tell_release(database, term, ticket),
+            None => tell_release(&self.shared, database, term, ticket),
         }
     }
 
@@ -228,4 +228,41 @@ pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     // Applying goes on for as long as entries arrive, so this thread must not do it.
     database.apply_in_background();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestNode;
+
+    #[test]
+    fn a_name_has_one_database_until_that_is_removed() {
+        let node = TestNode::serving();
+        let first = node.create("app.db");
+        assert!(Arc::ptr_eq(&first, &node.create("app.db")));
+        node.databases.catalog().remove(&first.name);
+        assert!(first.state().is_deleted());
+        assert!(node.databases.catalog().find(&first.name).is_none());
+        assert_ne!(node.create("app.db").store().slot(), first.store().slot());
+    }
+
+    #[test]
+    fn a_directory_has_only_the_databases_beneath_it() {
+        let node = TestNode::serving();
+        for path in ["a.db", "a/b/y.db", "a/x.db", "ab/z.db"] {
+            node.create(path);
+        }
+        let found = node.databases.catalog().databases_in("a");
+        let names: Vec<_> = found.iter().map(|database| database.name.as_str()).collect();
+        assert_eq!(names, ["a/b/y.db", "a/x.db"]);
+    }
+
+    #[test]
+    fn a_new_database_is_served_at_once_only_after_the_replay() {
+        let node = TestNode::replaying();
+        let is_served = |path| node.create(path).state().lock().gate.is_open_to_applications();
+        assert!(!is_served("early.db"));
+        node.databases.catalog().serve_new_databases();
+        assert!(is_served("late.db"));
+    }
 }

@@ -89,14 +89,15 @@ impl<'a> Closing<'a> {
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
     pub fn keep_what_is_applied(self, limit: Duration) -> Result<(), StoreError> {
-        let up_to = *self.catalog.shared().applied.borrow();
+        let shared = self.catalog.shared();
+        let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
         for database in self.catalog.all() {
             while !database.state().shows(up_to.index) && Instant::now() < deadline {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        self.catalog.shared().stopped.store(true, Ordering::Release);
+        shared.stopped.store(true, Ordering::Release);
         let deadline = Instant::now() + LAST_ENTRY_TIMEOUT;
         let databases = self.catalog.all();
         for database in &databases {
@@ -110,5 +111,29 @@ impl<'a> Closing<'a> {
     fn somebody_writes(self) -> bool {
         self.catalog.shared().proposer.in_flight() > 0
             || self.catalog.all().iter().any(|database| database.state().lock().gate.is_written())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file_api::Errno;
+    use crate::testing::{JournalWriter, TIMEOUT, TestNode, first_page};
+
+    #[test]
+    fn a_running_transaction_may_finish_and_no_new_one_begins() {
+        let node = TestNode::serving();
+        let close = |limit| node.runtime.block_on(node.databases.closing().close_to_writers(limit));
+        let database = node.create("app.db");
+        let writer = JournalWriter::open(&database);
+        writer.reserve().unwrap();
+        assert!(!close(Duration::ZERO));
+        writer.write_page(&first_page());
+        writer.commit().unwrap();
+        writer.close();
+        assert!(close(TIMEOUT));
+        let shared = node.databases.shared();
+        shared.settings.set(crate::Settings { lock_wait: Duration::ZERO, ..shared.settings.now() });
+        assert_eq!(JournalWriter::open(&database).reserve(), Err(Errno(libc::EAGAIN)));
     }
 }

@@ -43,3 +43,21 @@ impl Deletions {
         self.0.lock().recent.get(path).copied()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::name;
+
+    #[test]
+    fn a_deletion_is_remembered_until_the_tree_has_caught_up_with_it() {
+        let deletions = Deletions::default();
+        let recent = || ["a", "b", "c"].map(|path| deletions.recent_index_of(path));
+        deletions.note(&name("a"), 5, |index| index <= 4);
+        deletions.note(&name("b"), 7, |index| index <= 4);
+        assert_eq!(recent(), [Some(5), Some(7), None]);
+        deletions.note(&name("c"), 9, |index| index <= 7);
+        assert_eq!(recent(), [None, None, Some(9)]);
+        assert_eq!(deletions.last_index(), 9);
+    }
+}

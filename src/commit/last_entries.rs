@@ -35,3 +35,25 @@ impl LastEntries {
         applied.send_replace(state.applied());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::name;
+
+    #[test]
+    fn an_index_goes_back_only_with_a_deletion_or_a_snapshot() {
+        let entries = LastEntries::default();
+        let app = name("app.db");
+        entries.note(&app, 7);
+        entries.note(&app, 5);
+        assert_eq!(entries.index_of(&app), Some(7));
+        entries.forget(&app);
+        entries.note(&app, 5);
+        assert_eq!(entries.index_of(&app), Some(5));
+        let applied = watch::Sender::new(EntryId { term: 1, index: 5 });
+        entries.take_state(&State::default(), &applied);
+        assert_eq!(entries.index_of(&app), None);
+        assert_eq!(*applied.borrow(), State::default().applied());
+    }
+}

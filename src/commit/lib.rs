@@ -53,6 +53,8 @@ mod retry;
 mod service;
 mod settings;
 mod stop;
+#[cfg(test)]
+mod testing;
 mod transfer;
 mod unavailable;
 mod visibility;

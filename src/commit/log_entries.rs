@@ -1,6 +1,9 @@
 //! Hands each applied entry of the log to the proposer that waits for it, or to the queue of its database.
 
+use std::sync::Arc;
+
 use super::catalog::Catalog;
+use super::database::Database;
 use super::stop::stop_to_recover;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation};
 use litefs_py_logic::cluster::{Command, Commit, Effect, Verdict};
@@ -27,27 +30,24 @@ impl<'a> LogEntries<'a> {
     }
 
     fn command(self, entry: EntryId, command: &Command, effect: Effect) {
+        let shared = self.catalog.shared();
         let verdict = effect.verdict();
         let fresh = !matches!(effect, Effect::Duplicate(_));
         if matches!(effect, Effect::Accepted { .. }) {
-            self.catalog.shared().batches.apply(entry.index, command);
+            shared.batches.apply(entry.index, command);
         }
         if matches!(command, Command::Folded { .. }) {
             let shown = self.catalog.position_of(&DatabaseName::of_tree());
-            self.catalog.shared().batches.lock().drop_folded(shown.txid.0);
+            shared.batches.lock().drop_folded(shown.txid.0);
         }
         if let (Some(commit), Verdict::Accepted { incarnation, .. }, true) =
             (command.commit(), verdict, fresh)
         {
             self.catalog.last_entries().note(&commit.database, entry.index);
             if let Some(database) = self.catalog.find(&commit.database) {
-                database.storage().last_commit().note_commit(
-                    self.catalog.shared(),
-                    entry.index,
-                    commit,
-                );
+                database.storage().last_commit().note_commit(shared, entry.index, commit);
             }
-            if !self.catalog.shared().proposer.decide(commit.id, verdict, entry) {
+            if !shared.proposer.decide(commit.id, verdict, entry) {
                 self.enqueue(entry, commit, incarnation);
             }
         } else if let (
@@ -57,11 +57,11 @@ impl<'a> LogEntries<'a> {
         ) = (command, verdict, fresh)
         {
             off_worker(|| self.apply_deletion(database, entry));
-            self.catalog.shared().proposer.decide(*id, verdict, entry);
+            shared.proposer.decide(*id, verdict, entry);
         } else {
-            self.catalog.shared().proposer.decide(command.id(), verdict, entry);
+            shared.proposer.decide(command.id(), verdict, entry);
         }
-        self.catalog.shared().arbiter().proposal_finished(command.id());
+        shared.arbiter().proposal_finished(command.id());
     }
 
     fn apply_deletion(self, database: &DatabaseName, entry: EntryId) {
@@ -70,11 +70,8 @@ impl<'a> LogEntries<'a> {
         };
         self.catalog.deletions().note(database, entry.index, tree_shows);
         // Recovery: files that hold a later entry belong to a newer database of this name, which programs may have open.
-        if self
-            .catalog
-            .find(database)
-            .is_some_and(|found| found.store().applied().index > entry.index)
-        {
+        let is_newer = |found: Arc<Database>| found.store().applied().index > entry.index;
+        if self.catalog.find(database).is_some_and(is_newer) {
             return;
         }
         self.catalog.last_entries().forget(database);
@@ -87,11 +84,12 @@ impl<'a> LogEntries<'a> {
     }
 
     fn enqueue(self, entry: EntryId, commit: &Commit, incarnation: Incarnation) {
+        let shared = self.catalog.shared();
         let known = self.catalog.find(&commit.database).is_some();
         let new = commit.new;
         let payload = commit.payload.clone();
         let page_size = commit.page_size;
-        let since = self.catalog.shared().now();
+        let since = shared.now();
         let queued = Queued { entry, incarnation, new, page_size, payload, since };
         loop {
             let database = match self.catalog.make(&commit.database) {
@@ -99,11 +97,7 @@ impl<'a> LogEntries<'a> {
                 Err(_logged) => stop_to_recover(),
             };
             if !known {
-                database.storage().last_commit().note_commit(
-                    self.catalog.shared(),
-                    entry.index,
-                    commit,
-                );
+                database.storage().last_commit().note_commit(shared, entry.index, commit);
             }
             // Recovery: files that already hold this entry are not changed by it again.
             if database.store().applied().index >= entry.index {
@@ -115,5 +109,41 @@ impl<'a> LogEntries<'a> {
             // An application has just removed an empty file of this name. Its database is about to disappear.
             std::thread::yield_now();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestNode;
+    use litefs_py_base::TransactionId;
+
+    #[test]
+    fn a_repeated_entry_is_not_applied_again() {
+        let (node, database) = TestNode::with_database();
+        let first = node.group.proposed.lock()[0].clone();
+        node.group.append(&first);
+        assert_eq!(node.databases.applied().borrow().index, 2);
+        assert_eq!(node.databases.last_index(&database.name), 1);
+        assert_eq!(database.state().behind(), 0);
+    }
+
+    #[test]
+    fn a_deletion_removes_only_its_own_incarnation() {
+        let (node, database) = TestNode::with_database();
+        let delete = |incarnation| {
+            let id: TransactionId = node.databases.shared().proposer.next_id();
+            node.group.append(&Command::Delete {
+                id,
+                database: database.name.clone(),
+                incarnation,
+            });
+        };
+        delete(Incarnation(99));
+        assert!(!database.state().is_deleted());
+        delete(database.state().incarnation().unwrap());
+        assert!(database.state().is_deleted());
+        assert!(node.databases.find(&database.name).is_none());
+        assert_eq!(node.databases.last_deletion(), 3);
     }
 }

@@ -60,31 +60,28 @@ impl OrdinaryFiles {
         counts: fn(Usage) -> bool,
         except: Except,
     ) -> Result<Option<String>, TransferError> {
+        let shared = self.catalog.shared();
         let is_excepted = self.catalog.find(name).is_some_and(|database| match except {
             Except::Nobody => false,
             Except::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
             Except::PlainHandles => !database.is_used(),
         });
         if !is_excepted && counts(self.usage_here(name)) {
-            return Ok(Some(self.catalog.shared().name_or_id(self.catalog.shared().group.me())));
+            return Ok(Some(shared.name_or_id(shared.group.me())));
         }
-        MemberSurvey::new(self.catalog.shared()).user_elsewhere(name, counts)
+        MemberSurvey::new(shared).user_elsewhere(name, counts)
     }
 
     /// Makes a database of a file that the caller has checked. Its bytes stay as they are, and so does its journal mode.
     pub fn import_file(&self, name: &DatabaseName, file: &SqliteFile) -> Result<(), TransferError> {
-        let prepared = prepare_file(
-            self.catalog.shared(),
-            name,
-            file,
-            &format!("{:016x}", rand::random::<u64>()),
-            true,
-        )?;
+        let shared = self.catalog.shared();
+        let prepared =
+            prepare_file(shared, name, file, &format!("{:016x}", rand::random::<u64>()), true)?;
         let catalog = Arc::clone(&self.catalog);
         let name = name.clone();
-        self.catalog.shared().wait_for(async move {
-            Import::new(&catalog, &name).commit(prepared).await.map(drop)
-        })?
+        shared.wait_for(
+            async move { Import::new(&catalog, &name).commit(prepared).await.map(drop) },
+        )?
     }
 
     /// Deletes a database on all nodes, unless it has moved on from `base`. Returns whether it did.
@@ -94,14 +91,15 @@ impl OrdinaryFiles {
         incarnation: Incarnation,
         base: Position,
     ) -> Result<bool, TransferError> {
+        let shared = self.catalog.shared();
         let make = |id| Command::DeleteAt { id, database: name.clone(), incarnation, base };
         let used = self
             .catalog
             .find(name)
             .filter(|database| database.is_open())
             .and_then(|database| database.store().files().ok());
-        let verdict = OwnProposals::new(self.catalog.shared())
-            .verdict_on(make, self.catalog.shared().settings.now().unlink_timeout)?;
+        let verdict =
+            OwnProposals::new(shared).verdict_on(make, shared.settings.now().unlink_timeout)?;
         let is_deleted = matches!(verdict, Verdict::Accepted { .. });
         // SQLite takes every refused lock for "busy", so the program that moves its database would try for minutes.
         if is_deleted && let Some(Err(error)) = used.map(|files| files.close_index()) {
@@ -124,5 +122,41 @@ impl OrdinaryFiles {
             self.catalog.remove(name);
         }
         is_deleted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file_api::{FileKind, Handle};
+    use crate::testing::TestNode;
+
+    #[test]
+    fn an_empty_database_is_discarded_only_if_nobody_needs_it() {
+        let (node, committed) = TestNode::with_database();
+        let files = node.databases.ordinary_files();
+        assert!(!files.discard_empty(&committed.name, Except::Nobody));
+        let empty = node.create("empty.db");
+        empty.open(FileKind::Database, Handle(1), true).unwrap();
+        let user = |except| files.user_of(&empty.name, |usage| usage.is_open, except).unwrap();
+        assert_eq!(user(Except::Nobody).as_deref(), Some("n1"));
+        assert_eq!(user(Except::PlainHandles), None);
+        assert!(!files.discard_empty(&empty.name, Except::Nobody));
+        assert!(files.discard_empty(&empty.name, Except::PlainHandles));
+        assert!(node.databases.find(&empty.name).is_none());
+    }
+
+    #[test]
+    fn a_database_that_has_moved_on_is_not_deleted() {
+        let (node, database) = TestNode::with_database();
+        let incarnation = database.state().incarnation().unwrap();
+        let delete = |base| {
+            node.databases.ordinary_files().delete_at(&database.name, incarnation, base).unwrap()
+        };
+        let old = database.position();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        assert!(!delete(old));
+        assert!(delete(database.position()));
+        assert!(database.state().is_deleted());
     }
 }

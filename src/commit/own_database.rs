@@ -106,7 +106,7 @@ impl<'a> OwnDatabases<'a> {
         let mut missed_index = None;
         let shared = self.catalog.shared();
         loop {
-            if !self.catalog.shared().hears_majority() {
+            if !shared.hears_majority() {
                 return Err(unavailable("no quorum answers in time"));
             }
             if Instant::now() >= deadline {
@@ -163,11 +163,7 @@ impl<'a> OwnDatabases<'a> {
         let payload = target.finish(shared).map_err(unavailable)?;
         if let Some(staged) = StagedPayload::of(&payload) {
             let group = Arc::clone(&shared.group);
-            if !self
-                .catalog
-                .shared()
-                .wait_for(async move { staged.distribute(&group, timeout).await })?
-            {
+            if !shared.wait_for(async move { staged.distribute(&group, timeout).await })? {
                 return Err(unavailable("no leader accepted the transaction in time"));
             }
         }
@@ -209,5 +205,31 @@ impl<'a> OwnDatabases<'a> {
             database.state().wait_for_step(&mut state, Instant::now() + POLL_INTERVAL);
         }
         Err(unavailable("the change is committed, but this node does not show it yet"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TIMEOUT, TestNode, name};
+
+    #[test]
+    fn a_transaction_on_an_old_base_is_refused() {
+        let (node, database) = TestNode::with_database();
+        let stale = node.transaction(&database.name, "INSERT INTO a VALUES (1)");
+        node.commit(&database.name, "INSERT INTO a VALUES (2)");
+        let own = node.databases.own_databases();
+        let committed =
+            own.commit(&database.name, WriteReservation::NONE, &stale, Vec::new(), TIMEOUT);
+        assert!(!committed.unwrap());
+        assert_eq!(database.store().position().txid.0, 2);
+    }
+
+    #[test]
+    fn nothing_is_read_before_the_log_is_replayed() {
+        let node = TestNode::replaying();
+        let mut connection = OwnConnection::open().unwrap();
+        let begun = node.databases.own_databases().begin(&name("app.db"), &mut connection);
+        assert!(matches!(begun, Err(TransferError::Unavailable(_))));
     }
 }

@@ -94,3 +94,23 @@ impl<'a> OwnProposals<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TIMEOUT, TestNode};
+    use std::sync::atomic::Ordering;
+
+    #[test]
+    fn nothing_is_proposed_without_a_quorum() {
+        let node = TestNode::serving();
+        let commit =
+            || node.runtime.block_on(node.databases.own_proposals().commit_folded(0, TIMEOUT));
+        node.group.in_touch.store(false, Ordering::SeqCst);
+        assert!(matches!(commit(), Err(TransferError::Unavailable(_))));
+        assert!(node.group.proposed.lock().is_empty());
+        node.group.in_touch.store(true, Ordering::SeqCst);
+        commit().unwrap();
+        assert!(matches!(node.group.proposed.lock()[..], [Command::Folded { index: 0, .. }]));
+    }
+}

@@ -65,11 +65,12 @@ impl<'a> Visibility<'a> {
     /// The first half of a barrier. It waits for this node's log but not for the databases, which a program may hold
     /// back.
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
+        let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
         // The request is retried while there is no leader, or the leader keeps changing.
         let index = loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.catalog.shared().group.read_index(left).await {
+            match shared.group.read_index(left).await {
                 Ok(index) => break index,
                 Err(why) if Instant::now() + RETRY_DELAY >= deadline => {
                     return Err(BarrierError::NoReadIndex(why.into()));
@@ -77,7 +78,7 @@ impl<'a> Visibility<'a> {
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
-        let mut applied = self.catalog.shared().applied.subscribe();
+        let mut applied = shared.applied.subscribe();
         let reached = applied.wait_for(|entry| entry.index >= index);
         match tokio::time::timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(index),
@@ -101,6 +102,7 @@ impl<'a> Visibility<'a> {
 
     /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
     pub async fn until_at(self, name: &DatabaseName, txid: u64, timeout: Duration) {
+        let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let name = name.clone();
         let reached = async move {
@@ -118,16 +120,13 @@ impl<'a> Visibility<'a> {
             }
         };
         // The caller looks at the database again, whatever the outcome is.
-        let _ = self
-            .catalog
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::timeout(timeout, reached).await })
-            .await;
+        let _ =
+            shared.runtime.spawn(async move { tokio::time::timeout(timeout, reached).await }).await;
     }
 
     /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
     pub async fn catch_up(self, name: &DatabaseName, timeout: Duration) {
+        let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let name = name.clone();
         let shown = async move {
@@ -138,12 +137,8 @@ impl<'a> Visibility<'a> {
             }
         };
         // The caller goes on with what this node has.
-        let _ = self
-            .catalog
-            .shared()
-            .runtime
-            .spawn(async move { tokio::time::timeout(timeout, shown).await })
-            .await;
+        let _ =
+            shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
     /// Rule 56: waits until the databases in a directory show everything up to this entry of the log, so that a new
@@ -162,15 +157,16 @@ impl<'a> Visibility<'a> {
     /// # Errors
     /// The tree has not caught up within `commit_timeout`.
     pub async fn until_tree_shows_deletion(self, path: &[u8]) -> Result<(), TransferError> {
+        let shared = self.catalog.shared();
         let Ok(path) = str::from_utf8(path) else { return Ok(()) };
         let Some(index) = self.catalog.deletions().recent_index_of(path) else { return Ok(()) };
         let tree =
             self.catalog.find(&DatabaseName::of_tree()).filter(|tree| !tree.state().shows(index));
         let Some(tree) = tree else { return Ok(()) };
-        let timeout = self.catalog.shared().settings.now().commit_timeout;
+        let timeout = shared.settings.now().commit_timeout;
         let shown =
             async move { tokio::time::timeout(timeout, tree.state().until_shown(index)).await };
-        match self.catalog.shared().runtime.spawn(shown).await {
+        match shared.runtime.spawn(shown).await {
             Ok(Ok(())) => Ok(()),
             _ => Err(TransferError::Unavailable(format!(
                 "this node has not caught up with the last change of {path}; try again"
@@ -181,18 +177,55 @@ impl<'a> Visibility<'a> {
     /// Rule 135: if this is the tree, waits until it has the records that are committed now, because a copy of it has only
     /// its pages. Without a quorum nobody can fold them. Returns whether it has them. Blocks.
     pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
-        let index = self.catalog.shared().applied.borrow().index;
+        let shared = self.catalog.shared();
+        let index = shared.applied.borrow().index;
         let deadline = std::time::Instant::now() + timeout;
         let is_folded = || {
             let shown = self.catalog.position_of(name);
-            self.catalog.shared().batches.lock().is_folded(index, shown.txid.0)
+            shared.batches.lock().is_folded(index, shown.txid.0)
         };
         while name.is_tree() && !is_folded() {
-            if std::time::Instant::now() >= deadline || !self.catalog.shared().hears_majority() {
+            if std::time::Instant::now() >= deadline || !shared.hears_majority() {
                 return false;
             }
             std::thread::sleep(FOLD_POLL_INTERVAL);
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{JournalWriter, TIMEOUT, TestNode, first_page};
+    use futures::FutureExt;
+
+    #[test]
+    fn a_barrier_returns_the_last_entry_when_that_is_shown() {
+        let node = TestNode::serving();
+        let database = node.create("app.db");
+        let writer = JournalWriter::open(&database);
+        writer.reserve().unwrap();
+        writer.write_page(&first_page());
+        writer.commit().unwrap();
+        writer.close();
+        let visibility = node.databases.visibility();
+        assert_eq!(node.runtime.block_on(visibility.barrier(TIMEOUT)).unwrap(), 1);
+        assert_eq!(visibility.delay(), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_queued_entry_is_not_shown() {
+        let (source, _) = TestNode::with_database();
+        let node = TestNode::serving();
+        node.databases.shared().stopped.store(true, std::sync::atomic::Ordering::Release);
+        node.group.append(&source.group.proposed.lock()[0]);
+        let visibility = node.databases.visibility();
+        assert!(visibility.until_all_show(0).now_or_never().is_some());
+        assert!(visibility.until_all_show(1).now_or_never().is_none());
+        let barrier = node.runtime.block_on(visibility.barrier(Duration::ZERO));
+        assert!(
+            matches!(barrier, Err(BarrierError::NotShown { name, index: 1 }) if name == "app.db")
+        );
     }
 }

@@ -106,3 +106,32 @@ impl<'a> Applier<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestNode;
+    use litefs_py_base::{EntryId, Incarnation, Position};
+
+    #[test]
+    fn an_entry_that_leads_elsewhere_makes_a_replaying_database_lost() {
+        let (source, _) = TestNode::with_database();
+        let commit = source.group.proposed.lock()[0].commit().unwrap().clone();
+        let node = TestNode::replaying();
+        let database = node.create("app.db");
+        let queued = Queued {
+            entry: EntryId { term: 1, index: 1 },
+            incarnation: Incarnation(1),
+            new: Position::EMPTY,
+            page_size: commit.page_size,
+            payload: commit.payload,
+            since: Duration::ZERO,
+        };
+        let applier = Applier::new(&database.storage, &database.state);
+        let error = applier.apply(&queued).unwrap_err();
+        assert!(matches!(error, StoreError::Diverged { found, .. } if found == commit.new));
+        applier.handle_failure(&queued, &error);
+        assert!(database.state.is_lost());
+        assert_eq!(database.state.incarnation(), Some(Incarnation(1)));
+    }
+}

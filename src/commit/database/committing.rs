@@ -418,3 +418,40 @@ fn prepare_proposal(
     };
     (Some(Box::pin(preparation)), batch)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file_api::DatabaseFiles;
+    use crate::testing::{JournalWriter, TestNode, first_page};
+
+    #[test]
+    fn the_end_of_the_journal_is_answered_when_the_log_has_the_transaction() {
+        let node = TestNode::serving();
+        let database = node.create("app.db");
+        let writer = JournalWriter::open(&database);
+        writer.reserve().unwrap();
+        writer.write_page(&first_page());
+        assert!(node.group.proposed.lock().is_empty());
+        assert_eq!(writer.commit(), Ok(()));
+        assert!(!database.exists(FileKind::Journal));
+        writer.close();
+        let in_log = node.group.state.lock().database(&database.name).unwrap().position;
+        assert_eq!(database.position(), in_log);
+        assert_eq!(node.bytes_of(&database.name), first_page());
+    }
+
+    /// Rule 54: an instance of an earlier epoch must not commit.
+    #[test]
+    fn a_writer_that_is_fenced_during_its_transaction_does_not_commit() {
+        let node = TestNode::serving();
+        let database = node.create("app.db");
+        let writer = JournalWriter::open(&database);
+        writer.reserve().unwrap();
+        writer.write_page(&first_page());
+        database.fence_open_handles();
+        assert_eq!(writer.commit(), Err(Errno(libc::EIO)));
+        assert!(matches!(node.group.proposed.lock()[..], [Command::Abandon { .. }]));
+        assert_eq!(database.position(), Position::EMPTY);
+    }
+}

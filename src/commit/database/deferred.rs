@@ -59,3 +59,23 @@ impl Deferred {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TIMEOUT, reply};
+
+    #[test]
+    fn nothing_happens_before_the_run_and_answers_come_before_tasks() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (written, told) = reply();
+        let (tell_task, told_by_task) = std::sync::mpsc::channel();
+        let told = Arc::new(parking_lot::Mutex::new(told));
+        let mut deferred = Deferred::default();
+        deferred.task(&told, move |told| tell_task.send(told.lock().try_recv()).unwrap());
+        deferred.reply(JournalAnswer::Written(written, 28), Ok(()));
+        assert!(told.lock().try_recv().is_err());
+        deferred.run(runtime.handle());
+        assert_eq!(told_by_task.recv_timeout(TIMEOUT), Ok(Ok(Ok(28))));
+    }
+}

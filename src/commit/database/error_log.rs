@@ -80,3 +80,30 @@ impl ErrorLog {
 fn is_full(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::name;
+
+    #[test]
+    fn only_a_full_disk_is_not_an_io_error() {
+        let log = ErrorLog::new(name("app.db"));
+        let errno = |code| {
+            let source = io::Error::from_raw_os_error(code);
+            log.errno(&StoreError::Io { what: "writing", path: "wal".into(), source }).0
+        };
+        assert_eq!(
+            [libc::ENOSPC, libc::EDQUOT, libc::EBADF].map(errno),
+            [libc::ENOSPC, libc::ENOSPC, libc::EIO]
+        );
+    }
+
+    #[test]
+    fn each_kind_of_refusal_is_limited_by_itself() {
+        let log = ErrorLog::new(name("app.db"));
+        log.refuse("truncate", 7, "not here");
+        assert!(!log.is_due("truncate"));
+        assert!(log.is_due("unlink"));
+    }
+}

@@ -19,7 +19,8 @@ const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
 
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Runs the daemon's checkpoints. It takes the [`Checkpointer`]'s lock before the database's mutex. All calls block.
+/// Runs the daemon's checkpoints, and closes idle files. It takes the [`Checkpointer`]'s lock before the database's
+/// mutex. All calls block.
 #[derive(Clone, Copy)]
 pub struct FileUpkeep<'a> {
     storage: &'a Storage,
@@ -52,8 +53,8 @@ impl<'a> FileUpkeep<'a> {
         self.storage.store().make_durable(up_to, PINNED_BYTES_MAX)
     }
 
-    /// Copies the whole WAL into the database file.
-    /// It gives up on a database that programs use meanwhile, because no copy of that is sure to be complete. Blocks.
+    /// Copies the whole WAL into the database file. It gives up on a database that programs use meanwhile, because no
+    /// copy of that is sure to be complete.
     pub fn checkpoint_fully(self, retry_for: Duration) -> Result<(), Errno> {
         let position = self.storage.store().position();
         let deadline = Instant::now() + retry_for;
@@ -121,5 +122,26 @@ impl<'a> FileUpkeep<'a> {
         let closed = self.storage.store().close_files()?;
         drop(state);
         closed.as_ref().map_or(Ok(()), OpenFiles::remove_index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::file_api::{DatabaseFiles, FileKind, Handle};
+    use crate::testing::TestNode;
+
+    #[test]
+    fn the_files_are_closed_only_when_nobody_has_them_open() {
+        let (node, database) = TestNode::with_database();
+        database.open(FileKind::Database, Handle(1), false).unwrap();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        node.runtime.block_on(database.state.until_shown(2));
+        let upkeep = database.file_upkeep();
+        assert!(database.storage.has_frames());
+        upkeep.bring_to_rest().unwrap();
+        assert!(!database.storage.has_frames() && !upkeep.is_at_rest());
+        database.release(FileKind::Database, Handle(1), None);
+        upkeep.bring_to_rest().unwrap();
+        assert!(upkeep.is_at_rest());
     }
 }

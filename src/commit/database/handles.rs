@@ -209,3 +209,40 @@ impl Handles {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::JournalWriter;
+    use litefs_py_base::ports::LockKind;
+
+    #[test]
+    fn a_fence_covers_the_later_wal_index_of_a_fenced_connection() {
+        let mut handles = Handles::default();
+        let old = JournalWriter::request(LockKind::Shared, 0, 0);
+        handles.add(old.handle, FileKind::Database);
+        handles.note_locker(old, JournalMode::Wal);
+        handles.fence_all();
+        handles.add(Handle(2), FileKind::Shm);
+        let index = LockRequest { handle: Handle(2), file: LockFile::Shm, ..old };
+        assert!(handles.is_fenced(old) && handles.is_fenced(index));
+        assert!(!handles.is_fenced(LockRequest { owner: Owner(99), ..index }));
+        assert_eq!(handles.remove(old.handle), Some(vec![old.owner]));
+        assert!(handles.is_fenced(old));
+        handles.forget_fence(old.handle);
+        assert!(!handles.is_fenced(old));
+    }
+
+    #[test]
+    fn a_plain_handle_of_the_main_file_is_no_use_by_sqlite() {
+        let mut handles = Handles::default();
+        handles.set_backing_id(Some(5));
+        handles.add(Handle(1), FileKind::Database);
+        assert!(!handles.is_empty() && !handles.is_used());
+        assert_eq!(handles.backing_in_use(), None);
+        handles.add(Handle(2), FileKind::Shm);
+        assert!(handles.is_used());
+        assert_eq!(handles.backing_in_use(), Some((5, 1)));
+        assert_eq!(handles.of_main_file(), [Handle(1)]);
+    }
+}

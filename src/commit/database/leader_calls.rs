@@ -53,9 +53,9 @@ impl<'a> LeaderCalls<'a> {
             return arbiter.request(term, database, leader, ticket).await;
         }
         let request = Request::Lock { term, database, ticket };
-        let ask = self.shared.ask(leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
-        let ask = async { Ok(ask.await) };
-        unless_changed(leadership, ask).await.unwrap_or(Answer::NotLeader)
+        let call = ask(self.shared, leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
+        let call = async { Ok(call.await) };
+        unless_changed(leadership, call).await.unwrap_or(Answer::NotLeader)
     }
 
     /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on
@@ -65,7 +65,7 @@ impl<'a> LeaderCalls<'a> {
             return self.shared.arbiter().was_waited_for(term, self.name, silent);
         }
         let request = Request::WaitedFor { term, database: self.name.clone(), leader: silent };
-        self.shared.ask(leader, &request, CALL_TIMEOUT).await != Answer::Waiting
+        ask(self.shared, leader, &request, CALL_TIMEOUT).await != Answer::Waiting
     }
 
     /// Asks the leader which other node has the lock, and that node which program holds it.
@@ -74,7 +74,7 @@ impl<'a> LeaderCalls<'a> {
         let node = if leader == self.shared.group.me() {
             self.shared.arbiter().holder(self.name)?
         } else {
-            match self.shared.ask(leader, &request, CALL_TIMEOUT).await {
+            match ask(self.shared, leader, &request, CALL_TIMEOUT).await {
                 Answer::Writer { node: Some(node), program } if node == leader => {
                     return Some((node, program?));
                 }
@@ -85,45 +85,43 @@ impl<'a> LeaderCalls<'a> {
         if node == self.shared.group.me() {
             return None;
         }
-        match self.shared.ask(node, &request, CALL_TIMEOUT).await {
+        match ask(self.shared, node, &request, CALL_TIMEOUT).await {
             Answer::Writer { program, .. } => Some((node, program?)),
             _ => None,
         }
     }
 }
 
-impl Shared {
-    /// Releases a lock at the leader of `term`, if that node still leads.
-    pub(crate) fn tell_release(self: &Arc<Self>, name: &DatabaseName, term: u64, ticket: Ticket) {
-        let now = *self.group.leadership().borrow();
-        let Some(leader) = now.leader.filter(|_| now.term == term) else { return };
-        let shared = Arc::clone(self);
-        let database = name.clone();
-        self.runtime.spawn(async move {
-            if leader == shared.group.me() {
-                shared.arbiter().release(term, &database, leader, ticket);
-            } else {
-                let request = Request::Unlock { term, database, ticket };
-                shared.ask(leader, &request, CALL_TIMEOUT).await;
-            }
-        });
-    }
+/// Releases a lock at the leader of `term`, if that node still leads.
+pub fn tell_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket: Ticket) {
+    let now = *shared.group.leadership().borrow();
+    let Some(leader) = now.leader.filter(|_| now.term == term) else { return };
+    let me = Arc::clone(shared);
+    let database = name.clone();
+    shared.runtime.spawn(async move {
+        if leader == me.group.me() {
+            me.arbiter().release(term, &database, leader, ticket);
+        } else {
+            let request = Request::Unlock { term, database, ticket };
+            ask(&me, leader, &request, CALL_TIMEOUT).await;
+        }
+    });
+}
 
-    async fn ask(&self, leader: NodeId, request: &Request, limit: Duration) -> Answer {
-        let answer = match request.encode() {
-            Ok(request) => self.group.call(leader, request, limit).await,
-            Err(error) => Err(error.into()),
-        };
-        match answer.map(|bytes| Answer::decode(&bytes)) {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => {
-                tracing::warn!(leader = leader.0, %error, "another node's answer cannot be read");
-                Answer::NotLeader
-            }
-            Err(error) => {
-                tracing::debug!(leader = leader.0, %error, "the lock request was not answered");
-                Answer::NotLeader
-            }
+async fn ask(shared: &Shared, leader: NodeId, request: &Request, limit: Duration) -> Answer {
+    let answer = match request.encode() {
+        Ok(request) => shared.group.call(leader, request, limit).await,
+        Err(error) => Err(error.into()),
+    };
+    match answer.map(|bytes| Answer::decode(&bytes)) {
+        Ok(Ok(answer)) => answer,
+        Ok(Err(error)) => {
+            tracing::warn!(leader = leader.0, %error, "another node's answer cannot be read");
+            Answer::NotLeader
+        }
+        Err(error) => {
+            tracing::debug!(leader = leader.0, %error, "the lock request was not answered");
+            Answer::NotLeader
         }
     }
 }

@@ -87,7 +87,6 @@ impl Database {
             state: StateMonitor::new(Gate::new(incarnation, visible)),
             checkpointer: Checkpointer::default(),
             wal_switch: WalSwitch::default(),
-
             is_apply_scheduled: AtomicBool::new(false),
             is_writer_fenced: AtomicBool::new(false),
             unshown: Arc::clone(unshown),

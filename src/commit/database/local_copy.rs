@@ -46,3 +46,23 @@ impl<'a> LocalCopy<'a> {
             && self.storage.store().head() == position
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::TestNode;
+
+    #[test]
+    fn a_copy_has_reached_a_snapshot_that_it_is_at_or_beyond() {
+        let (node, database) = TestNode::with_database();
+        let first = node.group.state.lock().clone();
+        let old = database.store().position();
+        let (behind, _) = TestNode::with_database();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        let incarnation = database.state().incarnation().unwrap();
+        let copy = database.local_copy();
+        assert!(copy.has_reached(&first) && !copy.is_at(old, incarnation));
+        assert!(copy.is_at(database.store().position(), incarnation));
+        let older = behind.databases.find(&database.name).unwrap();
+        assert!(!older.local_copy().has_reached(&node.group.state.lock()));
+    }
+}

@@ -63,6 +63,7 @@ mod wal_switch;
 mod write_checks;
 mod write_end;
 
+pub(super) use leader_calls::tell_release;
 pub use lifecycle::Database;
 pub(super) use lock_holder::local_holder;
 pub use monitor::StateMonitor;

@@ -180,3 +180,47 @@ impl StateMonitor {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use futures::FutureExt;
+    use litefs_py_base::Position;
+    use litefs_py_logic::cluster::Payload;
+    use litefs_py_logic::gate::Queued;
+
+    fn with_queued(index: u64) -> StateMonitor {
+        let mut gate = Gate::new(Some(Incarnation(1)), 1);
+        gate.queue.push_back(Queued {
+            entry: EntryId { term: 1, index },
+            incarnation: Incarnation(1),
+            new: Position::EMPTY,
+            page_size: 4096,
+            payload: Payload::Inline(Bytes::new()),
+            since: Duration::ZERO,
+        });
+        StateMonitor::new(gate)
+    }
+
+    #[test]
+    fn a_waiting_reader_goes_on_when_a_snapshot_drops_the_queue() {
+        let monitor = with_queued(5);
+        assert!(monitor.shows(4));
+        let mut shown = Box::pin(monitor.until_shown(5));
+        assert!(shown.as_mut().now_or_never().is_none());
+        assert!(monitor.ends_before(EntryId { term: 1, index: 5 }));
+        assert!(shown.now_or_never().is_some());
+    }
+
+    #[test]
+    fn only_a_lost_database_gives_up_its_queue_for_a_fetch() {
+        let monitor = with_queued(5);
+        assert_eq!(monitor.begin_fetch(), None);
+        assert_eq!(monitor.behind(), 1);
+        monitor.lock().gate.lose(8192);
+        assert_eq!(monitor.lost_bytes(), Some(8192));
+        assert_eq!(monitor.begin_fetch(), Some(Incarnation(1)));
+        assert_eq!(monitor.behind(), 0);
+    }
+}

@@ -90,10 +90,8 @@ impl<'a> PlainWrites<'a> {
             write_checks::follow_database(self.storage, &mut state, |capture| {
                 capture.db_write(offset, data)
             })?;
-            self.storage
-                .store()
-                .overlay_write(offset, data)
-                .map_err(|error| self.storage.log().errno(&error))?;
+            let written = self.storage.store().overlay_write(offset, data);
+            written.map_err(|error| self.storage.log().errno(&error))?;
         }
         Ok(DatabaseWrite::Done)
     }
@@ -127,10 +125,8 @@ impl<'a> PlainWrites<'a> {
             write_checks::follow_database(self.storage, &mut state, |capture| {
                 capture.db_truncate(len)
             })?;
-            self.storage
-                .store()
-                .overlay_truncate(len)
-                .map_err(|error| self.storage.log().errno(&error))
+            let truncated = self.storage.store().overlay_truncate(len);
+            truncated.map_err(|error| self.storage.log().errno(&error))
         }
     }
 
@@ -166,11 +162,8 @@ impl<'a> PlainWrites<'a> {
                 if exclusive_use::unasked_write_lock(&state).is_none() {
                     write_checks::journal_hold(&state)?;
                 }
-                self.storage
-                    .store()
-                    .journal(true)
-                    .map(drop)
-                    .map_err(|error| self.storage.log().errno(&error))
+                let created = self.storage.store().journal(true);
+                created.map(drop).map_err(|error| self.storage.log().errno(&error))
             }
         }
     }
@@ -198,5 +191,40 @@ impl<'a> PlainWrites<'a> {
             return Some(Err(Errno(libc::EACCES)));
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file_api::DatabaseFiles;
+    use crate::testing::{JournalWriter, TestNode, first_page};
+
+    #[test]
+    fn a_database_in_wal_mode_is_not_changed_without_a_lock() {
+        let (node, database) = TestNode::with_database();
+        let before = node.bytes_of(&database.name);
+        let writes = database.plain_writes();
+        let refused = Err(Errno(libc::EPERM));
+        assert_eq!(writes.database_write(Handle(1), 0, &[0; 4096]).map(drop), refused);
+        assert_eq!(writes.database_truncate(None, 0), refused);
+        assert_eq!(writes.wal_truncate(0), refused);
+        assert_eq!(writes.create_companion(FileKind::Journal, 7), Err(Errno(libc::EACCES)));
+        assert_eq!(node.bytes_of(&database.name), before);
+    }
+
+    #[test]
+    fn only_the_writer_changes_a_database_with_a_journal() {
+        let node = TestNode::serving();
+        let database = node.create("app.db");
+        let writes = database.plain_writes();
+        assert_eq!(writes.database_truncate(None, 0), Ok(()));
+        let writer = JournalWriter::open(&database);
+        writer.reserve().unwrap();
+        writer.write_page(&first_page());
+        assert_eq!(writes.database_write(Handle(2), 0, &first_page()), Err(Errno(libc::EPERM)));
+        assert_eq!(writes.unlink_unused_journal(7), None);
+        assert_eq!(database.size(FileKind::Database), Ok(4096));
+        assert_eq!(database.store.pages(), 0, "the page is only in the overlay");
     }
 }

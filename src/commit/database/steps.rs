@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::deferred::Deferred;
-use super::leader_calls::LeaderCalls;
+use super::leader_calls::{LeaderCalls, tell_release};
 use super::lifecycle::Database;
 use super::lock_caches::{self, READ_LOCKS};
 use super::lock_holder::LockHolder;
@@ -88,7 +88,9 @@ impl Database {
                 self.shared.other_nodes.store(self.shared.group.others().len(), Ordering::Relaxed);
                 self.shared.runtime.spawn(Arc::clone(self).call_leader(ticket));
             }
-            Effect::Release { ticket, term } => self.shared.tell_release(&self.name, term, ticket),
+            Effect::Release { ticket, term } => {
+                tell_release(&self.shared, &self.name, term, ticket);
+            }
             Effect::After { time, event } => self.after(time, |database| database.step(event)),
             Effect::WhenApplied { index } => self.tell_when_applied(index),
             Effect::Changed => {

@@ -40,3 +40,22 @@ impl<D> Unshown<D> {
         self.tree.lock().upgrade()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listed_database_is_kept_alive_but_the_tree_is_not() {
+        let unshown = Unshown::new();
+        let database = Arc::new("tree");
+        unshown.set_tree(&database);
+        unshown.set(3, &database, true);
+        unshown.set(4, &Arc::new("other"), false);
+        drop(database);
+        assert_eq!(unshown.all(), [Arc::new("tree")]);
+        unshown.set(3, &unshown.tree().unwrap(), false);
+        assert!(unshown.all().is_empty());
+        assert_eq!(unshown.tree(), None);
+    }
+}

@@ -95,3 +95,25 @@ fn told(kept: &AsideGroup) -> Diverged {
         databases: kept.databases.iter().map(database).collect(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestNode;
+    use crate::transfer::aside::put_aside;
+
+    #[test]
+    fn what_was_set_aside_stays_until_it_is_removed_by_its_id() {
+        let (node, database) = TestNode::with_database();
+        let applied = *node.databases.applied().borrow();
+        database.make_durable(applied).unwrap();
+        put_aside(node.databases.catalog(), &database, "a test").unwrap();
+        assert!(node.databases.find(&database.name).is_none());
+        let data = node.databases.diverged_data();
+        let [kept] = &data.list().unwrap()[..] else { panic!("not one group") };
+        assert_eq!(data.export(&kept.id, Some(&database.name)).unwrap().bytes, 2 * 4096);
+        assert!(matches!(data.remove(&kept.id[1..]), Err(TransferError::Missing(_))));
+        data.remove(&kept.id).unwrap();
+        assert!(data.list().unwrap().is_empty());
+    }
+}

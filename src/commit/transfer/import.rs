@@ -109,14 +109,14 @@ impl<'a> Import<'a> {
 
     /// Creates the database on all nodes.
     pub(crate) async fn commit(self, prepared: Prepared) -> Result<Imported, TransferError> {
+        let shared = self.catalog.shared();
         self.must_be_free()?;
         let Prepared { encoded, payload } = prepared;
         let len = payload_bytes(&payload);
-        let limit = self.catalog.shared().settings.now().commit_timeout
-            + Duration::from_secs(len / SPEED_MIN);
+        let limit = shared.settings.now().commit_timeout + Duration::from_secs(len / SPEED_MIN);
         if let Some(staged) = StagedPayload::of(&payload) {
             self.give_to_all(staged).await?;
-            if !staged.to_leader(&self.catalog.shared().group, limit).await {
+            if !staged.to_leader(&shared.group, limit).await {
                 return Err(unavailable(
                     self.name,
                     "no leader accepted the transaction in time; try again",
@@ -156,7 +156,8 @@ impl<'a> Import<'a> {
 
     /// Sends the staged file to all nodes, and succeeds if a quorum has it.
     async fn give_to_all(self, staged: StagedPayload) -> Result<(), TransferError> {
-        let group = &self.catalog.shared().group;
+        let shared = self.catalog.shared();
+        let group = &shared.group;
         let others = group.others();
         loop {
             let begun = Instant::now();
@@ -168,7 +169,7 @@ impl<'a> Import<'a> {
                 match given {
                     Ok(()) => holders.push(*node),
                     Err(why) => {
-                        without.push(format!("{}: {why}", self.catalog.shared().name_or_id(*node)));
+                        without.push(format!("{}: {why}", shared.name_or_id(*node)));
                     }
                 }
             }
@@ -266,4 +267,29 @@ fn unfit(name: &DatabaseName, error: SqliteFileError) -> TransferError {
         error => error.to_string(),
     };
     TransferError::Unfit(format!("{name} was not imported: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TIMEOUT, TestNode, first_page, name};
+    use litefs_py_base::engine::Copy;
+
+    #[test]
+    fn a_file_is_imported_unchanged_and_only_under_a_free_name() {
+        let node = TestNode::serving();
+        let path = node.directory.path().join("outside.db");
+        std::fs::write(&path, first_page()).unwrap();
+        let file = SqliteFile::open(&path).unwrap();
+        let app = name("app.db");
+        let import = || {
+            let prepared = prepare_file(node.databases.shared(), &app, &file, "id", true).unwrap();
+            node.runtime.block_on(Import::new(node.databases.catalog(), &app).commit(prepared))
+        };
+        assert_eq!(import().unwrap().pages, 1);
+        assert_eq!(node.bytes_of(&app), first_page());
+        assert!(matches!(node.databases.check(&app, TIMEOUT), Copy::Sound { pages: 1, .. }));
+        assert!(node.databases.find(&app).unwrap().commit_time().unwrap().is_copy);
+        assert!(matches!(import(), Err(TransferError::Exists(_))));
+    }
 }

@@ -223,16 +223,17 @@ impl<'a> LostDatabases<'a> {
     }
 
     async fn fetch(self, database: &Arc<Database>, from: NodeId) -> Result<(), FetchError> {
+        let shared = self.catalog.shared();
         let name = database.name.clone();
         let incarnation = database.state().begin_fetch().ok_or(FetchError::Deleted)?;
         // This is read after the queue was emptied, so that the copy covers every entry that was in it.
         let at_least = self.catalog.last_index(&name);
-        let group = &self.catalog.shared().group;
+        let group = &shared.group;
         let incoming = group.fetch_database(from, name, incarnation, at_least).await;
         let incoming = incoming.map_err(|error| FetchError::Transfer(error.into()))?;
         // Rule 10: only what this node's own log has flushed is put into its files, so that they are not ahead of it.
         let index = incoming.index;
-        let mut applied = self.catalog.shared().applied.subscribe();
+        let mut applied = shared.applied.subscribe();
         let reached = applied.wait_for(|entry| entry.index >= index);
         match timeout(LOG_TIMEOUT, reached).await {
             Ok(Ok(entry)) => drop(entry),
@@ -260,4 +261,39 @@ fn put_in_place(
     let held = hold_to_apply(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
     install_one(catalog, database, held, incoming, term).map_err(io::Error::other)?;
     database.make_durable(entry).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file_api::{DatabaseFiles, Errno, FileKind, Handle};
+    use crate::testing::TestNode;
+    use litefs_py_raft::Content;
+
+    #[test]
+    fn a_missing_database_cannot_be_opened_until_a_copy_is_in_place() {
+        let (source, original) = TestNode::with_database();
+        let node = TestNode::replaying();
+        let lost = node.databases.lost_databases();
+        lost.replay_begins(&source.group.state.lock()).unwrap();
+        lost.serve_or_set_aside().unwrap();
+        let [database] = &lost.list()[..] else { panic!("not one lost database") };
+        let open = || database.open(FileKind::Database, Handle(1), false);
+        assert_eq!(open(), Err(Errno(libc::EIO)));
+        assert_eq!(database.size(FileKind::Database), Ok(2 * 4096));
+
+        let incarnation = database.state().begin_fetch().unwrap();
+        let copy = source
+            .databases
+            .snapshot_source()
+            .database_for(&original.name, incarnation, 1)
+            .unwrap();
+        let content = Content::Ltx(copy.reader);
+        let incoming =
+            IncomingDatabase { name: copy.name, incarnation, index: copy.index, content };
+        put_in_place(node.databases.catalog(), database, incoming).unwrap();
+        assert!(lost.list().is_empty());
+        assert_eq!(open(), Ok(()));
+        assert_eq!(database.position(), original.position());
+    }
 }

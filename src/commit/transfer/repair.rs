@@ -94,3 +94,25 @@ impl<'a> PageRepair<'a> {
         Ok(mended)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TestNode, name};
+
+    #[test]
+    fn a_page_is_supplied_only_from_the_same_incarnation() {
+        let (node, database) = TestNode::with_database();
+        let repair = node.databases.page_repair();
+        let (incarnation, scrubbed) = repair.scrub(&database.name, &|| ()).unwrap().unwrap();
+        assert!(scrubbed.rotten.is_empty());
+        let page = repair.page_for(&database.name, incarnation, 2).unwrap();
+        assert_eq!(page, node.bytes_of(&database.name)[4096..]);
+        let other = repair.page_for(&database.name, Incarnation(99), 2);
+        assert!(matches!(other, Err(PageError::OtherIncarnation(_))));
+        assert!(matches!(
+            repair.page_for(&name("no.db"), incarnation, 2),
+            Err(PageError::Missing(_))
+        ));
+    }
+}

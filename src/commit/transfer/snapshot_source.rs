@@ -152,3 +152,24 @@ impl<'a> SnapshotSource<'a> {
         Some(Box::new(Aside::new(aside)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestNode;
+
+    #[test]
+    fn pages_are_offered_only_for_the_incarnation_that_was_asked_for() {
+        let (node, database) = TestNode::with_database();
+        let source = node.databases.snapshot_source();
+        let incarnation = database.state().incarnation().unwrap();
+        let mut offered = source.offered(&database.name, incarnation, 1).unwrap();
+        assert_eq!(offered.position, database.store().position());
+        let mut page = Vec::new();
+        assert!(offered.pages.read(2, &mut page).unwrap());
+        assert_eq!(page.len(), 4096);
+        assert!(!offered.pages.read(3, &mut page).unwrap());
+        assert!(source.offered(&database.name, Incarnation(99), 1).is_err());
+        assert!(source.database_for(&database.name, Incarnation(99), 1).is_err());
+    }
+}

@@ -37,13 +37,14 @@ impl<'a> SnapshotInstall<'a> {
         self,
         databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
     ) -> io::Result<()> {
+        let shared = self.catalog.shared();
         let state = self.state;
-        count(&self.catalog.shared().counters.snapshots_received);
-        self.catalog.shared().batches.take_state(state);
-        self.catalog.shared().set_applications(state.applications());
-        self.catalog.shared().set_learners(&state.registry().learners());
+        count(&shared.counters.snapshots_received);
+        shared.batches.take_state(state);
+        shared.set_applications(state.applications());
+        shared.set_learners(&state.registry().learners());
         // Rule 87: the kernel must have forgotten the names that the snapshot may change.
-        self.catalog.shared().cache_time_left().into_iter().for_each(std::thread::sleep);
+        shared.cache_time_left().into_iter().for_each(std::thread::sleep);
         self.take_verdicts();
         for incoming in databases {
             self.install(incoming?).map_err(io::Error::other)?;
@@ -56,7 +57,7 @@ impl<'a> SnapshotInstall<'a> {
                 give_way(self.catalog, &database).map_err(io::Error::other)?;
             }
         }
-        self.catalog.last_entries().take_state(state, &self.catalog.shared().applied);
+        self.catalog.last_entries().take_state(state, &shared.applied);
         for database in self.catalog.all() {
             // This waits for an application that has not yet made its commit visible.
             loop {
@@ -78,9 +79,10 @@ impl<'a> SnapshotInstall<'a> {
     /// Takes the verdicts on this node's open proposals from a snapshot (Rule 5), because the log will not deliver them
     /// any more. That must happen before waiting for the databases, which those transactions keep locked.
     fn take_verdicts(self) {
+        let shared = self.catalog.shared();
         let state = self.state;
-        self.catalog.shared().proposer.note_state(state);
-        for (id, name) in self.catalog.shared().proposer.open() {
+        shared.proposer.note_state(state);
+        for (id, name) in shared.proposer.open() {
             let judged = state.verdict(id);
             // Any other transaction may still be accepted after the snapshot (Rule 102).
             let hopeless = || {
@@ -94,11 +96,7 @@ impl<'a> SnapshotInstall<'a> {
                     Verdict::Accepted { index, .. } => index,
                     Verdict::Refused(_) => last,
                 };
-                self.catalog.shared().proposer.decide_by_snapshot(
-                    id,
-                    verdict,
-                    EntryId { term, index },
-                );
+                shared.proposer.decide_by_snapshot(id, verdict, EntryId { term, index });
             }
         }
         for database in self.catalog.all() {
@@ -202,5 +200,38 @@ fn tell_of_more(database: &Database, founders: Option<Position>) {
             "this node had other transactions than the founder, and the founder's replace them; the directory that was \
              converted still has them"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TestNode, name};
+
+    #[test]
+    fn a_snapshot_brings_its_databases_and_sets_the_others_aside() {
+        let (source, original) = TestNode::with_database();
+        source.commit(&original.name, "INSERT INTO a VALUES (1)");
+        let node = TestNode::serving();
+        let other = node.commit(&name("other.db"), "CREATE TABLE b(x)");
+        let uncommitted = node.create("new.db");
+
+        let state = source.group.state.lock();
+        let sent = source.databases.snapshot_source().databases_for_snapshot(&state).unwrap();
+        let mut incoming = sent.into_iter().map(|it| {
+            let content = Content::Ltx(it.reader);
+            Ok(IncomingDatabase {
+                name: it.name,
+                incarnation: it.incarnation,
+                index: it.index,
+                content,
+            })
+        });
+        SnapshotInstall::new(node.databases.catalog(), &state).run(&mut incoming).unwrap();
+
+        assert_eq!(node.databases.position_of(&original.name), original.store().position());
+        assert_eq!(*node.databases.applied().borrow(), state.applied());
+        assert!(other.state().is_deleted() && !uncommitted.state().is_deleted());
+        assert_eq!(node.databases.diverged_data().list().unwrap().len(), 1);
     }
 }

@@ -1,32 +1,20 @@
 //! Tests Rule 14 at the moment when a node becomes the leader, and that no lock waits for a lost message.
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::*;
-use crate::peers::{Group, Leadership};
-use litefs_py_base::{Boot, Checksum, Incarnation, Position, SystemClock, Txid};
+use crate::peers::Leadership;
+use crate::testing::{ME, TestGroup};
+use litefs_py_base::{Boot, Checksum, Position, SystemClock, Txid};
 use litefs_py_logic::cluster::{Commit, Payload};
-use litefs_py_raft::IncomingDatabase;
 
-const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 
-/// A group whose log accepts every command and applies none. It confirms and records the calls to other nodes.
-struct Alone(watch::Sender<Leadership>, Mutex<Vec<Command>>, watch::Sender<Vec<Bytes>>);
-
-impl Alone {
-    fn new(leadership: watch::Sender<Leadership>) -> Self {
-        Self(leadership, Mutex::default(), watch::Sender::default())
-    }
-
-    fn abandoned(&self) -> Vec<TransactionId> {
-        let log = self.1.lock();
-        let abandoned = log.iter().filter(|command| matches!(command, Command::Abandon { .. }));
-        abandoned.map(Command::id).collect()
-    }
+fn abandoned(group: &TestGroup) -> Vec<TransactionId> {
+    let log = group.proposed.lock();
+    let abandoned = log.iter().filter(|command| matches!(command, Command::Abandon { .. }));
+    abandoned.map(Command::id).collect()
 }
 
 #[derive(Default)]
@@ -45,76 +33,6 @@ impl Clock for SetClock {
 
     fn now(&self) -> Duration {
         Duration::from_millis(self.0.load(std::sync::atomic::Ordering::Relaxed))
-    }
-}
-
-impl Group for Alone {
-    fn me(&self) -> NodeId {
-        ME
-    }
-
-    fn others(&self) -> Vec<NodeId> {
-        Vec::new()
-    }
-
-    fn reaches(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn in_touch(&self) -> bool {
-        true
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.0.subscribe()
-    }
-
-    fn propose_here(&self, _term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
-        self.1.lock().push(command);
-        async { Ok(()) }.boxed()
-    }
-
-    fn call(
-        &self,
-        _: NodeId,
-        request: Bytes,
-        _: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
-        self.2.send_modify(|calls| calls.push(request));
-        async { Ok(Answer::Ok.encode().unwrap()) }.boxed()
-    }
-
-    fn keep_staged(&self, _: [u8; 32], _: u64) {}
-
-    fn fetch_staged(
-        &self,
-        _: NodeId,
-        _: [u8; 32],
-        _: u64,
-    ) -> BoxFuture<'_, Result<(), GroupError>> {
-        async { Err(GroupError::call("nobody is there")) }.boxed()
-    }
-
-    fn fetch_database(
-        &self,
-        _: NodeId,
-        _: DatabaseName,
-        _: Incarnation,
-        _: u64,
-    ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
-        async { Err(GroupError::call("nobody is there")) }.boxed()
-    }
-
-    fn read_index(&self, _: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
-        async { Err(GroupError::call("nobody is there")) }.boxed()
-    }
-
-    fn lag_ms(&self) -> i64 {
-        0
-    }
-
-    fn sync_committed_mark(&self) -> std::io::Result<()> {
-        Ok(())
     }
 }
 
@@ -147,7 +65,7 @@ fn transaction(name: &DatabaseName) -> Command {
 async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() {
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
     let leadership = watch::Sender::new(elected);
-    let group: SharedGroup = Arc::new(Alone::new(leadership.clone()));
+    let group: SharedGroup = Arc::new(TestGroup::new(leadership.clone()));
     let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SystemClock::default());
     let arbiter =
@@ -173,7 +91,7 @@ async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() 
 }
 
 struct Leading {
-    group: Arc<Alone>,
+    group: Arc<TestGroup>,
     clock: Arc<SetClock>,
     arbiter: Arc<Arbiter>,
     running: tokio::task::JoinHandle<()>,
@@ -182,7 +100,7 @@ struct Leading {
 
 async fn leading() -> Leading {
     let leading = Leadership { term: 7, leader: Some(ME), ready: true };
-    let group = Arc::new(Alone::new(watch::Sender::new(leading)));
+    let group = Arc::new(TestGroup::new(watch::Sender::new(leading)));
     let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SetClock::default());
     let in_group = Arc::clone(&group) as _;
@@ -225,12 +143,12 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
     assert_eq!(arbiter.orphaned_proposals(7), Some(vec![]), "somebody else's");
     arbiter.node_lost(ME);
     let settled = async {
-        while group.abandoned().is_empty() {
+        while abandoned(group).is_empty() {
             tokio::task::yield_now().await;
         }
     };
     timeout(10 * SETTLE_INTERVAL, settled).await.expect("it is settled");
-    assert_eq!(group.abandoned(), [command.id()]);
+    assert_eq!(abandoned(group), [command.id()]);
     running.abort();
 }
 
@@ -245,7 +163,7 @@ async fn a_recall_is_repeated_until_the_lock_is_released() {
     assert!(futures::poll!(waiter.as_mut()).is_pending());
 
     let recall = Request::Recall { term: 7, database: name.clone(), ticket }.encode().unwrap();
-    let mut calls = group.2.subscribe();
+    let mut calls = group.calls.subscribe();
     let repeated = calls.wait_for(|calls| calls.iter().filter(|call| **call == recall).count() > 1);
     assert!(timeout(10 * RECALL_INTERVAL, repeated).await.is_ok(), "it was recalled only once");
 
