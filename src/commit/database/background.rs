@@ -78,7 +78,9 @@ impl Database {
     /// Applying then continues when those have run out.
     fn waits_for_kernel(self: &Arc<Self>) -> bool {
         let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
-        left.inspect(|left| self.after(*left, Self::apply_in_background)).is_some()
+        let Some(left) = left else { return false };
+        self.after(left, Self::apply_in_background);
+        true
     }
 
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
@@ -119,12 +121,13 @@ impl Database {
     pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
         // Rule 10: the application may write the pages that this checkpoint has copied. So it gets its lock only
         // after a successful checkpoint, and never while one is running.
-        let busy =
-            || StoreError::Busy { name: self.name.clone(), what: "another checkpoint is running" };
         let lock = self.checkpointer.try_lock_for(self.shared.settings.now().lock_wait);
         let done = match lock {
             Some(lock) => self.file_upkeep().run_checkpoint(&lock),
-            None => Err(busy()),
+            None => Err(StoreError::Busy {
+                name: self.name.clone(),
+                what: "another checkpoint is running",
+            }),
         };
         self.with_state(|state, deferred| {
             if let Err(error) = done {

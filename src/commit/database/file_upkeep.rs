@@ -20,7 +20,7 @@ const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Runs the daemon's checkpoints, and closes idle files. It takes the [`Checkpointer`]'s lock before the database's
-/// mutex. All calls block.
+/// mutex. Calls may block.
 #[derive(Clone, Copy)]
 pub struct FileUpkeep<'a> {
     storage: &'a Storage,

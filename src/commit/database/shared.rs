@@ -56,7 +56,6 @@ pub struct Shared {
     pub(crate) admission: Admission,
     /// The node has stopped, and applies nothing more.
     pub stopped: AtomicBool,
-
     /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub applied: watch::Sender<EntryId>,
     /// The grants of applications. They are updated before any database shows a later entry of the log, so that an old
@@ -94,7 +93,6 @@ impl Shared {
             other_nodes: AtomicUsize::new(0),
             admission: Admission::default(),
             stopped: AtomicBool::new(false),
-
             applied: watch::Sender::new(EntryId::default()),
             applications: watch::Sender::default(),
             batches: SharedBatches::default(),
