@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use super::client::Client;
 use super::data::{litefs_cluster_id, litefs_positions};
-use super::positions::LitefsStatus;
+use super::positions::{LitefsStatus, Positions, is_existing};
 use super::sessions::confirmation::Confirmation;
 use super::sessions::renewals::Renewals;
 use super::settings::Settings;
@@ -61,7 +61,7 @@ pub struct Litefs {
     pub(super) process: ProcessState,
     pub(super) lease: LeaseState,
     pub(super) attachment: AttachmentState,
-    pub(super) wal_indexes: Arc<tokio::sync::Mutex<WalIndexes>>,
+    wal_indexes: WalIndexes,
     /// Held during a switchover.
     pub(super) switchover: tokio::sync::Mutex<()>,
 
@@ -146,7 +146,7 @@ impl Litefs {
             process,
             lease: LeaseState::default(),
             attachment: AttachmentState::default(),
-            wal_indexes: Arc::default(),
+            wal_indexes: WalIndexes::default(),
             switchover: tokio::sync::Mutex::default(),
             tasks: Tasks::default(),
         })
@@ -232,6 +232,22 @@ impl Litefs {
     pub fn is_ready(&self) -> bool {
         let status = self.process.status.lock();
         status.running && self.mounted() && (status.primary || status.attached_to.is_some())
+    }
+
+    /// Takes or releases the locks on the wal-indexes, as the node's role and its databases now require.
+    pub(super) async fn update_wal_indexes(&self) {
+        self.wal_indexes.update(&self.settings.mount, || self.replicated_databases()).await;
+    }
+
+    /// The databases that LiteFS may change by itself. A primary does that too when it hands over.
+    fn replicated_databases(&self) -> Positions {
+        let is_handing_over = self.switchover.try_lock().is_err();
+        let mut status = self.seen();
+        let stays_primary = status.primary && !is_handing_over && self.holds_lease();
+        // An open file would keep LiteFS from unmounting.
+        let is_serving = status.running && self.mounted() && !self.tasks.stopping.is_cancelled();
+        status.positions.retain(|_, at| is_serving && !stays_primary && is_existing(at));
+        status.positions
     }
 
     /// Why LiteFS does not run here, and why the lease cannot be used. Empty if all is well.

@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{F_RDLCK, F_WRLCK, SEEK_SET, c_int, c_short, flock};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::node::Litefs;
-use super::positions::{Positions, is_existing};
+use super::positions::Positions;
 use litefs_py_base::Position;
 use litefs_py_logic::sqlite::locks::{DMS, SHARED_FIRST, SHARED_SIZE};
 use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
@@ -32,9 +32,15 @@ use litefs_py_logic::sqlite::{DatabaseHeader, header};
 /// How long a caller waits for the mount, which can hang with LiteFS.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
+#[derive(Default)]
+pub struct WalIndexes {
+    /// An update keeps this locked until it ends, even if its caller no longer waits for it.
+    journals: Arc<Mutex<Journals>>,
+}
+
 /// The databases whose journal mode is known, by name.
 #[derive(Default)]
-pub struct WalIndexes(BTreeMap<String, Journal>);
+struct Journals(BTreeMap<String, Journal>);
 
 enum Journal {
     /// Closing the files releases their locks. If the database is deleted, LiteFS cannot create it again before that, so
@@ -44,33 +50,23 @@ enum Journal {
     Rollback(Position),
 }
 
-impl Litefs {
-    /// Takes or releases the locks, as the node's role and its databases now require.
-    pub(super) async fn update_wal_indexes(self: &Arc<Self>) {
+impl WalIndexes {
+    /// Takes and releases locks, so that it holds the wal-indexes of the `wanted` databases. Those are asked for when all
+    /// earlier updates have ended.
+    pub async fn update(&self, mount: &Path, wanted: impl FnOnce() -> Positions) {
         let update = async {
-            let mut indexes = Arc::clone(&self.wal_indexes).lock_owned().await;
-            let mount = self.settings.mount.clone();
-            let positions = self.replicated_databases();
-            tokio::task::spawn_blocking(move || indexes.update(&mount, &positions)).await
+            let mut journals = Arc::clone(&self.journals).lock_owned().await;
+            let mount = mount.to_owned();
+            let positions = wanted();
+            tokio::task::spawn_blocking(move || journals.update(&mount, &positions)).await
         };
         if timeout(MOUNT_TIMEOUT, update).await.is_err() {
             tracing::debug!("LiteFS's mount is slow to lock or unlock the wal-indexes");
         }
     }
-
-    /// The databases that LiteFS may change by itself. A primary does that too when it hands over.
-    fn replicated_databases(&self) -> Positions {
-        let is_handing_over = self.switchover.try_lock().is_err();
-        let mut status = self.seen();
-        let stays_primary = status.primary && !is_handing_over && self.holds_lease();
-        // An open file would keep LiteFS from unmounting.
-        let is_serving = status.running && self.mounted() && !self.tasks.stopping.is_cancelled();
-        status.positions.retain(|_, at| is_serving && !stays_primary && is_existing(at));
-        status.positions
-    }
 }
 
-impl WalIndexes {
+impl Journals {
     /// Holds the wal-indexes of exactly these databases. One that is locked at the moment waits for the next call. Blocks.
     fn update(&mut self, mount: &Path, positions: &Positions) {
         self.0.retain(|name, journal| match journal {

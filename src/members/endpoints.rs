@@ -1,22 +1,17 @@
-//! The calls that nodes make about the members, and their handler.
+//! The calls that nodes make about the members. [`super::answers`] has their handler.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::certificates::Shown;
-use super::leaders::{Handover, Report};
-use super::membership::Membership;
 use super::roster::Known;
-use super::witness;
 use litefs_py_base::NodeId;
-use litefs_py_base::config::check_member;
+use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_logic::cluster::Registration;
-use litefs_py_mesh::{
-    Codec, Empty, Endpoint, HandlerError, JoinAnswer, JoinRequest, Json, Postcard, Text,
-};
+use litefs_py_mesh::{Codec, Empty, Endpoint, JoinAnswer, JoinRequest, Json, Postcard, Text};
 
 /// Hand the leadership over, and answer with the new leader.
 pub type SwitchoverCall = Endpoint<65, SwitchoverRequest, Postcard<NodeId>>;
@@ -55,6 +50,22 @@ pub type HandOverCall = Endpoint<80, Json<Handover>, Empty>;
 /// Who led, and when?
 pub type HistoryCall = Endpoint<81, Empty, Json<Report>>;
 
+/// What a leader tells the others before it hands over.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Handover {
+    pub term: u64,
+    pub cause: Cause,
+    pub asked: Option<String>,
+}
+
+/// What a node answers when it is asked who led, and when.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// The node's term, if it leads.
+    pub leading: Option<u64>,
+    pub changes: Vec<LeaderChange>,
+}
+
 /// The chosen node, if any, and who asked.
 pub struct SwitchoverRequest;
 
@@ -70,76 +81,6 @@ impl Codec for SwitchoverRequest {
         let (to, rest) = postcard::take_from_bytes(bytes)?;
         // Nodes of the first version do not say who asked.
         Ok((to, postcard::from_bytes(rest).unwrap_or_else(|_| "another node".to_owned())))
-    }
-}
-
-impl Membership {
-    /// The numbers of the calls that [`Membership::answer`] answers.
-    pub const METHODS: [u8; 12] = [
-        SwitchoverCall::NUMBER,
-        AdministerCall::NUMBER,
-        IdentityCall::NUMBER,
-        LeaveCall::NUMBER,
-        RenewCall::NUMBER,
-        JoinCall::NUMBER,
-        HereCall::NUMBER,
-        WaitingCall::NUMBER,
-        WitnessCall::NUMBER,
-        MembersCall::NUMBER,
-        HandOverCall::NUMBER,
-        HistoryCall::NUMBER,
-    ];
-
-    /// Answers another node.
-    pub async fn answer(
-        &self,
-        from: NodeId,
-        method: u8,
-        request: &[u8],
-    ) -> Result<Bytes, HandlerError> {
-        match method {
-            SwitchoverCall::NUMBER => {
-                let (to, asked) = SwitchoverCall::read_request(request)?;
-                SwitchoverCall::write_answer(&self.answer_switchover(to, asked).await?)
-            }
-            AdministerCall::NUMBER => {
-                let (wish, ms) = AdministerCall::read_request(request)?;
-                let told = self.decide_within(wish, Duration::from_millis(ms)).await;
-                AdministerCall::write_answer(&told)
-            }
-            IdentityCall::NUMBER => IdentityCall::write_answer(&self.certificates.shown()),
-            LeaveCall::NUMBER => {
-                self.note_removal_by(from);
-                LeaveCall::write_answer(&())
-            }
-            RenewCall::NUMBER => {
-                let chain = self.renew(from, &RenewCall::read_request(request)?);
-                RenewCall::write_answer(&chain.map_err(HandlerError::failed)?)
-            }
-            JoinCall::NUMBER => {
-                let request = JoinCall::read_request(request)?;
-                JoinCall::write_answer(&self.admit(request).await)
-            }
-            HereCall::NUMBER => {
-                let address = HereCall::read_request(request)?;
-                let name = self.roster.now().name_of(from);
-                check_member(&name, &address).map_err(HandlerError::failed)?;
-                self.mesh.look_for(from, address);
-                HereCall::write_answer(&())
-            }
-            WaitingCall::NUMBER => WaitingCall::write_answer(&self.wait_reasons.lock()),
-            WitnessCall::NUMBER => {
-                let probed = witness::probe(&WitnessCall::read_request(request)?).await;
-                WitnessCall::write_answer(&probed.err().map(|why| why.to_string()))
-            }
-            MembersCall::NUMBER => MembersCall::write_answer(&self.committed_members()),
-            HandOverCall::NUMBER => {
-                self.leaders.handover_announced(from, HandOverCall::read_request(request)?);
-                HandOverCall::write_answer(&())
-            }
-            HistoryCall::NUMBER => HistoryCall::write_answer(&self.leaders.report()),
-            _ => Err(HandlerError::UnknownMethod(method)),
-        }
     }
 }
 

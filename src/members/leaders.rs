@@ -12,11 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-use super::endpoints::{HandOverCall, HistoryCall};
+use super::endpoints::{HandOverCall, Handover, HistoryCall, Report};
 use super::leader_history::LeaderHistory;
 use super::roster::Roster;
 use super::tasks::Tasks;
@@ -35,22 +34,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long an announced handover may take. An older announcement explains no change of the leader.
 const HANDOVER_VALID: Duration = Duration::from_secs(30);
-
-/// What a leader tells the others before it hands over.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Handover {
-    term: u64,
-    cause: Cause,
-    asked: Option<String>,
-}
-
-/// What a node answers when it is asked who led, and when.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Report {
-    /// The node's term, if it leads.
-    leading: Option<u64>,
-    changes: Vec<LeaderChange>,
-}
 
 pub struct Leaders {
     me: NodeId,

@@ -11,6 +11,7 @@
 mod address;
 mod administration;
 mod admission;
+mod answers;
 mod blocks;
 mod caretaker;
 mod certificates;

@@ -1,5 +1,6 @@
 //! The settings of a Raft node.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +8,19 @@ use std::time::Duration;
 use super::RaftError;
 use super::log::LogConfig;
 use super::types::Members;
-use super::witness::{CheckRoom, Dial};
 use litefs_py_base::NodeId;
-use litefs_py_witness::Client;
+use litefs_py_logic::cluster::Registration;
+use litefs_py_witness::{Client, Witness};
 
 /// openraft's election timers are longer than the configured ones by this time ([`super::group::elections`]). They limit how
 /// late an answer may be, and hold an election if that module fails to.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Makes the client of a witness. Tests replace the real one.
+pub type Dial = Arc<dyn Fn(&Registration) -> Arc<dyn Witness> + Send + Sync>;
+
+/// Fails if the node's disk is too full for it to work alone. It may block.
+pub type CheckRoom = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
 #[derive(Clone)]
 pub struct RaftConfig {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::group::joining::Standing;
-use crate::history::{Finding, Sample};
+use crate::history::messages::{Finding, Sample};
 use crate::wire::{
     self, WireAppend, WireAppended, WireError, WireTransfer, WireTransferred, WireVoteRequest,
     WireVoteResponse,

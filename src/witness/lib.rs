@@ -7,6 +7,7 @@
 
 mod callers;
 mod client;
+mod error;
 mod lender;
 mod messages;
 mod record;
@@ -16,7 +17,8 @@ mod store;
 mod tests;
 mod token;
 
-pub use client::{Client, Witness, WitnessError};
+pub use client::{Client, Witness};
+pub use error::WitnessError;
 pub use lender::Lender;
 pub use messages::{Answer, Caller, Credit, Question, Recognition};
 pub use record::{NoLoan, Owner, Record};

@@ -10,6 +10,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
+use super::log_limits::{ANSWER_BYTES_MAX, LINE_BYTES_MAX};
 use super::messages::unavailable;
 use litefs_py_base::applications::{
     ApplicationError, ApplicationLog, GUARDS_DIRECTORY, LOG_UNITS_FILE, LogLine, LogRequest,
@@ -17,10 +18,6 @@ use litefs_py_base::applications::{
 };
 
 pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A longer line is cut, and an answer ends when its lines have this size together.
-pub(super) const LINE_BYTES_MAX: usize = 8 << 10;
-pub(super) const ANSWER_BYTES_MAX: usize = 128 << 10;
 
 /// One entry in the JSON format of journalctl(1).
 #[derive(Deserialize)]

@@ -9,7 +9,7 @@ use std::io::{self, BufRead, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::journal::{ANSWER_BYTES_MAX, LINE_BYTES_MAX};
+use super::log_limits::{ANSWER_BYTES_MAX, LINE_BYTES_MAX};
 use litefs_py_base::applications::{ApplicationLog, LogLine, LogRequest};
 
 /// `litefs-py dev` names the directory of a node's applications in this variable. Each has a subdirectory there.

@@ -10,6 +10,7 @@ mod journal;
 mod leader;
 mod leadership;
 mod log_file;
+mod log_limits;
 mod machines;
 mod messages;
 mod service;

@@ -1,34 +1,11 @@
 //! Rule 114: whether the backup would have a time after the loss of a voter. It needs a quorum of clocks that agree
 //! (Rule 27), and the clock of a witness counts.
 
-use std::time::Instant;
-
 use super::condition::Conditions;
 use super::witness;
 use litefs_py_backup::agreed_offset_ms;
 use litefs_py_base::QuorumSet;
-use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{MemberRole, Status};
-
-/// The clock of another machine. Setting this machine's clock does not affect it.
-#[derive(Debug, Clone, Copy)]
-pub struct Clock {
-    unix_ms: i64,
-    read: Instant,
-}
-
-impl Clock {
-    /// A clock that shows this time now.
-    pub fn at(unix_ms: i64) -> Self {
-        Self { unix_ms, read: Instant::now() }
-    }
-
-    /// How far it is ahead of this machine's clock.
-    pub fn ahead_ms(self) -> i64 {
-        let now_ms = self.unix_ms.saturating_add(self.read.elapsed().as_millis() as i64);
-        now_ms.saturating_sub(signed_unix_ms())
-    }
-}
 
 /// Why the backup would stop without this member. With too few known clocks, it is the quorum that is in doubt.
 pub fn obstacle(status: &Status, conditions: &Conditions, without: &str) -> Option<String> {

@@ -1,12 +1,12 @@
 //! What a member reports of itself.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::clocks::Clock;
 use litefs_py_base::applications::GuardFindings;
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{
     BlockStatus, DataDifference, DiskCondition, UpgradeStage, WitnessStatus,
 };
@@ -86,6 +86,26 @@ impl From<CallError> for NoCondition {
             CallError::Malformed { why, .. } => Self::Failed(why),
             _ => Self::NoAnswer,
         }
+    }
+}
+
+/// The clock of another machine. Setting this machine's clock does not affect it.
+#[derive(Debug, Clone, Copy)]
+pub struct Clock {
+    unix_ms: i64,
+    read: Instant,
+}
+
+impl Clock {
+    /// A clock that shows this time now.
+    pub fn at(unix_ms: i64) -> Self {
+        Self { unix_ms, read: Instant::now() }
+    }
+
+    /// How far it is ahead of this machine's clock.
+    pub fn ahead_ms(self) -> i64 {
+        let now_ms = self.unix_ms.saturating_add(self.read.elapsed().as_millis() as i64);
+        now_ms.saturating_sub(signed_unix_ms())
     }
 }
 

@@ -10,6 +10,5 @@ mod tests;
 mod witness;
 
 pub use assessment::complete;
-pub use clocks::Clock;
-pub use condition::{Condition, Conditions, MemberHealth, NoCondition};
+pub use condition::{Clock, Condition, Conditions, MemberHealth, NoCondition};
 pub use stop_check::check_stop;

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::assessment::{assess, count_copies};
-use super::clocks::Clock;
+use super::condition::Clock;
 use super::condition::{Condition, Conditions, MemberHealth, NoCondition};
 use super::stop_check::check_stop;
 use litefs_py_base::applications::ApplicationState;

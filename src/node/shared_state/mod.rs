@@ -3,13 +3,15 @@
 //! Each [`Kind`](value::Kind) of it has a file, a call and a rule for merging. [`SharedValue`] does the rest.
 
 mod kinds;
+mod setting;
 mod settings;
 mod value;
 
 use std::sync::Arc;
 
 pub use kinds::{ApprovalsCall, ApprovalsFile, ClaimsFile, CursorsCall, CursorsFile};
-pub use settings::{ClusterSettings, Settings};
+pub use setting::Settings;
+pub use settings::ClusterSettings;
 pub use value::{ShareError, SharedValue};
 
 use crate::parts::Parts;

@@ -1,14 +1,13 @@
 //! The settings that were changed for all nodes. Each node applies a change once, when it first hears of it. So a node
 //! that was down or joins later gets it, too, and a later change on one node stays there.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::setting::{Setting, Settings};
 use super::value::{ANSWER_TIMEOUT, Kind, StoreError};
 use crate::health::{Message, StandingCall};
 use crate::runtime_config::RuntimeConfig;
@@ -17,18 +16,6 @@ use litefs_py_base::clock::unix_ms;
 use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
 use litefs_py_base::durable;
 use litefs_py_members::Peers;
-
-pub type Settings = BTreeMap<String, Setting>;
-
-/// The last change of a setting that was made for all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Setting {
-    /// Null means that the change was reverted.
-    value: Value,
-    /// A time in milliseconds, always above that of the previous version, and the node that made the change. The higher
-    /// version wins.
-    version: (u64, NodeId),
-}
 
 pub struct ClusterSettings {
     path: PathBuf,

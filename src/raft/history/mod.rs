@@ -10,6 +10,7 @@
 
 pub mod halt;
 mod landmarks;
+pub mod messages;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,9 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 use self::landmarks::Landmarks;
+use self::messages::{Finding, Sample};
 use crate::endpoints::{FindingCall, SampleCall};
 use crate::links::{LinkError, Links};
 use crate::log::{Log, Mark, contradict};
@@ -30,24 +31,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A sample has this many landmarks, this many entries up to the last committed one, and this many at the end of the log.
 const SAMPLE_ENTRIES: u64 = 48;
-
-/// What a follower shows of its history.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Sample {
-    /// The term of its vote. Each leader from that term on must have `committed`.
-    pub term: u64,
-    pub committed: Option<EntryId>,
-    pub marks: Vec<Mark>,
-}
-
-/// What a leader tells a follower about their histories.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Finding {
-    /// They differ at this index, and perhaps before it.
-    Fork { index: u64 },
-    /// The landmarks of the entries that a snapshot has replaced.
-    Landmarks(Vec<Mark>),
-}
 
 pub struct History {
     log: Log,

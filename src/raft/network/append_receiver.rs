@@ -12,24 +12,24 @@ use tokio::time::interval;
 use super::append_sender::{AppendReply, REQUESTS_IN_FLIGHT_MAX};
 use super::server::Services;
 use crate::links::{LinkError, Stream};
-use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode};
+use crate::wire::{WireAppend, WireAppended, decode, encode};
 
 /// While a staged file is fetched, the follower says so this often.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node may vote and append only in its own name.
-pub fn check_sender(from: u64, vote: WireVote) -> Result<(), LinkError> {
-    if vote.node == from {
-        return Ok(());
+/// Serves a stream of append requests.
+pub async fn serve_appends(services: &Services, from: u64, stream: Stream) {
+    if let Err(error) = AppendReceiver(services).serve(from, stream).await {
+        tracing::debug!(from, %error, "a stream of append requests ended");
+        services.health.note_failure(error.to_string());
     }
-    Err(LinkError::new(format!("node {from} sent a request in the name of node {}", vote.node)))
 }
 
-pub struct AppendReceiver<'a>(pub &'a Services);
+struct AppendReceiver<'a>(&'a Services);
 
 impl AppendReceiver<'_> {
     /// Answers the requests of one leader until the stream ends.
-    pub async fn serve(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
+    async fn serve(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
         let text = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
         let raft = self.0.raft()?;
         let mut appends: FuturesOrdered<BoxFuture<'_, (bool, Result<WireAppended, LinkError>)>> =

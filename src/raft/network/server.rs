@@ -4,12 +4,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::alias::SnapshotOf;
 
-use super::append_receiver::{AppendReceiver, check_sender};
 use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
 use crate::blocking::blocking;
@@ -21,8 +19,9 @@ use crate::group::elections::Elections;
 use crate::group::joining::{Joining, halted};
 use crate::group::read_index::ReadIndex;
 use crate::group::view::View;
+use crate::history::History;
 use crate::history::halt::Halt;
-use crate::history::{Finding, History};
+use crate::history::messages::Finding;
 use crate::links::{LinkError, Stream};
 use crate::log::Log;
 use crate::snapshot::data::SnapshotData;
@@ -39,7 +38,7 @@ use crate::wire::{
 };
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_mesh::{Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler};
+use litefs_py_mesh::{HandlerError, LogThrottle};
 
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -240,14 +239,6 @@ impl Services {
         }
     }
 
-    /// Serves a stream of append requests.
-    pub async fn serve_appends(&self, from: u64, stream: Stream) {
-        if let Err(error) = AppendReceiver(self).serve(from, stream).await {
-            tracing::debug!(from, %error, "a stream of append requests ended");
-            self.health.note_failure(error.to_string());
-        }
-    }
-
     /// Serves a stream for a snapshot, a database or a staged file.
     pub async fn serve_transfer(&self, from: u64, stream: Stream) {
         if let Err(error) = self.transfer(from, stream).await
@@ -302,59 +293,10 @@ impl Services {
     }
 }
 
-/// Raft's handlers for the mesh.
-#[derive(Clone)]
-pub struct RaftHandlers {
-    pub(crate) services: Arc<Services>,
-}
-
-impl RaftHandlers {
-    /// Serves a stream that another node opened, over any network, until it ends.
-    pub fn serve(&self, from: NodeId, purpose: Purpose, stream: Stream) -> BoxFuture<'_, ()> {
-        match purpose {
-            Purpose::Raft => Box::pin(self.services.serve_appends(from.0, stream)),
-            Purpose::Bulk
-            | Purpose::Rpc
-            | Purpose::Litefs
-            | Purpose::Application
-            | Purpose::Blocks => Box::pin(self.services.serve_transfer(from.0, stream)),
-        }
+/// A node may vote and append only in its own name.
+fn check_sender(from: u64, vote: WireVote) -> Result<(), LinkError> {
+    if vote.node == from {
+        return Ok(());
     }
-
-    /// For streams of [`Purpose::Raft`].
-    pub fn raft(&self) -> Arc<dyn StreamHandler> {
-        Arc::new(AppendStreams(Arc::clone(&self.services)))
-    }
-
-    /// For streams of [`Purpose::Bulk`].
-    pub fn bulk(&self) -> Arc<dyn StreamHandler> {
-        Arc::new(BulkStreams(Arc::clone(&self.services)))
-    }
-}
-
-impl RpcHandler for RaftHandlers {
-    fn call(
-        &self,
-        from: NodeId,
-        method: u8,
-        request: Bytes,
-    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
-        Box::pin(async move { self.services.answer(from.0, method, &request).await })
-    }
-}
-
-struct AppendStreams(Arc<Services>);
-
-impl StreamHandler for AppendStreams {
-    fn accept(&self, from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.0.serve_appends(from.0, connection.into()).await })
-    }
-}
-
-struct BulkStreams(Arc<Services>);
-
-impl StreamHandler for BulkStreams {
-    fn accept(&self, from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.0.serve_transfer(from.0, connection.into()).await })
-    }
+    Err(LinkError::new(format!("node {from} sent a request in the name of node {}", vote.node)))
 }

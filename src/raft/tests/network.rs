@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
+use crate::network::append_receiver::serve_appends;
 use crate::network::server::Services;
 use crate::wire::{WireAppended, encode};
 use litefs_py_mesh::Purpose;
@@ -181,7 +182,7 @@ impl Links for NetLinks {
             let from = self.id;
             tokio::spawn(async move {
                 match purpose {
-                    Purpose::Raft => services.serve_appends(from, other).await,
+                    Purpose::Raft => serve_appends(&services, from, other).await,
                     _ => services.serve_transfer(from, other).await,
                 }
             });

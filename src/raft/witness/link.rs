@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::introduction::Introduction;
 use crate::blocking::blocking;
-use crate::config::RaftConfig;
+use crate::config::{CheckRoom, Dial, RaftConfig};
 use crate::log::Log;
 use crate::state::machine::SharedMachine;
 use crate::types::{Payload, Proposal, entry_id};
@@ -22,12 +22,6 @@ use litefs_py_witness::{Answer, Caller, Question, Record, Witness, WitnessError}
 /// patience.
 const POLL_PATIENCES: u32 = 4;
 const SILENCE_PATIENCES: u32 = 10;
-
-/// Makes the client of a witness. Tests replace the real one.
-pub type Dial = Arc<dyn Fn(&Registration) -> Arc<dyn Witness> + Send + Sync>;
-
-/// Fails if the node's disk is too full for it to work alone. It may block.
-pub type CheckRoom = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NoAnswer {

@@ -11,7 +11,7 @@ mod loan;
 mod proxy;
 mod voting;
 
-pub use link::{CheckRoom, Dial, WitnessLink};
+pub use link::WitnessLink;
 pub use proxy::Proxy;
 
 use crate::RaftNode;

@@ -1,0 +1,7 @@
+//! The limits of an answer with an application's log, whether it comes from the journal or from a file.
+
+/// A longer line is cut.
+pub const LINE_BYTES_MAX: usize = 8 << 10;
+
+/// An answer ends when its lines have this size together.
+pub const ANSWER_BYTES_MAX: usize = 128 << 10;
