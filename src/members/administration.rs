@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::address;
-use super::endpoints::AdministerCall;
+use super::endpoints::{AdministerCall, AdministerFailure};
 use super::membership::{Membership, unavailable};
 use super::roster::Known;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
 use litefs_py_logic::cluster::{Change, Node, Part, TokenState};
-use litefs_py_mesh::{CallError, JoinToken, secret_sha256};
+use litefs_py_mesh::{JoinToken, secret_sha256};
 
 /// The delay before a retry while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -65,17 +65,20 @@ impl Membership {
             return self.decide_within(wish.clone(), time).await;
         }
         let request = (wish.clone(), time.as_millis() as u64);
-        AdministerCall::call(&self.mesh, leader, &request, time).await.map_err(|error| {
-            let why = error.to_string();
-            if matches!(error, CallError::Handler { .. }) && why.contains("unknown variant") {
+        let answer = AdministerCall::call(&self.mesh, leader, &request, time).await;
+        match answer.map_err(AdministerFailure::from) {
+            Ok(told) => told,
+            Err(AdministerFailure::UnknownRequest) => {
                 let leader = self.roster.now().name_of(leader);
-                let why = format!(
+                Err(MemberRefusal::Refused(format!(
                     "{leader} leads, and runs a version without this feature; upgrade all nodes first"
-                );
-                return MemberRefusal::Refused(why);
+                )))
             }
-            if error.never_arrived() { MemberRefusal::NoLeader(why) } else { MemberRefusal::Unavailable(why) }
-        })?
+            Err(AdministerFailure::NeverArrived(why)) => {
+                Err(MemberRefusal::NoLeader(why.to_string()))
+            }
+            Err(AdministerFailure::Other(why)) => Err(unavailable(why)),
+        }
     }
 
     /// On the leader: carries out what an operator asked for.

@@ -36,7 +36,8 @@ impl Membership {
         self.wait_for_blocks(choices, files.last_published().map_err(Shortage::Tree)?).await
     }
 
-    /// Rule 66: succeeds if a quorum of these nodes has every block, and will get every later one.
+    /// Rule 66: succeeds if a quorum of these nodes has every block, and will get every later one. Otherwise the
+    /// cluster could outlive its large files.
     pub(super) async fn prepare_voters(&self, voters: &Voters) -> Result<(), Shortage> {
         let Some(files) = self.files.get() else { return Ok(()) };
         let needed = files.announce_voters(voters).await.map_err(Shortage::Tree)?;
@@ -93,7 +94,8 @@ impl Membership {
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
-    /// Rule 119: a member that is being removed need not say which blocks it has.
+    /// Rule 119: a member that is being removed need not say which blocks it has, or a dead one could never be
+    /// replaced.
     pub(super) fn tell_blocks_who_leaves(&self) {
         let state = self.raft.state();
         let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());

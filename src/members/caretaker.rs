@@ -262,9 +262,11 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
     let Membership { me, config, mesh, roster, .. } = membership;
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let known = roster.now();
-    let (Some(own), Some(listed), Some(_)) = (own, known.members.get(me), known.index) else {
+    let Some(own) = own else { return Ok(false) };
+    let Some(listed) = known.members.get(me) else { return Ok(false) };
+    if known.index.is_none() {
         return Ok(false);
-    };
+    }
     let path = config.data_dir.join(ANNOUNCED_FILE);
     if off_worker(|| std::fs::read_to_string(&path))
         .is_ok_and(|before| before.trim() == own.address)

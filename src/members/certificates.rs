@@ -103,10 +103,9 @@ impl Certificates {
     /// `signing_ca` signed it.
     pub fn is_due(&self, signing_ca: &str) -> bool {
         let now = self.current();
-        let left =
-            now.identity.expires().ok().and_then(|at| at.duration_since(SystemTime::now()).ok());
-        left.is_none_or(|left| left < self.settings.validity / 3)
-            || !self.is_signed_by(&now, signing_ca)
+        let Ok(expires) = now.identity.expires() else { return true };
+        let Ok(left) = expires.duration_since(SystemTime::now()) else { return true };
+        left < self.settings.validity / 3 || !self.is_signed_by(&now, signing_ca)
     }
 
     fn is_signed_by(&self, loaded: &Loaded, ca_pem: &str) -> bool {

@@ -1,5 +1,5 @@
 //! Holds back new transactions on the leader for some milliseconds, so that the backup can read several databases at
-//! one entry of the log (Rule 51).
+//! one entry of the log. Otherwise a restored row could name a missing file (Rule 51).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

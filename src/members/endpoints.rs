@@ -11,7 +11,9 @@ use litefs_py_base::NodeId;
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_logic::cluster::Registration;
-use litefs_py_mesh::{Codec, Empty, Endpoint, JoinAnswer, JoinRequest, Json, Postcard, Text};
+use litefs_py_mesh::{
+    CallError, Codec, Empty, Endpoint, JoinAnswer, JoinRequest, Json, Postcard, Text,
+};
 
 /// Hand the leadership over, and answer with the new leader.
 pub type SwitchoverCall = Endpoint<65, SwitchoverRequest, Postcard<NodeId>>;
@@ -49,6 +51,29 @@ pub type HandOverCall = Endpoint<80, Json<Handover>, Empty>;
 
 /// Who led, and when?
 pub type HistoryCall = Endpoint<81, Empty, Json<Report>>;
+
+/// Why an [`AdministerCall`] has failed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum AdministerFailure {
+    /// The leader runs an earlier version, which does not have this kind of request.
+    UnknownRequest,
+    NeverArrived(CallError),
+    /// The request may have been carried out.
+    Other(CallError),
+}
+
+impl From<CallError> for AdministerFailure {
+    fn from(error: CallError) -> Self {
+        match &error {
+            // A released version that cannot decode a request answers only with the text of serde's error.
+            CallError::Handler { message, .. } if message.contains("unknown variant") => {
+                Self::UnknownRequest
+            }
+            _ if error.never_arrived() => Self::NeverArrived(error),
+            _ => Self::Other(error),
+        }
+    }
+}
 
 /// What a leader tells the others before it hands over.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -118,5 +143,21 @@ mod tests {
         assert_eq!(request, (Some(NodeId(2)), "another node".to_owned()));
         assert_eq!(Postcard::<NodeId>::decode(&[2, 9]), Ok(NodeId(2)));
         LeaveCall::read_request(b"more").unwrap();
+    }
+
+    #[test]
+    fn a_request_that_the_leader_does_not_know_is_told_from_other_failures() {
+        let node = NodeId(2);
+        let refusal = |request: &[u8]| {
+            let message = AdministerCall::read_request(request).unwrap_err().to_string();
+            CallError::Handler { node, message }
+        };
+        let unknown = refusal(br#"[{"wish":"of_a_later_version"},500]"#);
+        assert_eq!(AdministerFailure::from(unknown), AdministerFailure::UnknownRequest);
+        for error in [refusal(b"["), CallError::Broken { node }] {
+            assert_eq!(AdministerFailure::from(error.clone()), AdministerFailure::Other(error));
+        }
+        let busy = CallError::Busy { node };
+        assert_eq!(AdministerFailure::from(busy.clone()), AdministerFailure::NeverArrived(busy));
     }
 }

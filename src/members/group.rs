@@ -1,7 +1,6 @@
 //! Implements the write path's [`Group`] with `raft` and `mesh`. It tracks who leads, whether a quorum is reachable,
 //! and how far this node lags behind its leader.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,10 +11,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::commit_pause::CommitPause;
+use super::lag_meter::LagMeter;
 use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use super::tasks::Tasks;
-use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet, config};
 use litefs_py_commit::WriteCall;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_logic::cluster::Command;
@@ -34,37 +34,6 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// The time at which a heartbeat was sent is computed from its age, so it varies by up to this much.
 const CLOCK_NOISE: Duration = Duration::from_millis(1);
 
-/// When this many reports of the leader are stored, every second one is dropped.
-const REPORTS_MAX: usize = 4096;
-
-/// Measures how far a follower lags: the last moment at which the leader had committed no more than the follower has
-/// applied now.
-#[derive(Debug, Default)]
-struct LagMeter {
-    /// What is not applied yet, and when the leader last reported it.
-    reports: VecDeque<(Instant, u64)>,
-    /// As of when this node was last up to date. It never moves backwards.
-    up_to_date: Option<Instant>,
-}
-
-impl LagMeter {
-    /// `committed` is the leader's last report: its time, and the committed index. Returns the time as of which this
-    /// node is up to date.
-    fn update(&mut self, committed: (Instant, u64), applied: Option<u64>) -> Option<Instant> {
-        // While the leader commits nothing, only the time of its last report moves on.
-        self.reports.pop_back_if(|last| last.1 == committed.1);
-        if self.reports.len() >= REPORTS_MAX {
-            self.reports = self.reports.iter().step_by(2).copied().collect();
-        }
-        self.reports.push_back(committed);
-        let reached =
-            std::iter::from_fn(|| self.reports.pop_front_if(|report| applied >= Some(report.1)));
-        // The last report of a deposed leader is from before its own term.
-        self.up_to_date = self.up_to_date.max(reached.last().map(|(at, _)| at));
-        self.up_to_date
-    }
-}
-
 /// Without an answer of the other nodes for this long, no application gets the write lock.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -77,8 +46,8 @@ pub struct NodeGroup {
     leadership: watch::Sender<Leadership>,
     /// The interval of the leader's heartbeats.
     heartbeat: Duration,
-    /// As of when this node was last up to date with its leader.
-    up_to_date: Mutex<Option<Instant>>,
+    election_timeout_min: Duration,
+    lag_meter: Mutex<LagMeter>,
     /// When it last had a leader in reach, or led a majority.
     in_touch: Mutex<Option<Instant>>,
     /// When a majority last answered this node, or elected a leader.
@@ -94,7 +63,7 @@ impl NodeGroup {
         roster: Arc<Roster>,
         mesh: Mesh,
         staged: Arc<dyn StagedFiles>,
-        heartbeat: Duration,
+        timing: &config::RaftSettings,
     ) -> Arc<Self> {
         Arc::new(Self {
             me,
@@ -102,8 +71,9 @@ impl NodeGroup {
             mesh,
             raft: RaftPort::new(staged),
             leadership: watch::Sender::new(Leadership::default()),
-            heartbeat,
-            up_to_date: Mutex::new(None),
+            heartbeat: timing.heartbeat,
+            election_timeout_min: timing.election_timeout_min,
+            lag_meter: Mutex::default(),
             in_touch: Mutex::new(None),
             heard: Mutex::new(None),
             round_trip: Mutex::default(),
@@ -114,7 +84,7 @@ impl NodeGroup {
     /// How far this node's log lags behind: 0 on a leader with a quorum, and on a node that has applied everything
     /// that its leader has committed. `None`: it was never up to date.
     pub fn lag(&self) -> Option<Duration> {
-        let last = *self.up_to_date.lock();
+        let last = self.lag_meter.lock().up_to_date();
         // Even a follower that is up to date needs this long to find that out.
         let delay = POLL_INTERVAL * 3 + self.heartbeat * 2;
         last.map(|at| at.elapsed().checked_sub(delay).unwrap_or_default())
@@ -131,6 +101,12 @@ impl NodeGroup {
         }
     }
 
+    /// The [`Self::quorum_age`] from which the quorum counts as lost. That is `usual`, unless the heartbeats are so slow
+    /// that a pause between two of them could reach it.
+    pub fn quorum_age_max(&self, usual: Duration) -> Duration {
+        usual.max(self.election_timeout_min)
+    }
+
     fn touch(&self) {
         *self.in_touch.lock() = Some(Instant::now());
     }
@@ -143,7 +119,6 @@ impl NodeGroup {
     async fn measure_contact(self: Arc<Self>, raft: Arc<RaftNode>) {
         // On a leader: when the heartbeat was sent that a majority acknowledged last.
         let mut acknowledged = None;
-        let mut lag_meter = LagMeter::default();
         loop {
             let status = raft.status();
             let now = Instant::now();
@@ -159,24 +134,23 @@ impl NodeGroup {
                         self.hear_majority();
                     }
                     if self.quorum_age().is_some_and(|age| age < QUORUM_FRESH) {
-                        lag_meter.up_to_date = Some(now);
+                        self.lag_meter.lock().note_quorum(now);
                     }
-                    lag_meter.reports.clear();
+                    self.lag_meter.lock().forget_reports();
                 }
                 Some(leader) if self.mesh.peer_state(leader) == Some(PeerEventKind::Up) => {
                     self.touch();
                     let applied = status.applied.map(|entry| entry.index);
                     if let Some(committed) = raft.leader_committed() {
-                        lag_meter.update(committed, applied);
+                        self.lag_meter.lock().note_report(committed, applied);
                     }
                     acknowledged = None;
                 }
                 _ => {
                     acknowledged = None;
-                    lag_meter.reports.clear();
+                    self.lag_meter.lock().forget_reports();
                 }
             }
-            *self.up_to_date.lock() = lag_meter.up_to_date;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -266,7 +240,7 @@ impl Group for NodeGroup {
             if command.commit().is_some() || command.batch().is_some() {
                 self.pause.pass(is_own_tree).await;
             }
-            // The applied log shows what became of it (Rule 6).
+            // Only the applied log shows what became of it. An earlier verdict could turn out false (Rule 6).
             Ok(raft.submit(self.me, term, command).await?)
         })
     }
@@ -316,39 +290,5 @@ impl Group for NodeGroup {
 
     fn sync_committed_mark(&self) -> io::Result<()> {
         self.raft.sync_committed_mark()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_lag_is_measured_by_what_the_leader_committed() {
-        let start = Instant::now();
-        let at = |ms| start + Duration::from_millis(ms);
-        let mut lag_meter = LagMeter::default();
-        assert_eq!(lag_meter.update((at(0), 7), None), None, "it has nothing yet");
-        assert_eq!(lag_meter.update((at(1), 7), Some(7)), Some(at(1)));
-        // Heartbeats arrive, but no entries: it is not up to date.
-        assert_eq!(lag_meter.update((at(2), 8), Some(7)), Some(at(1)));
-        assert_eq!(lag_meter.update((at(900), 9), Some(7)), Some(at(1)));
-        // Under load there is always more to apply, and it keeps up all the same.
-        assert_eq!(lag_meter.update((at(950), 12), Some(8)), Some(at(2)));
-        assert_eq!(lag_meter.update((at(960), 13), Some(12)), Some(at(950)));
-        assert_eq!(lag_meter.update((at(970), 13), Some(13)), Some(at(970)));
-        // After a long time without entries it gets nearly all at once.
-        for second in 1..=100 {
-            assert_eq!(lag_meter.update((at(second * 1000), 13 + second), Some(13)), Some(at(970)));
-        }
-        assert_eq!(lag_meter.update((at(100_050), 114), Some(112)), Some(at(99_000)));
-    }
-
-    #[test]
-    fn a_deposed_leader_does_not_lag_by_its_whole_term() {
-        let elected = Instant::now();
-        let deposed = Some(elected + Duration::from_hours(1));
-        let mut lag_meter = LagMeter { up_to_date: deposed, ..LagMeter::default() };
-        assert_eq!(lag_meter.update((elected, 7), Some(900)), deposed);
     }
 }

@@ -19,6 +19,7 @@ mod commit_pause;
 mod endpoints;
 mod founding;
 mod group;
+mod lag_meter;
 mod leader_history;
 mod leaders;
 mod membership;

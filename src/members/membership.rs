@@ -33,6 +33,26 @@ pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// With `mount.files`, the files once the node serves them.
 pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
+/// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and hands the
+/// leadership over. Each node has one, which passes on to the leader what it cannot decide.
+///
+/// # Life cycle
+/// 1. The node creates it when Raft has replayed its log. [`Self::bridge_expiry`] and [`crate::tell_mesh`] prepare the mesh,
+///    and then [`Self::answer`] and [`Self::join`] serve other nodes.
+/// 2. [`crate::follow_members`] keeps the roster up to date with the log. [`crate::maintain_membership`] continues unfinished
+///    changes whenever this node leads.
+/// 3. A mount with files sets [`Self::files`] once it serves them.
+/// 4. It needs no stop, because its tasks end with the node's [`crate::Tasks`]. [`Self::removal`] tells the node to stop when
+///    it is no longer a member.
+///
+/// # Invariants
+/// - Only the leader changes the members, and it makes one change at a time, with `busy` held.
+/// - The registry in the log says who should be a member, and Raft's membership follows it. So a change that a failover
+///   interrupts is continued by the next leader.
+/// - A change of the voters begins only if a quorum of the new voters is reachable. That quorum needs every block first, or
+///   the cluster could outlive its large files (Rule 66).
+/// - A leader hands over before it loses its own vote.
+/// - A member's number is never used again.
 pub struct Membership {
     pub(super) me: NodeId,
     /// The configuration that this node was started with.
@@ -160,11 +180,15 @@ impl Membership {
                 )));
             }
         }
-        let changed = self.raft.change_registry(change).await.map_err(|error| match error {
-            ProposeError::NotLeader { .. } => MemberRefusal::NoLeader(error.to_string()),
-            error => unavailable(error),
-        })?;
-        changed.map_err(|refused| match refused {
+        let refused = match self.raft.change_registry(change).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(refused)) => refused,
+            Err(error @ ProposeError::NotLeader { .. }) => {
+                return Err(MemberRefusal::NoLeader(error.to_string()));
+            }
+            Err(error) => return Err(unavailable(error)),
+        };
+        Err(match refused {
             Refused::TokenUnknown => MemberRefusal::Unknown(refused.to_string()),
             Refused::NameTaken | Refused::NumberTaken | Refused::TokenExists => {
                 MemberRefusal::Conflict(refused.to_string())
@@ -187,13 +211,13 @@ impl Membership {
         if let Some(authority) = self.raft.state().registry().authority() {
             return Ok(authority.clone());
         }
-        let configured = self.certificates.configured_ca().ok_or_else(|| {
-            MemberRefusal::Refused(
+        let Some(configured) = self.certificates.configured_ca() else {
+            return Err(MemberRefusal::Refused(
                 "the cluster does not hold its CA's key: set mesh.tls.ca_key on the leader, and \
                  restart it"
                     .into(),
-            )
-        })?;
+            ));
+        };
         let refused = |error: &dyn std::fmt::Display| MemberRefusal::Refused(error.to_string());
         let (certificate, key) = configured.map_err(|error| refused(&error))?;
         Ca::from_pem(certificate.clone(), &key, "mesh.tls.ca", "mesh.tls.ca_key")

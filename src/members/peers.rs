@@ -7,8 +7,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 
+use super::group::NodeGroup;
 use super::roster::{Known, Roster};
 use litefs_py_base::{NodeId, QuorumSet};
+use litefs_py_commit::peers::Group;
 use litefs_py_mesh::{CallError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport};
 use litefs_py_raft::RaftNode;
 
@@ -17,11 +19,17 @@ pub struct Peers {
     pub(super) mesh: Mesh,
     pub(super) roster: Arc<Roster>,
     raft: Arc<RaftNode>,
+    group: Arc<NodeGroup>,
 }
 
 impl Peers {
-    pub fn new(mesh: Mesh, roster: Arc<Roster>, raft: Arc<RaftNode>) -> Self {
-        Self { mesh, roster, raft }
+    pub fn new(
+        mesh: Mesh,
+        roster: Arc<Roster>,
+        raft: Arc<RaftNode>,
+        group: Arc<NodeGroup>,
+    ) -> Self {
+        Self { mesh, roster, raft, group }
     }
 
     pub fn me(&self) -> NodeId {
@@ -52,7 +60,7 @@ impl Peers {
 
     /// Whose answers this node needs for what a quorum keeps outside the log.
     pub fn quorum(&self) -> QuorumSet {
-        if self.raft.works_alone() { QuorumSet::of([self.me()]) } else { self.known().quorum_set() }
+        self.group.write_quorum_set()
     }
 
     /// Whether the node is this one, or is connected to it.

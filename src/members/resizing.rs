@@ -34,9 +34,10 @@ impl NodeGroup {
             async { while is_due(raft) == Some(false) && applied.changed().await.is_ok() {} };
         // After the timeout, the log refuses a transaction whose base does not match.
         let _ = timeout(APPLY_TIMEOUT, reached).await;
-        let (Some(true), Some(incarnation)) = (is_due(raft), commit.incarnation) else {
+        if is_due(raft) != Some(true) {
             return Ok(());
-        };
+        }
+        let Some(incarnation) = commit.incarnation else { return Ok(()) };
         for node in self.others().into_iter().filter(|node| self.reaches(*node)) {
             if let Err(why) = knows_resize(self, node).await {
                 tracing::warn!(database = %commit.database, why = why.to_string(), "a change of the page size is refused");

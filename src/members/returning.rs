@@ -22,6 +22,7 @@ pub(super) struct Refusal {
 
 impl Membership {
     /// Rule 116: while this node's certificate is expired, it shows an interim one, until the leader has renewed it.
+    /// Without one, it could not even ask for the renewal.
     pub fn bridge_expiry(&self) {
         self.certificates.bridge_expiry(&self.mesh, || self.own_cas());
     }
@@ -48,7 +49,8 @@ impl Membership {
     }
 
     /// Rule 117: if an unknown node says that it is a member by a later entry of the log, asks the known members for
-    /// their lists. Returns whether the roster has changed.
+    /// their lists. Otherwise this node would refuse a leader that has joined during its absence. Returns whether the
+    /// roster has changed.
     pub(super) async fn learn_of_new_members(&self, refusal: &mut Refusal) -> bool {
         let known = self.roster.now();
         let stranger = self.mesh.strangers().borrow().clone();

@@ -9,7 +9,7 @@
 //! everything that a leader has committed, it ignores lists older than its own, and removes no member.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -94,18 +94,7 @@ impl Roster {
                 (NodeId(member.id), Named { name, address })
             })
             .collect();
-        let kept =
-            std::fs::read(&path).ok().and_then(|bytes| match serde_json::from_slice(&bytes) {
-                Ok(known) => Some(known),
-                Err(error) => {
-                    tracing::warn!(
-                        path = %path.display(), %error,
-                        "the list of members cannot be read; using the configuration's"
-                    );
-                    None
-                }
-            });
-        let first = kept.or(remembered).unwrap_or_else(|| Known {
+        let first = read_known(&path).or(remembered).unwrap_or_else(|| Known {
             voters: configured.keys().copied().collect(),
             members: configured.clone(),
             index: None,
@@ -180,7 +169,8 @@ impl Roster {
         true
     }
 
-    /// Rule 117: adopts the committed list of another member if it is newer, and returns whether it was.
+    /// Adopts the committed list of another member if it is newer, and returns whether it was. Rule 117: this node
+    /// would otherwise refuse the members that have joined during its absence.
     pub fn adopt(&self, mut known: Known) -> bool {
         let before = self.now();
         if known.index <= before.index {
@@ -202,6 +192,21 @@ impl Roster {
 
     fn keep(&self, known: &Known) -> std::io::Result<()> {
         off_worker(|| durable::write(&self.path, &serde_json::to_vec_pretty(known)?))
+    }
+}
+
+/// The list that is stored at `path`, unless it is missing or damaged.
+fn read_known(path: &Path) -> Option<Known> {
+    let bytes = std::fs::read(path).ok()?;
+    match serde_json::from_slice(&bytes) {
+        Ok(known) => Some(known),
+        Err(error) => {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "the list of members cannot be read; using the configuration's"
+            );
+            None
+        }
     }
 }
 

@@ -29,7 +29,8 @@ pub enum Step {
 /// The next of the steps that wait for nothing.
 pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
     if present.joint {
-        // A former leader did not finish its change. Rule 66 was checked for these voters, and for no others.
+        // A former leader did not finish its change. Only these voters are known to have the blocks, so others could
+        // lose the large files (Rule 66).
         return Some(Step::Voters { voters: present.next_voters.clone(), keep: true });
     }
     let mut learners = present.members.keys().filter(|id| !present.voters.contains(id));
@@ -176,7 +177,7 @@ mod tests {
         assert_eq!(choices(&ids(&[1]), &[NodeId(1), NodeId(2)]), [ids(&[1, 2])]);
     }
 
-    /// Rule 66.
+    /// Rule 66: the remaining voters may lack blocks, which the removal would lose.
     #[test]
     fn finishing_a_change_takes_no_waiting_removal_along() {
         let wanted = BTreeMap::from([(NodeId(2), node(Part::Removed))]);

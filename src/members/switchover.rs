@@ -97,7 +97,8 @@ fn to_message(error: SwitchoverError) -> String {
     }
 }
 
-/// Decodes the error that another node sent as text.
+/// Decodes the error that another node sent. A failed call carries only a text, so all released versions mark a refusal by
+/// its prefix.
 fn from_message(error: &CallError) -> SwitchoverError {
     match error {
         CallError::Handler { message, .. } => match message.strip_prefix(REFUSED) {

@@ -206,7 +206,7 @@ impl Reconnector {
         // The state stays locked until its event is sent, so whoever sees it and then subscribes gets only later events.
         self.state.send_modify(|state| {
             *state = new;
-            if let (true, Some(kind)) = (has_changed, kind) {
+            if has_changed && let Some(kind) = kind {
                 // Fails if nobody listens for events.
                 let _ = self.events.send(PeerEvent { node: self.peer.id, kind });
             }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use rustls::AlertDescription;
 use ureq::config::ConfigBuilder;
 use ureq::http::Uri;
 use ureq::tls::{RootCerts, TlsConfig};
@@ -26,11 +27,37 @@ pub fn agent_for(url: &str) -> ConfigBuilder<AgentScope> {
 
 /// What to do about a failed request, if its cause is the server's certificate.
 pub fn certificate_advice(error: &ureq::Error) -> &'static str {
-    if error.to_string().to_lowercase().contains("certificate") {
+    if is_about_a_certificate(error) {
         "; install ca-certificates, or name the file of a private CA in SSL_CERT_FILE"
     } else {
         ""
     }
+}
+
+fn is_about_a_certificate(error: &ureq::Error) -> bool {
+    let of_handshake = match error {
+        // The system has no CAs (`Verifier::new` in rustls-platform-verifier).
+        ureq::Error::Rustls(rustls::Error::General(_)) => return true,
+        ureq::Error::Rustls(error) => Some(error),
+        ureq::Error::Io(error) => error.get_ref().and_then(|cause| cause.downcast_ref()),
+        _ => None,
+    };
+    matches!(
+        of_handshake,
+        Some(
+            rustls::Error::InvalidCertificate(_)
+                | rustls::Error::InvalidCertRevocationList(_)
+                | rustls::Error::NoCertificatesPresented
+                | rustls::Error::AlertReceived(
+                    AlertDescription::BadCertificate
+                        | AlertDescription::CertificateExpired
+                        | AlertDescription::CertificateRequired
+                        | AlertDescription::CertificateRevoked
+                        | AlertDescription::CertificateUnknown
+                        | AlertDescription::UnsupportedCertificate
+                )
+        )
+    )
 }
 
 /// The proxy that the environment names for a URL. ureq would send all requests to the first one that it finds,
@@ -56,7 +83,32 @@ fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Str
 
 #[cfg(test)]
 mod tests {
-    use super::proxy_for;
+    use std::io;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::{PinnedServer, self_signed};
+
+    #[tokio::test]
+    async fn a_server_with_an_unknown_certificate_gets_the_advice() {
+        let server = PinnedServer::new(&self_signed().unwrap()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move { server.accept(listener.accept().await?.0).await });
+        let request = move || agent_for(&url).build().new_agent().get(&url).call();
+        let error = tokio::task::spawn_blocking(request).await.unwrap().unwrap_err();
+        assert!(certificate_advice(&error).contains("SSL_CERT_FILE"), "{error}");
+    }
+
+    #[test]
+    fn the_advice_depends_on_the_kind_of_the_error() {
+        let no_cas = rustls::Error::General("No CA certificates were loaded".into());
+        assert_ne!(certificate_advice(&no_cas.into()), "");
+        let of_tls = io::Error::other(rustls::Error::DecryptError);
+        assert_eq!(certificate_advice(&of_tls.into()), "");
+        assert_eq!(certificate_advice(&ureq::Error::BadUri("certificate".into())), "");
+    }
 
     #[test]
     fn a_proxy_counts_for_its_scheme_and_never_for_loopback() {

@@ -34,14 +34,12 @@ impl PinnedServer {
     pub fn new(identity: &Identity) -> io::Result<Self> {
         let certificate = CertificateDer::from_pem_slice(identity.chain_pem.as_bytes());
         let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes());
-        let config = ServerConfig::builder_with_provider(crypto_provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(io::Error::other)?
-            .with_no_client_auth()
-            .with_single_cert(
-                vec![certificate.map_err(io::Error::other)?],
-                key.map_err(io::Error::other)?,
-            );
+        let chain = vec![certificate.map_err(io::Error::other)?];
+        let key = key.map_err(io::Error::other)?;
+        let builder = ServerConfig::builder_with_provider(crypto_provider());
+        let builder =
+            builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
+        let config = builder.with_no_client_auth().with_single_cert(chain, key);
         Ok(Self(TlsAcceptor::from(Arc::new(config.map_err(io::Error::other)?))))
     }
 

@@ -219,7 +219,7 @@ async fn pass_answers(
 }
 
 /// Runs until the connection is over. Rule 60: once `epoch_ends` has returned, nothing more reaches the instance, and
-/// the client only gets what is already on its way.
+/// the client only gets what is already on its way. So no client waits for a frozen machine.
 pub async fn relay(mut client: Side, mut instance: Side, epoch_ends: impl Future<Output = ()>) {
     let ended = CancellationToken::new();
     let of_client = Marks::default();

@@ -35,7 +35,8 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Rule 108: whether another process than this one answers at the address of that peer.
+    /// Rule 108: whether another process than this one answers at the address of that peer. A clone that was admitted
+    /// could lead in its original's term.
     pub fn is_clone(&self, peer: NodeId, process: u64) -> bool {
         self.answering.borrow().get(&peer).is_some_and(|answering| *answering != process)
     }

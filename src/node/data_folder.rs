@@ -239,7 +239,7 @@ impl DataFolder {
         Ok(aside)
     }
 
-    /// The number of this start, which is never used again (Rule 5).
+    /// The number of this start, which is never used again, so that no two transactions have the same id (Rule 5).
     pub fn boot(&self) -> Boot {
         self.boot
     }
@@ -367,8 +367,9 @@ fn next_boot(path: &Path) -> io::Result<Boot> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => return Err(error),
     };
-    // Rule 5: node, boot and sequence identify a transaction. The time keeps a node that has lost its directory from using
-    // an old boot number again, unless its clock is behind (src/commit/consensus/transaction_ids.rs).
+    // Rule 5: node, boot and sequence identify a transaction, so that none gets the verdict of another. The time keeps
+    // a node that has lost its directory from using an old boot number again, unless its clock is behind
+    // (src/commit/consensus/transaction_ids.rs).
     let now = unix_seconds();
     let boot = (last + 1).max(now);
     durable::write(&file, format!("{boot}\n").as_bytes())?;

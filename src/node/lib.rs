@@ -171,8 +171,7 @@ async fn start(
     // The databases come before Raft, which replays its log into them.
     let staged =
         wiring::open_staged(folder.path()).map_err(NodeError::io("open the staged files"))?;
-    let group =
-        NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config.raft.heartbeat);
+    let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), &config.raft);
     let wiring = Wiring {
         data_dir: folder.path(),
         boot: folder.boot(),
@@ -211,7 +210,7 @@ async fn start(
         mesh.clone(),
         tasks.clone(),
     );
-    let peers = Peers::new(mesh.clone(), roster, Arc::clone(&raft));
+    let peers = Peers::new(mesh.clone(), roster, Arc::clone(&raft), Arc::clone(&group));
     let membership = Membership::new(
         config.clone(),
         peers.clone(),

@@ -4,7 +4,7 @@
 //! never written to.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
@@ -34,24 +34,29 @@ impl RuntimeConfig {
     /// logged and the file alone counts: the node starts all the same.
     pub fn open(folder: &DataFolder, file: Config) -> Self {
         let path = folder.part(FILE);
-        let overlay = match std::fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Overlay::default()),
-            Err(error) => Err(error.to_string()),
+        let current = match Self::read_changes(&path, &file) {
+            Ok(current) => current,
+            Err(why) => {
+                tracing::error!(
+                    path = %path.display(), why,
+                    "the stored changes of the configuration are not valid, so only the file counts; make them again \
+                     (litefs-py config set)"
+                );
+                (Overlay::default(), file.clone())
+            }
         };
-        let current = overlay.and_then(|overlay| {
-            let config = overlay.over(&file).map_err(|error| error.to_string())?;
-            Ok((overlay, config))
-        });
-        let current = current.unwrap_or_else(|why: String| {
-            tracing::error!(
-                path = %path.display(), why,
-                "the stored changes of the configuration are not valid, so only the file counts; make them again \
-                 (litefs-py config set)"
-            );
-            (Overlay::default(), file.clone())
-        });
         Self { path, file, current: Mutex::new(current), apply: OnceLock::new() }
+    }
+
+    /// The changes that are stored at `path`, and the configuration that results from them.
+    fn read_changes(path: &Path, file: &Config) -> Result<(Overlay, Config), String> {
+        let overlay = match std::fs::read(path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string())?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Overlay::default(),
+            Err(error) => return Err(error.to_string()),
+        };
+        let config = overlay.over(file).map_err(|error| error.to_string())?;
+        Ok((overlay, config))
     }
 
     pub fn running(&self) -> Config {

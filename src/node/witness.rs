@@ -19,7 +19,8 @@ pub fn start(parts: &Parts, services: &Services) {
     parts.tasks.spawn(async move { raft.manage_loan(|| share(&services, &files)).await });
 }
 
-/// Rule 101. A disk that is merely unfit still borrows, because the alternative is that nobody writes.
+/// Rule 101: a node whose disk is full must not borrow the vote, and so lock the healthy one out. A disk that is merely
+/// unfit still borrows, because the alternative is that nobody writes.
 pub fn check_room(data_dir: &Path) -> CheckRoom {
     let data_dir = data_dir.to_owned();
     Arc::new(move || {
@@ -37,7 +38,8 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
 
 /// The proxy is stopped, so each of these exchanges needs the partner.
 async fn share(services: &Services, files: &LateFiles) -> bool {
-    // Rule 99: the partner may be the next one to work alone.
+    // Rule 99: the partner may be the next one to work alone, and would refuse its own backup without this node's
+    // claims.
     let is_shared = services.shared.exchange_all().await.is_ok();
     match files.get() {
         Some(files) if is_shared => files.outdate_sent_blocks().await.is_ok(),

@@ -1,8 +1,9 @@
 //! Makes the state durable and purges the log before it.
 //!
-//! [`crate::state::machine`] does the first part in the order of Rule 11: committed mark, databases, state
-//! file. Here it is decided how much of the log is purged. Entries stay for nodes that lag behind
-//! and for nodes that are receiving a snapshot (Rule 19), but only up to a limit in bytes.
+//! [`crate::state::machine`] does the first part in the order of Rule 11, so that the log drops nothing that a file
+//! lacks: committed mark, databases, state file. Here it is decided how much of the log is purged. Entries stay for
+//! nodes that lag behind and for nodes that are receiving a snapshot, but only up to a limit in bytes. Their staged
+//! files stay with them, or such a node would find an entry without its pages (Rule 19).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,7 +86,7 @@ impl Compactor {
             let upto = goal.min(self.last_unneeded().max(excess));
             let history = Arc::clone(&self.history);
             let stored = blocking(move || {
-                // Rule 105.
+                // Rule 105: the landmarks are stored first, or the purge could hide a fork.
                 history.landmarks.store(Vec::new());
                 Ok(())
             });
@@ -103,7 +104,7 @@ impl Compactor {
             .take_if(|goal| self.log.purged().is_some_and(|id| id.index >= *goal));
         let staged = Arc::clone(&self.staged);
         let log = self.log.clone();
-        // Rule 19.
+        // Rule 19: a file that an entry still names stays, or a node that catches up would lack its pages.
         blocking(move || staged.remove_unreferenced(&log.staged()))
             .await
             .map_err(|error| failed(&error))

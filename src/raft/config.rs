@@ -47,8 +47,8 @@ pub struct RaftConfig {
     pub compaction: Compaction,
     pub dial: Dial,
     pub check_room: CheckRoom,
-    /// Called when the disk failed or Raft stopped by itself. The process must end, and recover
-    /// when it is started again (Rule 7).
+    /// Called when the disk failed or Raft stopped by itself. The process must end, and recover when it is started
+    /// again. Otherwise it would go on without what the cluster has committed (Rule 7).
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 }
 

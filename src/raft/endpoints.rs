@@ -16,7 +16,8 @@ pub type VoteCall = Endpoint<2, VoteRequest, VoteAnswer>;
 pub type PreVoteCall = Endpoint<3, PreVoteRequest, PreVoteAnswer>;
 pub type TransferCall = Endpoint<4, Transfer, TransferAnswer>;
 pub type ReadIndexCall = Endpoint<5, VersionOnly, ReadIndexAnswer>;
-pub type StandingCall = Endpoint<6, VersionOnly, StandingAnswer>;
+/// A node that began without a log asks for the [`Standing`] of another one.
+pub type JoiningCall = Endpoint<6, VersionOnly, StandingAnswer>;
 pub type SampleCall = Endpoint<7, VersionOnly, SampleAnswer>;
 pub type FindingCall = Endpoint<8, FindingRequest, VersionOnly>;
 
@@ -66,7 +67,7 @@ mod tests {
         PreVoteCall::assert_wire(3, &[1, 3, 2, 0, 1, 2, 9, 0], &[1, 3, 2, 0, 0, 1]);
         TransferCall::assert_wire(4, &[1, 3, 2, 1, 5, 1, 3, 9], &[1, 0]);
         ReadIndexCall::assert_wire(5, &[1], &[1, 3, 9]);
-        StandingCall::assert_wire(6, &[1], &[1, 0, 3, 1, 3, 9]);
+        JoiningCall::assert_wire(6, &[1], &[1, 0, 3, 1, 3, 9]);
         SampleCall::assert_wire(7, &[1], &[1, 4, 1, 3, 9, 1, 3, 9, 77]);
         FindingCall::assert_wire(8, &[1, 0, 9], &[1]);
         FindingCall::assert_wire(8, &[1, 1, 1, 3, 9, 77], &[1]);

@@ -13,7 +13,8 @@
 //! - **bounded-answer**: every wait for another node ends after a known time.
 //! - **converges**: a node that was away gets the entries that it lacks, or a snapshot.
 //! - **nothing-discarded**: a node halts rather than give up entries that it knows to be committed.
-//! - Rules 6, 7, 10, 11, 19, 103 to 106 and those of the [`witness`], where the code names them.
+//!
+//! [`RaftNode`] and [`witness`] name the rules that keep these promises, and say what each prevents.
 //!
 //! The crate uses `store` for databases that arrive as files, and
 //! `ltx` for compressed pages and their checksums. No other crate uses openraft. Everything on disk

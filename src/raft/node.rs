@@ -62,10 +62,32 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failed request for the read index.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// This node of the Raft group. Clones are the same node.
+/// This node of the Raft group. It keeps the log in agreement with the other nodes, applies the committed entries to the
+/// replicated [`State`], and tells the [`Replica`] of each. Clones are the same node.
 ///
 /// Its futures are boxed. The body of an `async fn` is compiled in each crate that awaits it, and with it all the generic code
 /// of openraft that it reaches.
+///
+/// # Life cycle
+/// 1. [`Self::start`] opens the state file and the log, and replays the entries that are known to be committed. Other nodes
+///    are answered once the mesh has the [`Self::handlers`].
+/// 2. A node that may have lost its log first asks the others, and catches up before it votes ([`Self::may_vote`]). With
+///    [`RaftConfig::waits`], a member neither founds a group nor campaigns before [`Self::begin`].
+/// 3. It follows or leads, as [`Self::leadership`] reports. Tasks of its own hold elections and compact the log.
+/// 4. [`Self::stop`] ends Raft and closes the log. Dropping the last clone aborts the tasks.
+///
+/// It can end earlier in two ways. At a fork it halts, also over restarts ([`Self::halted`]). When the disk fails, it calls
+/// [`RaftConfig::on_fatal`], and the process has to end.
+///
+/// # Invariants
+/// - Entries are applied in the order of the log, and only when this node has synced them. So no database gets ahead of
+///   what a restart replays (Rule 10).
+/// - The log is purged only of entries that the state file and all databases hold durably, so a crash loses none (Rule 11).
+/// - A submitted command enters the log in the given term or never, so it cannot appear after its writer was told that it
+///   failed (Rule 6). Only [`Replica::applied`] tells its outcome.
+/// - An entry counts as synced only with the staged file that it names, so no node has an entry without its pages (Rule 19).
+/// - [`Self::read_index`] asks a quorum and trusts no clock, so a replaced leader confirms no stale read (Rule 72).
+/// - An entry that is known to be committed is never replaced. The node halts instead (Rule 103).
 #[derive(Clone)]
 pub struct RaftNode {
     pub(crate) inner: Arc<Inner>,
@@ -277,8 +299,8 @@ impl RaftNode {
         self.inner.services.joining.is_member()
     }
 
-    /// The message for the operator, once this node has halted (Rule 103). It then takes no part in the group, and the caller
-    /// has to stop serving.
+    /// The message for the operator, once this node has halted rather than follow another history (Rule 103). It then
+    /// takes no part in the group, and the caller has to stop serving.
     pub fn halted(&self) -> Receiver<Option<String>> {
         self.inner.services.halt.message()
     }
@@ -306,8 +328,8 @@ impl RaftNode {
         metrics::quorum_age(&self.inner.raft)
     }
 
-    /// The last entry that was applied to the state. The databases may not show it yet: only
-    /// [`Replica`] knows (Rule 18).
+    /// The last entry that was applied to the state. The databases may not show it yet: only [`Replica`] knows. A
+    /// barrier that relied on this could be followed by a stale read (Rule 18).
     pub fn applied(&self) -> Receiver<Option<EntryId>> {
         self.inner.machine.applied()
     }
@@ -326,9 +348,9 @@ impl RaftNode {
         self.inner.machine.digests.lock().agrees_with(theirs)
     }
 
-    /// Proposes a command on the leader, in its term and in no other (Rule 6). Returns when
-    /// openraft has taken the command: two that are submitted one after the other get into the log
-    /// in that order, if at all. The outcome comes by [`Replica::applied`].
+    /// Proposes a command on the leader, in its term and in no other, so that it cannot enter the log after its writer
+    /// was told that it failed (Rule 6). Returns when openraft has taken the command: two that are submitted one after
+    /// the other get into the log in that order, if at all. The outcome comes by [`Replica::applied`].
     ///
     /// # Errors
     /// The command was not taken.
@@ -527,9 +549,9 @@ impl RaftNode {
         members::change_membership(&self.inner.raft, change, true)
     }
 
-    /// Rule 10: returns when the committed mark of the log is durable, at least up to the entries
-    /// that were applied when this was called. Must be called before any of them is written into a
-    /// database file. Blocks for a sync, which the thread of the log does.
+    /// Rule 10: returns when the committed mark of the log is durable, at least up to the entries that were applied
+    /// when this was called. Must be called before any of them is written into a database file, or that file could be
+    /// ahead of what a restart replays. Blocks for a sync, which the thread of the log does.
     ///
     /// # Errors
     /// The disk failed; the node stops.
@@ -537,8 +559,8 @@ impl RaftNode {
         self.inner.machine.sync_committed()
     }
 
-    /// Makes the state durable and purges the log before it, in the order of Rule 11. The node also
-    /// does this by itself when the log has grown.
+    /// Makes the state durable and then purges the log before it, so that the log drops nothing that a file lacks
+    /// (Rule 11). The node also does this by itself when the log has grown.
     ///
     /// # Errors
     /// The disk failed; the node stops.
@@ -551,8 +573,8 @@ impl RaftNode {
         self.inner.compactor.set_bounds(bounds);
     }
 
-    /// Makes sure that this node has a staged file that another node has, before a proposal names
-    /// it (Rule 19).
+    /// Makes sure that this node has a staged file that another node has, before a proposal names it. The entry would
+    /// otherwise lack its pages (Rule 19).
     ///
     /// # Errors
     /// The other node cannot be reached or does not have the file, or the disk is full.
@@ -570,8 +592,8 @@ impl RaftNode {
         })
     }
 
-    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or a
-    /// later one (Rule 13).
+    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or a later one. It replaces
+    /// a damaged copy, which must not be served (Rule 13).
     ///
     /// # Errors
     /// The other node cannot be reached, or cannot send the database.

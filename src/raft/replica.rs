@@ -75,21 +75,21 @@ impl Content {
 /// that the replica is told entries again that its databases may already hold. Each database knows
 /// its last entry and skips those.
 pub trait Replica: Send + Sync + 'static {
-    /// Called once, before any entry: the state that the log is replayed on. A database that is
-    /// missing or damaged now will not be repaired by the log and must be fetched (Rule 13).
+    /// Called once, before any entry: the state that the log is replayed on. A database that is missing or damaged now
+    /// will not be repaired by the log and must be fetched, or the node would serve and spread the damage (Rule 13).
     ///
     /// # Errors
     /// The disk failed; the node does not start.
     fn begins(&self, state: &State) -> io::Result<()>;
 
-    /// An entry was applied to the state. Called in the order of the log. Must not block, because
-    /// applications wait here for the verdict on their transactions (Rule 6).
+    /// An entry was applied to the state. Called in the order of the log. Must not block, because applications wait
+    /// here for the verdict on their transactions. A verdict from any other source could turn out false (Rule 6).
     ///
-    /// Rule 10: the entry is durable in the log of this node.
+    /// Rule 10: the entry is durable in the log of this node, so a crash cannot leave a database ahead of the log.
     fn applied(&self, applied: Applied);
 
-    /// Blocks until all databases durably hold every entry up to `up_to` (Rule 11). The committed
-    /// mark is durable up to there already (Rule 10).
+    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those (Rule 11). The
+    /// committed mark is durable up to there already, so no file gets ahead of what a restart replays (Rule 10).
     ///
     /// # Errors
     /// `TimedOut`, `ResourceBusy` and `StorageFull`: an application keeps a database busy, or a write
@@ -102,8 +102,8 @@ pub trait Replica: Send + Sync + 'static {
     /// A database cannot be read. The snapshot is tried again.
     fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>>;
 
-    /// This incarnation of a database, as of the entry `at_least` or a later one, for a node whose
-    /// own copy is lost or damaged (Rule 13). May block.
+    /// This incarnation of a database, as of the entry `at_least` or a later one, for a node whose own copy is lost or
+    /// damaged, and must not be served (Rule 13). May block.
     ///
     /// # Errors
     /// The database is not here, or not current enough. The other node tries again, or asks another

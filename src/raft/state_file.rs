@@ -5,8 +5,8 @@
 //! position (4 bytes each, big-endian); the position (postcard); the state as [`State::encode`]
 //! writes it.
 //!
-//! Rule 11: every database durably holds the entry of the file. Whoever writes the file has made
-//! sure of that before.
+//! Rule 11: every database durably holds the entry of the file, so a purge of the log up to there loses nothing.
+//! Whoever writes the file has made sure of that before.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -46,9 +46,8 @@ impl StateFile {
     /// is purged by what it says, and an earlier process may have ended just before it did so.
     pub fn open(folder: &Path) -> Result<(Self, Option<(WireMeta, State)>), StateFileError> {
         let path = folder.join("state");
-        File::open(folder)
-            .and_then(|folder| folder.sync_all())
-            .map_err(|source| StateFileError::Io { path: path.clone(), source })?;
+        let failed = |source| StateFileError::Io { path: path.clone(), source };
+        File::open(folder).map_err(failed)?.sync_all().map_err(failed)?;
         let content = match std::fs::read(&path) {
             Ok(bytes) => Some(decode(&path, &bytes)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

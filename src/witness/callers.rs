@@ -1,4 +1,4 @@
-//! Rule 108: tells the processes of one node apart.
+//! Rule 108: tells the processes of one node apart, so that a clone cannot borrow the vote.
 //!
 //! A clone has the files of its original, and so has a node after a restart. They differ in that the original goes on asking.
 

@@ -7,7 +7,8 @@ use crate::callers::Callers;
 use crate::{Answer, Caller, Question, Recognition, Record};
 use litefs_py_base::clock::signed_unix_ms;
 
-/// While nodes ask, the record is written this often. That stores the floor, and tests the disk (Rule 110).
+/// While nodes ask, the record is written this often. That stores the floor, and tests the disk, so that a worn one is
+/// noticed before a loan needs it (Rule 110).
 pub(crate) const WRITE_INTERVAL: Duration = Duration::from_secs(8);
 
 pub struct Lender {
@@ -86,11 +87,13 @@ impl Lender {
         if !recognition.is_rightful() {
             return recognition;
         }
-        // Rule 109: each running node gets the time to tell what the witness has forgotten.
+        // Rule 109: each running node gets the time to tell what the witness has forgotten, or a restored witness could
+        // lend its vote twice.
         if self.has_resumed && uptime < caller.silence_max() {
             return Recognition::Starting;
         }
-        // Rule 107. This includes what the nodes have reported during that time.
+        // Rule 107: the floor keeps an older image of a node from borrowing. It includes what the nodes have reported
+        // during that time.
         self.record.floor = self.record.floor.max(self.callers.committed(&self.record));
         recognition
     }

@@ -62,7 +62,8 @@ impl Record {
         follows
     }
 
-    /// Rule 109: learns from a record that this witness has sent earlier. Returns whether that one is of a later generation.
+    /// Rule 109: learns from a record that this witness has sent earlier, so that it does not lend its vote twice after
+    /// a restore. Returns whether that one is of a later generation.
     pub(crate) fn catch_up(&mut self, seen: &Self) -> bool {
         let mut older = seen.clone();
         let is_later = seen.generation > self.generation;
@@ -82,15 +83,15 @@ impl Record {
 
     /// Whether the node may borrow the vote of `voter`. `last` is the last entry of its log.
     pub fn may_lend(&self, voter: NodeId, to: NodeId, last: Option<EntryId>) -> Result<(), NoLoan> {
-        // Rule 95: an empty witness lends nothing.
+        // Rule 95: an empty witness lends nothing, because it may have forgotten a loan.
         if self.voter != Some(voter) {
             return Err(NoLoan::NoRecord);
         }
-        // Rule 88: a loan never expires.
+        // Rule 88: a loan never expires, because the other node may lack what the holder has committed.
         if let Some(other) = self.holder.filter(|holder| *holder != to) {
             return Err(NoLoan::Held(other));
         }
-        // Rule 94.
+        // Rule 94: a node that is restored from an older image lacks commits, and must not lead.
         if last < self.floor { Err(NoLoan::Behind) } else { Ok(()) }
     }
 

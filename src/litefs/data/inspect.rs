@@ -25,7 +25,9 @@ pub fn litefs_positions(folder: &Path) -> Result<BTreeMap<String, Position>, Sql
     for entry in listing {
         let path = entry.map_err(SqliteFileError::io("list", &dbs))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).map(str::to_owned);
-        if let (Some(name), Ok(Some(ends))) = (name, last_ltx(&path.join("ltx"))) {
+        if let Some(name) = name
+            && let Ok(Some(ends)) = last_ltx(&path.join("ltx"))
+        {
             positions.insert(name, ends.position);
         }
     }

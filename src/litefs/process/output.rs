@@ -1,4 +1,6 @@
 //! Copies the output of LiteFS into the daemon's log.
+//!
+//! LiteFS reports these events only as text, so this module recognises them by their words.
 
 use std::sync::Arc;
 
@@ -14,7 +16,9 @@ const LINE_BYTES_MAX: usize = 8 << 10;
 pub async fn log_output(output: impl AsyncRead + Unpin, litefs: Option<Arc<Litefs>>) {
     let log = |line: &[u8]| {
         let line = hide_token(&String::from_utf8_lossy(line));
-        if let (Some(database), Some(litefs)) = (cannot_open(&line), &litefs) {
+        if let Some(litefs) = &litefs
+            && let Some(database) = cannot_open(&line)
+        {
             *litefs.process.unopenable.lock() = Some(database);
         }
         log_line(line.trim_end());
@@ -44,31 +48,51 @@ fn cannot_open(line: &str) -> Option<String> {
     rest.split_once("\")").map(|(name, _)| name.to_owned())
 }
 
+/// How much a line of LiteFS matters to an operator.
+#[derive(Debug, PartialEq, Eq)]
+enum Severity {
+    /// LiteFS repeats such lines while there is no primary.
+    Noise,
+    Ordinary,
+    /// LiteFS overwrites data, or cannot continue.
+    Serious,
+}
+
+impl Severity {
+    fn of(line: &str) -> Self {
+        let noise =
+            ["cannot release consul key", "cannot acquire lease or find primary", "no primary"];
+        let serious =
+            ["removing other ltx files", "exceeds primary", "checksum is mismatched", "ERROR"];
+        if noise.iter().any(|sign| line.contains(sign)) {
+            Self::Noise
+        } else if serious.iter().any(|sign| line.contains(sign)) {
+            Self::Serious
+        } else {
+            Self::Ordinary
+        }
+    }
+}
+
 fn log_line(line: &str) {
     if line.is_empty() {
         return;
     }
-    // These lines mean that LiteFS overwrites data, or cannot continue.
-    let serious =
-        ["removing other ltx files", "exceeds primary", "checksum is mismatched", "ERROR"];
-    // LiteFS repeats these lines while there is no primary.
-    let usual = ["cannot release consul key", "cannot acquire lease or find primary", "no primary"];
-    if usual.iter().any(|sign| line.contains(sign)) {
-        tracing::debug!(target: "litefs", "{line}");
-    } else if serious.iter().any(|sign| line.contains(sign)) {
-        tracing::warn!(target: "litefs", "{line}");
-    } else {
-        tracing::info!(target: "litefs", "{line}");
+    match Severity::of(line) {
+        Severity::Noise => tracing::debug!(target: "litefs", "{line}"),
+        Severity::Ordinary => tracing::info!(target: "litefs", "{line}"),
+        Severity::Serious => tracing::warn!(target: "litefs", "{line}"),
     }
 }
 
 /// Hides the token in the URL of the Consul server, which LiteFS prints (authenticated-access).
 fn hide_token(line: &str) -> String {
-    let hidden = line.split_once("http://litefs:").and_then(|(before, rest)| {
-        let (_, after) = rest.split_once('@')?;
-        Some(format!("{before}http://…@{after}"))
-    });
-    hidden.unwrap_or_else(|| line.to_owned())
+    if let Some((before, rest)) = line.split_once("http://litefs:")
+        && let Some((_, after)) = rest.split_once('@')
+    {
+        return format!("{before}http://…@{after}");
+    }
+    line.to_owned()
 }
 
 #[cfg(test)]
@@ -88,5 +112,12 @@ mod tests {
         let line = "initializing consul: url=http://litefs:secret@127.0.0.1:1 hostname=n1";
         assert_eq!(hide_token(line), "initializing consul: url=http://…@127.0.0.1:1 hostname=n1");
         assert_eq!(hide_token("else"), "else");
+    }
+
+    #[test]
+    fn a_missing_primary_is_noise_even_as_an_error() {
+        assert_eq!(Severity::of("ERROR: no primary"), Severity::Noise);
+        assert_eq!(Severity::of("ERROR: cannot open store"), Severity::Serious);
+        assert_eq!(Severity::of("primary lease acquired"), Severity::Ordinary);
     }
 }

@@ -44,13 +44,13 @@ impl Waiting {
     }
 }
 
-/// Removes a caller when it stops waiting.
-struct Place<'a> {
+/// A call's entry in [`Waiting`]. Dropping it removes the entry, however the caller stops waiting.
+struct PendingCall<'a> {
     waiting: &'a Waiting,
     id: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         self.waiting.take(self.id);
     }
@@ -109,7 +109,7 @@ impl Caller {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         self.waiting.0.lock().as_mut()?.insert(id, sender);
-        let _place = Place { waiting: &self.waiting, id };
+        let _pending = PendingCall { waiting: &self.waiting, id };
         let exchange = async {
             self.queue.send(Message::Call { id, method, request }).await.ok()?;
             Some(answer.await)
@@ -178,7 +178,9 @@ async fn read_answers(mut receiver: FrameReceiver, waiting: &Waiting) -> String 
             _ => return "it sent something other than an answer".to_owned(),
         };
         // There is no waiter if the answer is too late, or belongs to no call.
-        if let (Some(message), Some(waiter)) = (message, waiting.take(id)) {
+        if let Some(waiter) = waiting.take(id)
+            && let Some(message) = message
+        {
             let _ = waiter.send(message);
         }
     }

@@ -274,10 +274,9 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
             exchange::MESSAGE_MAX,
         )));
     }
-    let purpose = session
-        .alpn_protocol()
-        .and_then(Purpose::of_alpn)
-        .ok_or_else(|| NotAdmitted::Tls(invalid("it names no purpose (ALPN)")))?;
+    let Some(purpose) = session.alpn_protocol().and_then(Purpose::of_alpn) else {
+        return Err(NotAdmitted::Tls(invalid("it names no purpose (ALPN)")));
+    };
     socket::prepare(socket, purpose.user_timeout()).map_err(NotAdmitted::Tls)?;
     let name = tls::dns_name(session.peer_certificates())
         .ok_or_else(|| NotAdmitted::Tls(invalid("its certificate has no single DNS name")))?;

@@ -168,10 +168,10 @@ impl Ca {
         if parsed.public_key().raw != key.subject_public_key_info() {
             return Err(CaError::KeyMismatch);
         }
-        let cluster = names::of_certificate(&parsed)
-            .and_then(names::cluster_of)
-            .ok_or_else(|| unreadable(place, "it does not contain a cluster name".to_owned()))?
-            .to_owned();
+        let Some(cluster) = names::of_certificate(&parsed).and_then(names::cluster_of) else {
+            return Err(unreadable(place, "it does not contain a cluster name".to_owned()));
+        };
+        let cluster = cluster.to_owned();
         let issuer =
             Issuer::from_ca_cert_der(&der, key).map_err(|e| unreadable(place, e.to_string()))?;
         Ok(Ca { cluster, certificate_pem, issuer })

@@ -50,22 +50,27 @@ pub async fn ask_to_join(
 ) -> Result<JoinAnswer, JoinError> {
     let unreachable = |why: String| JoinError::Unreachable { address: address.into(), why };
     check_address(address).map_err(|error| unreachable(error.to_string()))?;
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
-        .await
-        .map_err(|_| unreachable("no answer".into()))?
-        .map_err(|error| unreachable(error.to_string()))?;
+    let stream = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return Err(unreachable(error.to_string())),
+        Err(_) => return Err(unreachable("no answer".into())),
+    };
     let stranger = |why: String| JoinError::Stranger { address: address.into(), why };
     let settings = client(token.ca_sha256).map_err(|error| stranger(error.to_string()))?;
     // The name of the other node is not known yet. `VerifyByHash` takes it from the certificate.
     let name = ServerName::try_from("joining.litefs.internal")
         .map_err(|error| stranger(error.to_string()))?;
-    let stream = timeout(CONNECT_TIMEOUT, TlsConnector::from(settings).connect(name, stream))
-        .await
-        .map_err(|_| stranger("the handshake took too long".into()))?
-        .map_err(|error| match tls::wrong_clock(&error) {
-            Some(why) => unreachable(why.to_owned()),
-            None => stranger(message_of(&error)),
-        })?;
+    let handshake = TlsConnector::from(settings).connect(name, stream);
+    let stream = match timeout(CONNECT_TIMEOUT, handshake).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => {
+            return Err(match tls::wrong_clock(&error) {
+                Some(why) => unreachable(why.to_owned()),
+                None => stranger(message_of(&error)),
+            });
+        }
+        Err(_) => return Err(stranger("the handshake took too long".into())),
+    };
     if stream.get_ref().1.alpn_protocol() != Some(JOIN_ALPN) {
         return Err(stranger("it does not know this protocol".into()));
     }

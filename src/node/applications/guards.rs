@@ -121,7 +121,8 @@ impl Guards {
         self.membership.reaches_majority().then(|| name.clone())
     }
 
-    /// Rule 60: where the instance of this epoch listens, if it runs here and is ready.
+    /// Rule 60: where the instance of this epoch listens, if it runs here and is ready. So no client reaches an
+    /// instance of another epoch.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<String> {
         let all = self.leader.applications();
         all.get(name).filter(|application| !application.is_ending())?;
@@ -266,11 +267,8 @@ impl Guards {
 
     async fn publish_before_release(&self, report: &Report) -> Result<()> {
         let all = self.leader.applications();
-        let (Some(application), InstanceReport::Idle { last_epoch, .. }) =
-            (all.get(&report.name), &report.instance)
-        else {
-            return Ok(());
-        };
+        let Some(application) = all.get(&report.name) else { return Ok(()) };
+        let InstanceReport::Idle { last_epoch, .. } = &report.instance else { return Ok(()) };
         if !application
             .grant
             .is_some_and(|grant| grant.node == report.node && grant.epoch <= *last_epoch)
@@ -283,11 +281,12 @@ impl Guards {
         let published = tokio::task::spawn_blocking(move || {
             futures::executor::block_on(files.publish_directory(&directory))
         });
-        published.await.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))
+        let published = published.await.map_err(|error| unavailable(&error))?;
+        published.map_err(|error| unavailable(&error))
     }
 
-    /// Fences the handles in the application's directory (Rule 54). Returns `None` if this node does not have the
-    /// application's state as of this index.
+    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one wrote
+    /// (Rule 54). Returns `None` if this node does not have the application's state as of this index.
     async fn fence(
         &self,
         name: &str,
@@ -313,7 +312,8 @@ impl Guards {
         Ok(Some(Fenced { index, first: first.map_err(|error| unavailable(&error))? }))
     }
 
-    /// Rule 56: an instance starts only when this node shows all that its predecessors have committed.
+    /// Rule 56: an instance starts only when this node shows all that its predecessors have committed, or it would read
+    /// old data.
     async fn prepare(&self, report: &Report, mut answer: GuardAnswer) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
         let databases = &self.databases;

@@ -36,11 +36,12 @@ const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A guard's report is retried only this long. The guard then sends a new one, from which a whole lease counts.
 const REPORT_RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// A leader that has not heard a quorum for this long lets no grant expire. With slow heartbeats, the limit is
-/// `raft.election_timeout_min`, because every pause between two of them would otherwise restart the leases.
+/// A leader that has not heard a quorum for this long lets no grant expire. With slow heartbeats, the limit is higher
+/// ([`NodeGroup::quorum_age_max`]), because every pause between two of them would otherwise restart the leases.
 const QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Rule 58: a new leader counts from its election, but by at most this much before it can hear the guards.
+/// Rule 58: a new leader counts from its election, so that it gives away no grant that its predecessor has just
+/// renewed. It begins by at most this much before it can hear the guards.
 const HEAD_START_MAX: Duration = Duration::from_secs(1);
 
 /// A report leads to a few changes at most, unless other guards keep coming first.
@@ -73,7 +74,6 @@ fn leader_has_changed() -> ApplicationError {
 
 impl Leader {
     pub fn new(parts: &Parts, health: &Arc<HealthView>) -> Arc<Self> {
-        let (elected, scheduler) = Default::default();
         Arc::new(Self {
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
@@ -82,9 +82,9 @@ impl Leader {
             databases: Arc::clone(&parts.databases),
             health: Arc::clone(health),
             started: Instant::now(),
-            quorum_age_max: QUORUM_AGE_MAX.max(parts.config.raft.election_timeout_min),
-            elected,
-            scheduler,
+            quorum_age_max: parts.group.quorum_age_max(QUORUM_AGE_MAX),
+            elected: Mutex::default(),
+            scheduler: Mutex::default(),
         })
     }
 
@@ -215,7 +215,8 @@ impl Leader {
                 all.drained().contains(node) == *is_drained
             }
         };
-        // Rule 58: a later term may follow one in which another leader renewed the grant.
+        // Rule 58: a later term may follow one in which another leader renewed the grant, which must not be given away
+        // then.
         let submitted = self.raft.submit_change(term, Change::Application(change.clone()));
         submitted.await.map_err(|error| unavailable(&error))?;
         let settled = timeout(COMMIT_TIMEOUT, self.until(is_settled)).await;
@@ -261,7 +262,8 @@ impl Leader {
         Err(keeps_changing())
     }
 
-    /// Rule 57: a quorum confirms that no other leader had been elected when the report arrived.
+    /// Rule 57: a quorum confirms that no other leader had been elected when the report arrived. Otherwise a renewal
+    /// could keep an instance running beside its successor.
     async fn confirm(&self, term: u64) -> Result<()> {
         let confirmed = self.raft.read_index(COMMIT_TIMEOUT).await;
         confirmed.map_err(|error| unavailable(&error))?;
@@ -288,7 +290,8 @@ impl Leader {
         for _ in 0..ROUNDS_MAX {
             let (term, all, step) =
                 self.decide(|scheduler, now, all| self.plan(scheduler, now, all, name, action))?;
-            let (Some(step), Some(application)) = (step?, all.get(name)) else { return Ok(()) };
+            let Some(step) = step? else { return Ok(()) };
+            let Some(application) = all.get(name) else { return Ok(()) };
             let change = ApplicationChange::Step {
                 name: name.to_owned(),
                 base: application.index,

@@ -134,7 +134,7 @@ pub async fn open(
 }
 
 /// Serves a tunnel that another node has opened. Rule 60: it leads to the instance by one detour at most, never to
-/// another forwarder, and it ends with the epoch.
+/// another forwarder, and it ends with the epoch. So no connection goes in a circle, or waits for a frozen machine.
 pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection) -> Option<()> {
     let request = timeout(SPARE_TIME * 2, connection.receiver.recv()).await.ok()?.ok()??;
     let _place = take_place().ok()?;

@@ -35,7 +35,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const SHOW_TIMEOUT: Duration = Duration::from_millis(20);
 const READ_TIMEOUT: Duration = Duration::from_millis(30);
 
-/// How long a pause waits for the transaction that folds the last records into the tree (Rule 135).
+/// How long a pause waits for the transaction that folds the last records into the tree. Without them, a restored row
+/// could name a missing file (Rule 135).
 const FOLD_TIMEOUT: Duration = Duration::from_millis(200);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -227,6 +228,7 @@ impl Cluster for LedCluster {
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
         let pin = self.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
         // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet.
+        // Otherwise the stored tree could name a block that never arrives.
         if since_boot().saturating_sub(read_at) > files.expiry() / 2 {
             return Err(tree_is_busy());
         }
@@ -238,7 +240,8 @@ impl Cluster for LedCluster {
         match files.fetcher.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
-            // Rule 119. A leader that is cut off leaves the block to its successor.
+            // Rule 119: a block that nobody provides must not keep all later files out of the backup. A leader that is
+            // cut off leaves the block to its successor.
             Err(error) if error.absence().is_some() && self.databases.hears_majority() => Ok(None),
             fetched => Ok(Some(fetched?)),
         }

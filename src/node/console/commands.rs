@@ -5,7 +5,7 @@
 //! file (`/proc/self/exe`, proc(5)).
 
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
@@ -25,6 +25,9 @@ const FINDINGS_AGE_MAX: Duration = Duration::from_secs(5);
 /// This is a little shorter than the API's timeout.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(9);
 
+/// The program begins the line of its error with this.
+const ERROR_PREFIX: &str = "litefs-py: ";
+
 #[derive(Debug, thiserror::Error)]
 enum CommandError {
     #[error("cannot run litefs-py: {0}")]
@@ -36,6 +39,19 @@ enum CommandError {
     Exited(ExitStatus),
     #[error("litefs-py doctor did not end within {DOCTOR_TIMEOUT:?}")]
     DoctorTimeout,
+}
+
+impl CommandError {
+    /// The error of a command that has printed no result. A command reports that only as text, also with `--json`.
+    fn of(output: &Output) -> Self {
+        let said = String::from_utf8_lossy(&output.stderr);
+        // Warnings come before the error, and the usage after it.
+        let error = said.lines().find(|line| line.starts_with(ERROR_PREFIX));
+        match error.or(said.lines().next()) {
+            Some(line) => Self::Reported(line.trim_start_matches(ERROR_PREFIX).to_owned()),
+            None => Self::Exited(output.status),
+        }
+    }
 }
 
 impl From<CommandError> for Unavailable {
@@ -66,9 +82,11 @@ impl Commands {
         {
             return Ok(checks.clone());
         }
-        let late = |_| Err(CommandError::DoctorTimeout);
-        let checks = timeout(DOCTOR_TIMEOUT, run(self.command(&["doctor"]))).await;
-        let checks: Vec<Check> = checks.unwrap_or_else(late)?;
+        let checks: Vec<Check> = match timeout(DOCTOR_TIMEOUT, run(self.command(&["doctor"]))).await
+        {
+            Ok(checks) => checks?,
+            Err(_) => return Err(CommandError::DoctorTimeout.into()),
+        };
         *findings = Some((Instant::now(), checks.clone()));
         Ok(checks)
     }
@@ -84,7 +102,9 @@ impl Commands {
             Some(last) => other = Some(RestoreUnderWay(last.request.database.clone())),
             None => *last = Some(begun.clone()),
         });
-        other.map_or(Ok(()), Err)?;
+        if let Some(other) = other {
+            return Err(other);
+        }
         tracing::info!(request = ?begun.request, "a restore was asked for");
         let command = self.restore_command(&begun.request);
         let last = self.restore.clone();
@@ -100,7 +120,11 @@ impl Commands {
             // The request may have been answered long ago.
             let _ = done.send(status);
         });
-        Ok(timeout(within, ended).await.ok().and_then(Result::ok).unwrap_or(begun))
+        match timeout(within, ended).await {
+            Ok(Ok(status)) => Ok(status),
+            // The restore goes on, or the node is stopping.
+            Ok(Err(_)) | Err(_) => Ok(begun),
+        }
     }
 
     pub async fn backup_contents(
@@ -142,13 +166,22 @@ impl Commands {
 /// message.
 async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, CommandError> {
     let output = command.output().await.map_err(CommandError::Spawn)?;
-    serde_json::from_slice(&output.stdout).map_err(|_| {
-        let said = String::from_utf8_lossy(&output.stderr);
-        // Warnings come before the error, and the usage after it.
-        let error = said.lines().find(|line| line.starts_with("litefs-py: "));
-        match error.or(said.lines().next()) {
-            Some(line) => CommandError::Reported(line.trim_start_matches("litefs-py: ").to_owned()),
-            None => CommandError::Exited(output.status),
-        }
-    })
+    serde_json::from_slice(&output.stdout).map_err(|_| CommandError::of(&output))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error_of(stderr: &str) -> CommandError {
+        let status = ExitStatus::default();
+        CommandError::of(&Output { status, stdout: Vec::new(), stderr: stderr.into() })
+    }
+
+    #[test]
+    fn the_error_is_found_between_warnings_and_the_usage() {
+        assert_eq!(error_of("WARN slow\nlitefs-py: no backup\nUsage:\n").to_string(), "no backup");
+        assert_eq!(error_of("a panic\nits trace\n").to_string(), "a panic");
+        assert!(matches!(error_of(""), CommandError::Exited(_)));
+    }
 }

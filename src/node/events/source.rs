@@ -213,7 +213,8 @@ impl EventSource {
         history.into_iter().find(|change| change.term == term).map(|change| change.leader)
     }
 
-    /// Rule 18: waits until a new reader on this node sees what the event reports.
+    /// Rule 18: waits until a new reader on this node sees what the event reports, so that a read after the event is
+    /// not stale.
     pub async fn until_shown(&self, event: &Event) {
         let positions = match &event.data {
             EventData::State(state) => state.databases.as_slice(),

@@ -1,4 +1,5 @@
-//! Rule 112: compares the data of each member with this node's, whenever the member answers.
+//! Rule 112: compares the data of each member with this node's, whenever the member answers. Otherwise two nodes with
+//! different rows would both look sound.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -75,7 +75,8 @@ impl DiskWatch {
         }
     }
 
-    /// Rule 122: a disk that is slow only because other programs keep it busy has no fault.
+    /// Rule 122: a disk that is slow only because other programs keep it busy has no fault, because moving the
+    /// applications would not help.
     pub fn condition(&self) -> DiskCondition {
         let mut condition = self.measured();
         let is_excused = condition.is_slow()

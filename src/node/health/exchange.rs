@@ -255,7 +255,8 @@ impl HealthExchange {
         Ok(())
     }
 
-    /// Rules 76 and 113: asks all members anew. Returns `None` if there is no such member.
+    /// Asks all members anew, so that a stop never relies on one that was just wiped or cannot write (Rules 76 and
+    /// 113). Returns `None` if there is no such member.
     pub async fn check_stop(
         &self,
         engine: &dyn Engine,
@@ -266,10 +267,13 @@ impl HealthExchange {
         let status = engine.status();
         let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
         // Otherwise this node's lists of members and applications may be out of date.
-        let doubt = conditions.ready(&status.name).err().or_else(|| {
-            let is_joint = self.raft.membership().borrow().joint;
-            is_joint.then(|| "the voters are changing".to_owned())
-        });
+        let doubt = match conditions.ready(&status.name) {
+            Err(why) => Some(why),
+            Ok(_) if self.raft.membership().borrow().joint => {
+                Some("the voters are changing".to_owned())
+            }
+            Ok(_) => None,
+        };
         Some(match doubt {
             Some(why) => StopCheck { reasons: vec![why], ..StopCheck::default() },
             None => check_stop(&status, &conditions, &member?.name, wipe),

@@ -1,4 +1,5 @@
-//! Rule 78: a leader whose disk has a fault hands over to a voter whose disk has none.
+//! Rule 78: a leader whose disk has a fault hands over to a voter whose disk has none, so that the cluster does not
+//! wait for a hung disk.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -155,7 +155,8 @@ impl OwnHealth {
         if !exercises {
             return self.view.of(self.peers.me()).condition;
         }
-        // Rule 113: the node does now what it will have to do when another one has stopped.
+        // Rule 113: the node does now what it will have to do when another one has stopped, so that a full disk shows
+        // before the stop.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
         let (barrier, witness, targets, _slow_disk_has_a_fault) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
@@ -202,6 +203,7 @@ impl OwnHealth {
                 warnings.push(format!("{name}: {} has not added it: {why}", status.name));
             }
         }
+        let turn = Turn::read(&self.data_dir).map_err(NoCondition::failed)?;
         Ok(Condition {
             not_ready,
             blocks,
@@ -209,9 +211,7 @@ impl OwnHealth {
             guards: self.applications.findings(),
             warnings,
             witness: status.witness,
-            upgrade: Turn::read(&self.data_dir)
-                .map_err(NoCondition::failed)?
-                .map(|turn| turn.stage),
+            upgrade: turn.map(|turn| turn.stage),
             unreachable: unreachable.map(|member| member.name).collect(),
             data_differences: self.view.own_data_differences(),
             backup_obstacle: self.targets.obstacle(),

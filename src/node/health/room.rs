@@ -75,7 +75,7 @@ mod tests {
         size_limit(&members.map(member), VOTERS == 2).unwrap().bytes
     }
 
-    /// Rule 52, do-no-harm.
+    /// Rule 52, do-no-harm: files must not fill the disk, but another program's data must not stop them.
     #[test]
     fn only_a_reserve_that_something_else_has_taken_leaves_the_files_some_room() {
         let limit_mib = |steps: &[(u64, u64)]| {
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(limit_mib(&[(300, 100)]), 0, "the cause is unknown");
     }
 
-    /// Rule 52.
+    /// Rule 52: an upload through the node with the largest disk must not fill the others.
     #[test]
     fn the_smallest_disk_that_works_is_the_limit_and_a_majority_always_has_room() {
         assert_eq!(limit([(500, true, false), (400, true, false), (300, true, false)]), 300);
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(limit([(500, true, false), (7, true, true), (0, true, true)]), 7);
     }
 
-    /// Rule 52, route-around.
+    /// Rule 52, route-around: the witness counts toward the quorum, so a full partner does not stop the files.
     #[test]
     fn one_node_with_room_is_enough_beside_a_witness() {
         assert_eq!(limit([(500, true, false), (300, true, false)]), 300);

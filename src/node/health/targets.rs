@@ -1,4 +1,5 @@
-//! Rule 113: finds out whether this node could continue the backup, before it has to.
+//! Rule 113: finds out whether this node could continue the backup, before it has to. Otherwise a stop of the leader
+//! could end the backup.
 //!
 //! Requests can cost money. So a follower reads its targets until that has succeeded once, and again for each exercise.
 //! In between, it reads only their credentials and keys.

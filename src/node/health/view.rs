@@ -28,11 +28,12 @@ pub struct HealthView {
 
 #[derive(Default)]
 struct Member {
-    /// It holds only for the present connection (Rule 76).
+    /// It holds only for the present connection, because the member may come back with an empty disk (Rule 76).
     health: Option<(MemberHealth, Instant)>,
     /// The last one is kept while the member is away.
     standing: Option<Standing>,
-    /// How its data differed from this node's at the last comparison. That is kept too (Rule 112).
+    /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would
+    /// hide it (Rule 112).
     difference: Option<DataDifference>,
 }
 
@@ -99,7 +100,8 @@ impl HealthView {
         DataDifference { nodes, databases: Vec::new(), halted: None }
     }
 
-    /// The differences that this node has found itself. A member that Raft has halted (Rule 103) answers no more.
+    /// The differences that this node has found itself. A member that has halted rather than follow another history
+    /// (Rule 103) answers no more.
     pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
         let halted = self.raft.halted_peers();
         let difference = |node: NodeId| {

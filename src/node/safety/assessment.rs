@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::condition::{Conditions, NoCondition};
+use super::condition::{Condition, Conditions, NoCondition};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -135,9 +135,8 @@ fn applications(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> 
             application(one, status, conditions).into_iter().chain(separation(one, status));
         problems.extend(findings.map(|finding| problem(Some(&one.name), finding)));
     }
-    for text in conditions.all().flat_map(|one| &one.warnings) {
-        let name = text.split_once(": ").map(|(name, _)| name);
-        problems.push(problem(name, (AtRisk, text.clone())));
+    for warning in conditions.all().flat_map(Condition::parse_warnings) {
+        problems.push(problem(warning.application, (AtRisk, warning.text.to_owned())));
     }
     problems
 }

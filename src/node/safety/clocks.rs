@@ -1,5 +1,5 @@
-//! Rule 114: whether the backup would have a time after the loss of a voter. It needs a quorum of clocks that agree
-//! (Rule 27), and the clock of a witness counts.
+//! Rule 114: whether the backup would have a time after the loss of a voter. It needs a quorum of clocks that agree, so
+//! that one wrong clock cannot expire its history (Rule 27), and the clock of a witness counts.
 
 use super::condition::Conditions;
 use super::witness;

@@ -43,7 +43,22 @@ pub struct Condition {
     pub backup_obstacle: Option<String>,
 }
 
+/// What a machine warns of.
+pub struct Warning<'a> {
+    pub application: Option<&'a str>,
+    /// The whole sentence, which includes the application's name.
+    pub text: &'a str,
+}
+
 impl Condition {
+    /// Released versions send each warning as one sentence, so this takes the application's name from its beginning.
+    pub fn parse_warnings(&self) -> impl Iterator<Item = Warning<'_>> {
+        self.warnings.iter().map(|text| {
+            let application = text.split_once(": ").map(|(name, _)| name);
+            Warning { application, text }
+        })
+    }
+
     pub fn describe_missing(&self, name: &str) -> String {
         let BlockStatus { missing_bytes, bytes, .. } = self.blocks;
         format!("{name} lacks {} of {} in large files", size(missing_bytes), size(bytes))
@@ -168,7 +183,8 @@ impl Conditions {
         }
     }
 
-    /// Like [`Self::ready`], for a member that has to take over the work of another (Rule 113).
+    /// Like [`Self::ready`], for a member that has to take over the work of another. With a faulty disk, the stop would
+    /// end all writes (Rule 113).
     pub fn fit(&self, name: &str) -> Result<&Condition, String> {
         self.describe_unfit(name).map_or_else(|| self.ready(name), Err)
     }

@@ -1,5 +1,6 @@
 //! Says whether the cluster is safe, and whether a member may stop. Both rest on the *condition* that each member
-//! reports of itself. Rule 76: a member whose condition is unknown counts as having nothing.
+//! reports of itself. Rule 76: a member whose condition is unknown counts as having nothing, so that a wiped one never
+//! looks complete.
 
 mod assessment;
 mod clocks;

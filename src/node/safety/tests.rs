@@ -129,7 +129,7 @@ fn the_status_of_an_earlier_version_is_not_safe() {
     assert_eq!(Cluster::of(3).status.safety.level, Unknown);
 }
 
-/// Rule 76.
+/// Rule 76: a node that was just wiped must not look complete.
 #[test]
 fn rule_76_a_member_has_only_the_blocks_that_it_has_counted() {
     let mut cluster = Cluster::of(3);

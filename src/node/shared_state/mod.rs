@@ -38,7 +38,7 @@ impl SharedState {
         }
     }
 
-    /// Rule 99: gives a quorum all that this node knows.
+    /// Rule 99: gives a quorum all that this node knows, so that nothing from the time of a loan is lost with it.
     pub async fn exchange_all(&self) -> Result<(), ShareError> {
         let Self { approvals, claims, cursors, settings } = self;
         approvals.exchange().await?;

@@ -88,10 +88,11 @@ impl ClusterSettings {
     }
 
     fn write(&self, known: Settings) -> Result<(), ChangeError> {
-        let bytes = serde_json::to_vec_pretty(&known).map_err(std::io::Error::from);
-        bytes.and_then(|bytes| durable::write(&self.path, &bytes)).map_err(|error| {
+        let failed = |error: std::io::Error| {
             ChangeError::Failed(format!("cannot write {}: {error}", self.path.display()))
-        })?;
+        };
+        let bytes = serde_json::to_vec_pretty(&known).map_err(|error| failed(error.into()))?;
+        durable::write(&self.path, &bytes).map_err(failed)?;
         *self.known.lock() = known;
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Starts an election when the heartbeats stop. Rule 79: late answers still count.
+//! Starts an election when the heartbeats stop. Rule 79: late answers still count, or a distant node would complete no
+//! quorum.
 //!
 //! openraft's election timeout is also the lease without which a leader refuses writes (`ensure_writable_leader_handler` in
 //! `core/raft_core.rs`, 0.10.2), and it is fixed at the start. A time that suits a LAN would therefore stop a leader whose
@@ -7,8 +8,8 @@
 //! When the leader's process is known to be dead, nobody waits for its lease. The requests for votes are then marked as a
 //! transfer of leadership (Raft dissertation §4.2.3). If the leader was not dead after all, that costs an election.
 //!
-//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins (caught-up),
-//! and reads rely on no lease (Rule 72).
+//! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins
+//! (caught-up), and reads rely on no lease, so a replaced leader confirms none (Rule 72).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::bootstrap;
 use super::joining::{Joining, Standing};
-use crate::endpoints::{ReadIndexCall, StandingCall};
+use crate::endpoints::{JoiningCall, ReadIndexCall};
 use crate::links::Links;
 use crate::log::Log;
 use crate::state::machine::Raft;
@@ -140,7 +140,7 @@ impl Joiner {
     /// The standing of every other node that answers.
     async fn ask(&self) -> BTreeMap<NodeId, Standing> {
         let asked = self.peers.iter().map(|peer| async move {
-            Some((*peer, StandingCall::call(&*self.links, *peer, &(), CALL_TIMEOUT).await.ok()?))
+            Some((*peer, JoiningCall::call(&*self.links, *peer, &(), CALL_TIMEOUT).await.ok()?))
         });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }

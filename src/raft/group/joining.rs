@@ -45,7 +45,7 @@ enum Phase {
         from_term: u64,
     },
     Member,
-    /// Takes no part any more (Rule 103).
+    /// Takes no part any more, because it would have to follow another history (Rule 103).
     Halted,
 }
 

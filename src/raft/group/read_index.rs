@@ -1,8 +1,8 @@
 //! The read index (Raft dissertation §6.4): reads at this index see everything that was committed
 //! before.
 //!
-//! Rule 72: the leader asks a quorum whether it still leads, and counts only answers to heartbeats that it has sent after
-//! the read began. That needs no clock.
+//! Rule 72: the leader asks a quorum whether it still leads, and counts only answers to heartbeats that it has sent
+//! after the read began. So a delayed answer cannot confirm a leader that has been replaced. That needs no clock.
 //!
 //! openraft's `ReadPolicy::ReadIndex` is not enough. It takes each answer to an append request for the answer to a heartbeat
 //! (`handle_response_stream` in `replication/mod.rs`, 0.10.2), and the leader answers some of those requests itself, from
@@ -179,7 +179,7 @@ mod tests {
         tokio::spawn(async move { leader.confirm(VOTE, &quorum).await.is_ok() })
     }
 
-    /// Rule 72.
+    /// Rule 72: a delayed answer must not let a replaced leader confirm a stale read.
     #[tokio::test]
     async fn an_answer_to_an_earlier_heartbeat_confirms_no_later_read() {
         let (leader, mut calls) = leader();

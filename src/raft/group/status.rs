@@ -25,8 +25,8 @@ pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
     pub me_leading: bool,
-    /// This node leads and has applied an entry of its own term. Only then does it know everything that
-    /// was committed before (Rule 14).
+    /// This node leads and has applied an entry of its own term. Only then does it know everything that was committed
+    /// before. A write lock that it granted earlier could have two holders (Rule 14).
     pub first_entry_applied: bool,
 }
 

@@ -59,10 +59,12 @@ pub async fn transfer_leadership(
 /// `engine/handler/leader_handler/mod.rs`, 0.10.2). Until then its leader takes no writes and renews no grant, which can end
 /// the applications' leases. If `to` dies, a cluster with a witness has no other node that could begin a new term sooner.
 async fn resign(raft: Raft, to: NodeId, patience: Duration) {
-    let is_asked = raft.trigger().transfer_leader(to.0).await.is_ok();
-    let Some(view) = View::of(&raft).await.ok().filter(|view| is_asked && view.is_leader) else {
+    // If Raft has stopped, this fails, and so does the view.
+    let _ = raft.trigger().transfer_leader(to.0).await;
+    let Ok(view) = View::of(&raft).await else { return };
+    if !view.is_leader {
         return;
-    };
+    }
     sleep(patience).await;
     // This is the vote that `to` would ask for. It changes nothing if this node has voted in that term already. Nobody
     // counts the answer, and a real request of `to` is still checked against this node's log.

@@ -1,4 +1,5 @@
-//! Rule 103: a node whose history has forked from its leader's stays halted, also over restarts.
+//! Rule 103: a node whose history has forked from its leader's stays halted, also over restarts. Otherwise it would
+//! follow that leader with other rows.
 //!
 //! The file `halted` in the Raft directory has the message for the operator. It goes when the operator chooses this node's
 //! history (`litefs-py recover`), or with the whole directory when the node joins again.

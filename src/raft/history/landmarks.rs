@@ -1,4 +1,5 @@
-//! The marks of the committed entries around the beginning of each term, which outlive the purge of the log (Rule 105).
+//! The marks of the committed entries around the beginning of each term, which outlive the purge of the log. Without
+//! them, a purge would hide a fork (Rule 105).
 //!
 //! A restored node has to be elected, so its history forks where a term begins. Any subset of the landmarks is correct, and
 //! only shows fewer forks. So a file that is missing, damaged or cannot be written is no error.
@@ -34,12 +35,14 @@ pub struct Landmarks {
 impl Landmarks {
     pub fn open(folder: &Path, log: Log) -> Self {
         let path = folder.join(FILE);
-        let stored = read(&path).unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
+        let stored = match read(&path) {
+            Ok(marks) => marks,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "cannot read the landmarks of the log");
+                Vec::new()
             }
-            Vec::new()
-        });
+        };
         Self { path, log, stored: Mutex::new(stored), writing: Mutex::default() }
     }
 

@@ -63,7 +63,8 @@ impl History {
         Sample { term, committed, marks }
     }
 
-    /// Rule 104: on the leader with this vote. Nothing may be sent to the follower unless this succeeds.
+    /// Compares the histories, on the leader with this vote. Rule 104: nothing may be sent to the follower unless this
+    /// succeeds, or a restored leader's entries could pass for those that the follower has.
     pub async fn compare(&self, follower: NodeId, vote: WireVote) -> Result<(), LinkError> {
         let call =
             self.links.call_if_known(follower.0, SampleCall::NUMBER, encode(&()), CALL_TIMEOUT);

@@ -44,8 +44,8 @@ impl Log {
         self.shared.state().memory.term_starts()
     }
 
-    /// Rule 103: the first of these entries of a leader that contradicts a committed one. A leader whose `term` is over is
-    /// refused anyway, and may have entries that were never committed.
+    /// Rule 103: the first of these entries of a leader that contradicts a committed one, and so must not replace it. A
+    /// leader whose `term` is over is refused anyway, and may have entries that were never committed.
     pub fn find_fork(&self, term: u64, ids: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
         let memory = &self.shared.state().memory;
         let is_over = memory.vote.is_some_and(|vote| term < vote.term);

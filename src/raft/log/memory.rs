@@ -1,4 +1,4 @@
-//! The part of the log that is in memory: the id and the place on disk of every entry, the newest
+//! The part of the log that is in memory: the id and the location on disk of every entry, the newest
 //! entries themselves, the vote, and how far the log is committed, flushed and purged.
 
 use std::collections::{HashSet, VecDeque};
@@ -11,7 +11,7 @@ use litefs_py_base::EntryId;
 
 /// Where the record of an entry is on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct RecordLocation {
     pub segment: u64,
     pub offset: u32,
 }
@@ -25,7 +25,7 @@ pub struct Slot {
     /// The CRC-32C of that body, which is the same on every node.
     pub crc: u32,
     /// `None`: not written yet.
-    pub place: Option<Place>,
+    pub location: Option<RecordLocation>,
     /// The staged file that the entry names.
     pub staged: Option<Box<StagedName>>,
 }
@@ -33,7 +33,7 @@ pub struct Slot {
 /// An entry for a reader: from the cache, or still to be read from disk.
 pub enum Found {
     Cached(Entry),
-    OnDisk(Slot, Place),
+    OnDisk(Slot, RecordLocation),
 }
 
 #[derive(Default)]
@@ -121,10 +121,10 @@ impl Memory {
     }
 
     /// Notes that an entry is durable, and where, unless another entry has replaced it since.
-    pub fn written(&mut self, id: EntryId, place: Place) {
+    pub fn written(&mut self, id: EntryId, location: RecordLocation) {
         let Some(position) = self.position(id.index) else { return };
         if let Some(slot) = self.slots.get_mut(position).filter(|slot| slot.id == id) {
-            slot.place = Some(place);
+            slot.location = Some(location);
             self.flushed = self.flushed.max(id.index.saturating_add(1));
         }
     }
@@ -135,7 +135,7 @@ impl Memory {
         while self.cache_bytes > limit {
             let oldest = self.slots.len() - self.cache.len();
             match self.slots.get(oldest) {
-                Some(slot) if slot.place.is_some() => {
+                Some(slot) if slot.location.is_some() => {
                     self.cache_bytes -= cached(slot);
                     self.cache.pop_front();
                 }
@@ -187,9 +187,9 @@ impl Memory {
                 break;
             }
             let cached = position.checked_sub(uncached).and_then(|at| self.cache.get(at));
-            match (cached, slot.place) {
+            match (cached, slot.location) {
                 (Some(entry), _) => found.push(Found::Cached(entry.clone())),
-                (None, Some(place)) => found.push(Found::OnDisk(slot.clone(), place)),
+                (None, Some(location)) => found.push(Found::OnDisk(slot.clone(), location)),
                 // Cannot happen: an unwritten entry is always cached.
                 (None, None) => break,
             }
@@ -209,7 +209,7 @@ impl Memory {
         None
     }
 
-    /// The staged files that entries name (Rule 19).
+    /// The staged files that entries name. Without them, those entries would lack their pages (Rule 19).
     pub fn staged(&self) -> HashSet<[u8; 32]> {
         self.slots.iter().filter_map(|slot| Some(slot.staged.as_ref()?.sha256)).collect()
     }

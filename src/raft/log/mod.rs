@@ -6,10 +6,10 @@
 //! newest entries stay in memory ([`memory`]). After a start, [`recover`] cuts off a torn tail; any
 //! other damage is an error. docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
 //!
-//! Keeps no-lost-ack: an entry or a vote is acknowledged once it is durable, and after the first
-//! failed write or sync nothing is acknowledged any more. Rule 10: [`Log::wait_flushed`] and
-//! [`Log::sync_committed`]. Rule 19: an entry counts as flushed only if the staged file that it
-//! names is there.
+//! Keeps no-lost-ack: an entry or a vote is acknowledged once it is durable, and after the first failed write or sync
+//! nothing is acknowledged any more. Rule 10: [`Log::wait_flushed`] and [`Log::sync_committed`] keep the databases from
+//! getting ahead of the log. Rule 19: an entry counts as flushed only if the staged file that it names is there, so
+//! none lacks its pages.
 
 pub mod disk;
 mod error;
@@ -44,7 +44,7 @@ use tokio::sync::watch;
 
 pub use self::error::LogError;
 pub use self::marks::{Mark, contradict};
-use self::memory::{Memory, Place, Slot};
+use self::memory::{Memory, RecordLocation, Slot};
 use self::segments::Segment;
 use self::staged::StagedFiles;
 use super::types::Entry;
@@ -201,7 +201,7 @@ impl Log {
                 id: record.id,
                 len: record.body.len() as u32,
                 crc: record.crc,
-                place: None,
+                location: None,
                 staged: record.staged.map(Box::new),
             };
             if !state.memory.push(slot, entry) {
@@ -244,8 +244,9 @@ impl Log {
         self.shared.state().memory.committed
     }
 
-    /// Calls `done` when the committed mark, as it is now, is durable (Rule 10). In a closed log it
-    /// already is: during a stop, applied entries may still be on their way into the databases.
+    /// Calls `done` when the committed mark, as it is now, is durable. A database that was written earlier could be
+    /// ahead of what a restart replays (Rule 10). In a closed log it already is: during a stop, applied entries may
+    /// still be on their way into the databases.
     pub fn sync_committed(&self, done: Done) -> io::Result<()> {
         let mut state = self.shared.unfailed()?;
         if *self.shared.flushed.borrow() == CLOSED {
@@ -290,8 +291,8 @@ impl Log {
         Ok(())
     }
 
-    /// The state file and all databases durably hold the effects of the entries up to `index` (Rule
-    /// 11).
+    /// The state file and all databases durably hold the effects of the entries up to `index`, so a purge of these
+    /// loses nothing (Rule 11).
     pub fn state_is_durable(&self, index: u64) {
         let next = index.saturating_add(1);
         self.shared.state_next.send_if_modified(|now| {
@@ -309,8 +310,8 @@ impl Log {
         self.shared.state_next.subscribe()
     }
 
-    /// Waits until the entry of this index is durable on this node. Only then may it be applied
-    /// (Rule 10).
+    /// Waits until the entry of this index is durable on this node. Only then may it be applied, or a crash could leave
+    /// a database ahead of the log (Rule 10).
     pub async fn wait_flushed(&self, index: u64) -> io::Result<()> {
         let mut flushed = self.shared.flushed.subscribe();
         let next = *flushed.wait_for(|next| *next > index).await.map_err(io::Error::other)?;
@@ -346,7 +347,7 @@ impl Log {
         self.shared.state().memory.purgeable(keep)
     }
 
-    /// The staged files that entries of the log name (Rule 19).
+    /// The staged files that entries of the log name. Without them, those entries would lack their pages (Rule 19).
     pub fn staged(&self) -> HashSet<[u8; 32]> {
         self.shared.state().memory.staged()
     }
@@ -419,11 +420,11 @@ impl Shared {
     }
 
     /// Notes entries that are durable now.
-    fn written(&self, entries: &[(EntryId, Place)]) {
+    fn written(&self, entries: &[(EntryId, RecordLocation)]) {
         let mut state = self.state();
-        for (id, place) in entries {
-            state.memory.written(*id, *place);
-            if let Some(segment) = state.segments.get_mut(&place.segment) {
+        for (id, location) in entries {
+            state.memory.written(*id, *location);
+            if let Some(segment) = state.segments.get_mut(&location.segment) {
                 segment.last_index = segment.last_index.max(Some(id.index));
             }
         }

@@ -23,9 +23,9 @@ impl Log {
             found
                 .map(|found| match found {
                     Found::Cached(entry) => Ok(entry),
-                    Found::OnDisk(slot, place) => {
-                        let segment = state.segments.get(&place.segment);
-                        Err((slot, place, segment.map(|segment| Arc::clone(&segment.file))))
+                    Found::OnDisk(slot, location) => {
+                        let segment = state.segments.get(&location.segment);
+                        Err((slot, location, segment.map(|segment| Arc::clone(&segment.file))))
                     }
                 })
                 .collect()
@@ -35,12 +35,12 @@ impl Log {
         for found in found {
             entries.push(match found {
                 Ok(entry) => entry,
-                Err((slot, place, Some(file))) => {
-                    let nonce = match nonces.entry(place.segment) {
+                Err((slot, location, Some(file))) => {
+                    let nonce = match nonces.entry(location.segment) {
                         MapEntry::Occupied(known) => *known.get(),
                         MapEntry::Vacant(unknown) => *unknown.insert(nonce_of(&*file)?),
                     };
-                    read_entry(&*file, nonce, &slot, place.offset)?
+                    read_entry(&*file, nonce, &slot, location.offset)?
                 }
                 Err((slot, _, None)) => {
                     let why = format!("the segment of entry {} is gone", slot.id.index);

@@ -15,7 +15,7 @@ use std::io;
 use super::super::wire::{WireEntry, WireError, WireVote, decode_body};
 use super::LogError;
 use super::disk::{Disk, DiskFile};
-use super::memory::{Memory, Place, Slot};
+use super::memory::{Memory, RecordLocation, Slot};
 use super::record::{
     HeaderError, Kind, RECORD_HEADER, Record, SEGMENT_HEADER, SegmentHeader, has_plausible_header,
     read_record,
@@ -199,8 +199,8 @@ impl Replay {
         while offset < limit {
             let Some(record) = read_record(bytes, nonce, offset) else { break };
             self.proven = self.proven.max(record.synced as usize);
-            let place = Place { segment: number, offset: offset as u32 };
-            self.record(&record, place)
+            let location = RecordLocation { segment: number, offset: offset as u32 };
+            self.record(&record, location)
                 .map_err(|error| damaged(&file_name(number), offset, &error.to_string()))?;
             if record.kind == Kind::Entry {
                 segment.last_index =
@@ -211,7 +211,7 @@ impl Replay {
         Ok(offset)
     }
 
-    fn record(&mut self, record: &Record<'_>, place: Place) -> Result<(), RecordError> {
+    fn record(&mut self, record: &Record<'_>, location: RecordLocation) -> Result<(), RecordError> {
         match record.kind {
             Kind::Vote => self.vote = Some(decode_body("a vote", record.body)?),
             Kind::Committed => {
@@ -246,7 +246,7 @@ impl Replay {
                     id: entry.id,
                     len: record.body.len() as u32,
                     crc: crc_fast::crc32_iscsi(record.body),
-                    place: Some(place),
+                    location: Some(location),
                     staged: entry.staged().map(Box::new),
                 });
             }
@@ -255,7 +255,8 @@ impl Replay {
     }
 
     fn finish(self) -> Result<Memory, LogError> {
-        if let (Some(purged), Some(first)) = (self.purged, self.slots.front())
+        if let Some(purged) = self.purged
+            && let Some(first) = self.slots.front()
             && purged.index.checked_add(1) != Some(first.id.index)
         {
             return Err(LogError::Hole { purged: purged.index, first: first.id.index });

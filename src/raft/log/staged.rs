@@ -1,7 +1,8 @@
 //! Staged files: payloads that are too large for a log entry. Each is a file named by its SHA-256,
 //! and the entry holds only that name.
 //!
-//! Rule 19: a staged file is kept as long as any entry of the log names it.
+//! Rule 19: a staged file is kept as long as any entry of the log names it, so that a node that catches up finds the
+//! pages.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -291,7 +292,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "parts are gone");
     }
 
-    /// Rule 19.
+    /// Rule 19: no entry of the log may lose its pages.
     #[test]
     fn a_referenced_or_recent_staged_file_is_kept() {
         let folder = tempfile::tempdir().unwrap();

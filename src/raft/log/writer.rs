@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::super::wire::{WireVote, encode_body};
 use super::disk::{Disk, DiskFile};
-use super::memory::Place;
+use super::memory::RecordLocation;
 use super::record::{Kind, SEGMENT_HEADER, SegmentHeader, record_len, write_record};
 use super::recover::Active;
 use super::segments::{JanitorJobs, Retired, Segment, file_name};
@@ -132,12 +132,13 @@ impl Writer {
             match work {
                 Work::Entries { records, .. } => {
                     for record in records {
-                        // Rule 19: an entry counts as flushed only if the staged file is there.
+                        // Rule 19: an entry counts as flushed only if the staged file is there, or it would lack its
+                        // pages.
                         if let Some(staged) = &record.staged {
                             self.shared.check_staged(staged)?;
                         }
-                        let place = self.put(Kind::Entry, &record.body)?;
-                        written.push((record.id, place));
+                        let location = self.put(Kind::Entry, &record.body)?;
+                        written.push((record.id, location));
                     }
                 }
                 Work::Vote { vote, .. } => {
@@ -170,7 +171,7 @@ impl Writer {
     }
 
     /// Adds a record to the unwritten ones, in a new segment if this one is full.
-    fn put(&mut self, kind: Kind, body: &[u8]) -> io::Result<Place> {
+    fn put(&mut self, kind: Kind, body: &[u8]) -> io::Result<RecordLocation> {
         let needed = record_len(body.len());
         if body.len() > BODY_MAX {
             return Err(io::Error::other("the entry is too long for the log"));
@@ -181,12 +182,12 @@ impl Writer {
         Ok(self.place(kind, body))
     }
 
-    fn place(&mut self, kind: Kind, body: &[u8]) -> Place {
+    fn place(&mut self, kind: Kind, body: &[u8]) -> RecordLocation {
         let current = &mut self.current;
         let offset = current.end + current.unwritten.len();
         let synced = current.synced as u32;
         write_record(&mut current.unwritten, current.nonce, offset, kind, synced, body);
-        Place { segment: current.number, offset: offset as u32 }
+        RecordLocation { segment: current.number, offset: offset as u32 }
     }
 
     fn next_segment(&mut self, needed: usize) -> io::Result<()> {

@@ -97,7 +97,8 @@ impl AppendReceiver<'_> {
         }
     }
 
-    /// Fetches the staged files that the entries name, before openraft gets the entries (Rule 19).
+    /// Fetches the staged files that the entries name, before openraft gets the entries. So this node never has an
+    /// entry without its pages (Rule 19).
     async fn fetch_staged(
         &self,
         from: u64,

@@ -55,7 +55,8 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
 ];
 
-/// Rule 79: the answer to a heartbeat may come this long after the next one was due.
+/// Rule 79: the answer to a heartbeat may come this long after the next one was due. Otherwise a distant node would
+/// complete no quorum.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Limits how often the warning is logged: a node whose disk is full refuses every snapshot.

@@ -1,4 +1,5 @@
-//! Rule 120: corrects the votes in a peer's answers that only a restored disk can cause.
+//! Rule 120: corrects the votes in a peer's answers that only a restored disk can cause. They would make a node refuse
+//! its leader forever.
 //!
 //! A peer may have voted for this node in a term that this node has forgotten. openraft would adopt that vote and go on
 //! campaigning or leading in the earlier term (`update_internal_server_state` in `engine/handler/vote_handler/mod.rs`, 0.10.2).

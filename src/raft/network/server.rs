@@ -12,7 +12,7 @@ use super::pacer::Pacer;
 use super::replication_health::ReplicationHealth;
 use crate::blocking::blocking;
 use crate::endpoints::{
-    AppendCall, FindingCall, PreVoteCall, ReadIndexCall, SampleCall, StandingCall, TransferCall,
+    AppendCall, FindingCall, JoiningCall, PreVoteCall, ReadIndexCall, SampleCall, TransferCall,
     VoteCall,
 };
 use crate::group::elections::Elections;
@@ -69,8 +69,8 @@ impl Services {
         self.raft.get().ok_or_else(|| LinkError::new("this node is still starting"))
     }
 
-    /// Fails unless this node may take what a leader sends. Rule 103: it halts if one of the `entries` that the leader would
-    /// add to its history contradicts a committed one.
+    /// Fails unless this node may take what a leader sends. Rule 103: it halts if one of the `entries` that the leader
+    /// would add to its history contradicts a committed one, so that it never serves a mixture of two histories.
     pub(super) fn check_append(
         &self,
         from: u64,
@@ -87,8 +87,9 @@ impl Services {
         Err(halted())
     }
 
-    /// Rule 120: the stored vote, if it is for another leader of the same term. openraft refuses such a leader too, but not if
-    /// the other one was this node before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
+    /// The stored vote, if it is for another leader of the same term. Rule 120: the sender has to hear of it and step
+    /// down, or this node would refuse it forever. openraft refuses such a leader too, but not if the other one was
+    /// this node before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
     fn rival_of(&self, vote: WireVote) -> Option<WireVote> {
         self.log.vote().filter(|own| own.is_rival_of(vote))
     }
@@ -225,9 +226,9 @@ impl Services {
                 let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
                 ReadIndexCall::write_answer(&index.map_err(HandlerError::failed)?)
             }
-            StandingCall::NUMBER => {
+            JoiningCall::NUMBER => {
                 self.check_joiner(raft, from).await?;
-                StandingCall::write_answer(&self.joining.standing(&self.log))
+                JoiningCall::write_answer(&self.joining.standing(&self.log))
             }
             SampleCall::NUMBER => SampleCall::write_answer(&self.history.sample()),
             FindingCall::NUMBER => {

@@ -83,10 +83,10 @@ pub fn go_on_alone(
         .map(|(index, payload)| Entry { log_id: log_id(EntryId { term, index }), payload });
     let entries = entries.collect();
     let failed = |error: std::io::Error| RaftError::Stopped(error.to_string());
-    wait_durable(|done| log.save_vote(WireVote { term, node: id.0, committed: false }, done))
-        .and_then(|()| wait_durable(|done| log.append(entries, done)))
-        .and_then(|()| halt::lift(folder))
-        .map_err(failed)?;
+    let vote = WireVote { term, node: id.0, committed: false };
+    wait_durable(|done| log.save_vote(vote, done)).map_err(failed)?;
+    wait_durable(|done| log.append(entries, done)).map_err(failed)?;
+    halt::lift(folder).map_err(failed)?;
     log.close();
     Ok(survivor)
 }

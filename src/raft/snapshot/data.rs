@@ -51,7 +51,7 @@ impl SnapshotData {
     }
 
     pub fn received(state: State, spool: Spool, mut databases: Vec<Received>) -> Self {
-        // Rule 73: the tree is installed first.
+        // Rule 73: the tree is installed first, so that no reader finds a row before its file.
         databases.sort_by_key(|database| !database.header.name.is_tree());
         Self { state: Arc::new(state), source: Source::Received { databases, _spool: spool } }
     }

@@ -1,4 +1,4 @@
-//! One database, for a node whose own copy is damaged (Rule 13, converges).
+//! One database, for a node whose own copy is damaged, and must be neither served nor spread (Rule 13, converges).
 //!
 //! It comes page by page if the other node knows that way, otherwise as an LTX file, and is handed
 //! on only when it has arrived completely.
@@ -67,8 +67,8 @@ pub async fn fetch(
     sender.send(encode(&Request::DatabasePages(wanted.clone()))).await?;
     match receive(&mut *receiver, "a database").await {
         Ok(Part::Offer(offer)) if offer.header.satisfies(&wanted) => {
-            let turn = inbox.turns.wait().await;
-            let received = receive_pages(inbox, from, &turn, &mut *sender, &mut *receiver, offer);
+            let permit = inbox.permits.wait().await;
+            let received = receive_pages(inbox, from, &permit, &mut *sender, &mut *receiver, offer);
             let (offer, pages) = received.await?;
             let content = match pages {
                 Some(pages) => Content::Pages(Arc::new(pages)),

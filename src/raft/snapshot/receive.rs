@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::data::{Received, ReceivedContent, SnapshotData};
 use super::messages::{Part, Reply};
-use super::pages::{Turn, receive_pages};
+use super::pages::{ReceivePermit, receive_pages};
 use super::transfer::{DATABASES_MAX, keep_alive, receive, receive_ltx, receive_state};
 use crate::links::{LinkError, Receiver, Sender, Stream};
 use crate::snapshot::pages::inbox::Inbox;
@@ -30,10 +30,10 @@ pub async fn receive_by_pages<F>(
 where
     F: Future<Output = Result<Vote, LinkError>>,
 {
-    let installed = inbox.turns.supersede(|turn| async {
+    let installed = inbox.permits.supersede(|permit| async {
         let Stream { sender, receiver } = &mut stream;
         sender.send(encode(&Reply::Ready)).await?;
-        let pages = ByPages { from, turn, sender: &mut **sender };
+        let pages = ByPages { from, permit, sender: &mut **sender };
         let data = receive_items(inbox, &mut **receiver, Some(pages)).await?;
         keep_alive(&mut **sender, install(data)).await?
     });
@@ -84,7 +84,7 @@ async fn answer(
 /// What is needed to receive a database page by page.
 struct ByPages<'a> {
     from: u64,
-    turn: Turn,
+    permit: ReceivePermit,
     sender: &'a mut dyn Sender,
 }
 
@@ -103,8 +103,8 @@ async fn receive_items(
         match (receive(receiver, "a part of a snapshot").await?, &mut pages) {
             (Part::State, _) if state.is_none() => state = Some(receive_state(receiver).await?),
             (Part::Offer(offer), Some(pages)) if databases.len() < DATABASES_MAX => {
-                let ByPages { from, turn, sender } = pages;
-                let received = receive_pages(inbox, *from, turn, &mut **sender, receiver, offer);
+                let ByPages { from, permit, sender } = pages;
+                let received = receive_pages(inbox, *from, permit, &mut **sender, receiver, offer);
                 let (offer, pages) = received.await?;
                 let content = match pages {
                     Some(pages) => ReceivedContent::Pages(Arc::new(pages)),

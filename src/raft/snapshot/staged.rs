@@ -1,4 +1,5 @@
-//! Fetching the staged files that log entries name from the node that proposed them (Rule 19).
+//! Fetching the staged files that log entries name from the node that proposed them, so that no entry lacks its pages
+//! (Rule 19).
 
 use std::io::{self, Write};
 use std::sync::Arc;

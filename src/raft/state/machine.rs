@@ -53,7 +53,7 @@ impl Now {
 /// The state machine, as openraft and the rest of the node share it.
 pub struct SharedMachine {
     now: Mutex<Now>,
-    /// Rule 112. It is locked after `now`.
+    /// Members compare these, so that different rows do not go unnoticed (Rule 112). It is locked after `now`.
     pub digests: Mutex<Digests>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<EntryId>>,
@@ -86,8 +86,8 @@ impl SharedMachine {
         self.applied.subscribe()
     }
 
-    /// Makes the state durable in the order of Rule 11: committed mark, databases, state file. Only
-    /// then the log may be purged up to there.
+    /// Makes the state durable in the order of Rule 11: committed mark, databases, state file. Only then the log may be
+    /// purged up to there, or it would drop entries that a file lacks.
     async fn make_durable(self: &Arc<Self>, now: Now) -> io::Result<()> {
         let Some(applied) = now.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(self);
@@ -103,8 +103,8 @@ impl SharedMachine {
         .await
     }
 
-    /// Rule 10: durably marks the applied entries as committed, before any of them is written into
-    /// a database file. Blocks until the thread of the log has done it.
+    /// Rule 10: durably marks the applied entries as committed, before any of them is written into a database file.
+    /// Otherwise that file could be ahead of what a restart replays. Blocks until the thread of the log has done it.
     pub fn sync_committed(&self) -> io::Result<()> {
         wait_durable(|done| self.log.sync_committed(done))
     }
@@ -116,8 +116,8 @@ pub struct Machine(pub Arc<SharedMachine>);
 impl Machine {
     async fn apply_entry(&self, entry: Entry) -> io::Result<ProposalResponse> {
         let id = entry_id(&entry.log_id);
-        // Rule 10: openraft applies entries that a majority has flushed; this node must have
-        // flushed them too.
+        // Rule 10: openraft applies entries that a majority has flushed; this node must have flushed them too, or a
+        // crash could leave its databases ahead of its log.
         if self.0.waits_for_log {
             self.0.log.wait_flushed(id.index).await?;
         }

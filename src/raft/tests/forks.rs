@@ -1,4 +1,5 @@
-//! Full nodes of which some are restored from older copies (Rules 103 to 106, and 120).
+//! Full nodes of which some are restored from older copies. They must neither overwrite an intact history (Rules 103 to
+//! 106), nor leave a term disputed forever (Rule 120).
 //!
 //! No timer starts an election here, so each test decides who leads in which term.
 

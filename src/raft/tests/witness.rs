@@ -8,7 +8,7 @@ use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
 
 use super::witness_cluster::{Cluster, member, until};
-use crate::endpoints::StandingCall;
+use crate::endpoints::JoiningCall;
 use crate::log::disk::Folder;
 use crate::log::{Log, wait_durable};
 use crate::types::{Entry, Vote, log_id};
@@ -144,7 +144,7 @@ async fn rule_93_a_wiped_holder_is_not_refilled_by_the_stale_leader() {
     cluster.net.cut(&[], &[]);
     cluster.start(holder).await;
     let questions =
-        || cluster.net.calls.lock().unwrap().get(&(holder, StandingCall::NUMBER)).copied();
+        || cluster.net.calls.lock().unwrap().get(&(holder, JoiningCall::NUMBER)).copied();
     let before = questions().unwrap_or(0);
     let log = &cluster.raft(holder).inner.log;
     until("its questions", || questions() > Some(before + 20) || log.last().is_some()).await;

@@ -104,7 +104,7 @@ impl WitnessLink {
         self.send(Question { swap, ..Question::default() }).await
     }
 
-    /// Rule 110: makes the witness write to its disk.
+    /// Rule 110: makes the witness write to its disk, so that a worn one is noticed before a loan needs it.
     pub async fn test_disk(&self) -> Result<Answer, NoAnswer> {
         let answer = self.send(Question { must_write: true, ..Question::default() }).await?;
         // Version 0.3.0 writes only for a swap. One during a loan would end it.
@@ -168,12 +168,13 @@ impl WitnessLink {
         }
     }
 
-    /// Keeps the last answer fresh and the connection open, and tells the witness how far the log is (Rule 107).
+    /// Keeps the last answer fresh and the connection open, and tells the witness how far the log is. So a node that is
+    /// restored from an older image cannot borrow (Rule 107).
     pub async fn poll(&self) {
         let mut was_reachable = true;
         loop {
             let answer = self.ask(None).await;
-            if let (Err(NoAnswer::Failed(error)), true) = (&answer, was_reachable) {
+            if was_reachable && let Err(NoAnswer::Failed(error)) = &answer {
                 tracing::warn!(%error, "this node cannot borrow the witness's vote now");
             }
             was_reachable = !matches!(answer, Err(NoAnswer::Failed(_)));

@@ -50,8 +50,9 @@ impl Trio {
 }
 
 impl RaftNode {
-    /// Runs until it is dropped. `share` gives the partner what a quorum keeps outside the log, and returns whether that
-    /// has succeeded (Rules 97 and 99).
+    /// Runs until it is dropped. `share` gives the partner what a quorum keeps outside the log, and returns whether
+    /// that has succeeded. Without it, blocks and claims from the time of the loan would be lost with this node
+    /// (Rules 97 and 99).
     pub async fn manage_loan<F>(&self, share: impl Fn() -> F + Sync)
     where
         F: Future<Output = bool> + Send,
@@ -102,8 +103,8 @@ impl RaftNode {
     }
 }
 
-/// Rule 91: the partner needs all that the proxy may have acknowledged. It also needs an entry of this leader's term, or else
-/// it could be elected in the same term.
+/// Rule 91: the partner needs all that the proxy may have acknowledged, or it could borrow next without those commits.
+/// It also needs an entry of this leader's term, or else it could be elected in the same term.
 fn has_reached(matched: Option<EntryId>, acknowledged: Option<EntryId>, term: u64) -> bool {
     matched >= acknowledged && matched.is_some_and(|entry| entry.term == term)
 }
@@ -133,7 +134,8 @@ impl Loan<'_> {
                         logged = text;
                     }
                     sleep(self.link.patience).await;
-                    if !self.is_needed() {
+                    let last = self.link.last().ok();
+                    if !self.is_needed(last.as_ref().map(|answer| &answer.record)) {
                         logged.clear();
                     }
                     continue;
@@ -164,9 +166,9 @@ impl Loan<'_> {
     }
 
     /// Whether the partner is lost, or the record names this node.
-    fn is_needed(&self) -> bool {
+    fn is_needed(&self, record: Option<&Record>) -> bool {
         *self.contact.borrow() == Contact::Lost
-            || self.link.last().is_ok_and(|answer| self.is_holder(&answer.record))
+            || record.is_some_and(|record| self.is_holder(record))
     }
 
     fn check(&self, answer: &Answer) -> Result<(), NoLoan> {
@@ -177,7 +179,7 @@ impl Loan<'_> {
     /// Returns the record of the loan.
     async fn borrow(&self) -> Result<Record, BorrowError> {
         let Inner { id, log, services, .. } = self.node;
-        // Rule 93: its log may lack what it has acknowledged.
+        // Rule 93: its log may lack what it has acknowledged, so it must not lead by the witness's vote.
         if !services.joining.is_member() {
             return Err(BorrowError::Joining);
         }
@@ -196,9 +198,9 @@ impl Loan<'_> {
             if !self.is_holder(&record) {
                 let check_room = self.link.check_room.clone();
                 blocking(move || check_room()).await?;
-                if *self.contact.borrow() != Contact::Lost {
-                    return Err(BorrowError::NotNeeded);
-                }
+            }
+            if !self.is_needed(Some(&record)) {
+                return Err(BorrowError::NotNeeded);
             }
             // Rule 92: a record that names this node is not enough, because an earlier return may still arrive.
             answer = self.link.ask(Some(record.with_holder(Some(*id), log.committed()))).await?;
@@ -221,7 +223,7 @@ impl Loan<'_> {
                 "this node works alone with the witness's vote, so new data has one copy"
             );
             self.until(Contact::Steady).await;
-            // Rule 90: nothing is committed alone from here on.
+            // Rule 90: nothing is committed alone from here on, because the partner could borrow next without it.
             proxy.stop();
             tracing::info!("the partner has caught up, so commits need both nodes again");
             tokio::select! {
@@ -268,7 +270,8 @@ impl Loan<'_> {
         }
     }
 
-    /// Repeats the swap on a witness that has never heard of it. Rule 111: returns when a later swap has ended the loan.
+    /// Repeats the swap on a witness that has never heard of it. Rule 111: returns when a later swap has ended the
+    /// loan, because both nodes would otherwise acknowledge writes.
     async fn guard_record(&self, mut loan: Record) {
         loop {
             let differs = |now: &Record| now.generation != loan.generation || !self.is_holder(now);

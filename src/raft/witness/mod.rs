@@ -1,4 +1,5 @@
-//! Two nodes and a witness (docs/internals/decisions/a-witness-lends-its-vote.md, Rules 88 to 101 and 107 to 111).
+//! Two nodes and a witness (docs/internals/decisions/a-witness-lends-its-vote.md). Rules 88 to 101 and 107 to 111 keep
+//! the two from both working alone, and a stale copy or a clone from leading.
 //!
 //! openraft has three voters, but no message goes to the witness: a local [`Proxy`] answers for it. Normally the proxy is
 //! stopped, so each commit needs both nodes. A node that loses [`contact`] with its partner borrows the vote, and returns it
@@ -66,12 +67,8 @@ impl RaftNode {
         let problem = match &answer {
             Err(why) => Some(why.to_string()),
             Ok(answer) => {
-                answer.check_usable(registration.id).err().map(|why| why.to_string()).or_else(
-                    || {
-                        let voter = voter.filter(|_| membership.pair.contains(&me))?;
-                        self.refusal(answer, voter).map(|why| why.to_string())
-                    },
-                )
+                let own_voter = voter.filter(|_| membership.pair.contains(&me));
+                self.problem(answer, registration.id, own_voter)
             }
         };
         let warning = answer.as_ref().ok().filter(|_| voter.is_some()).and_then(warning);
@@ -83,6 +80,19 @@ impl RaftNode {
             problem,
             warning: warning.map(str::to_owned),
         })
+    }
+
+    /// Why this node could not use the witness that has answered. `voter` is its number, if it votes beside this node.
+    fn problem(
+        &self,
+        answer: &Answer,
+        registration_id: u64,
+        voter: Option<NodeId>,
+    ) -> Option<String> {
+        if let Err(why) = answer.check_usable(registration_id) {
+            return Some(why.to_string());
+        }
+        self.refusal(answer, voter?).map(|why| why.to_string())
     }
 
     /// Why the witness would refuse this node, even if nobody held the vote.

@@ -15,8 +15,8 @@ use crate::log::Log;
 use crate::types::{LogId, Types};
 use litefs_py_base::NodeId;
 
-/// Rule 100: a stopped proxy fails after this time. openraft retries at once, and purges no entry that is in flight
-/// (`try_purge_log` in `engine/handler/replication_handler/mod.rs`, 0.10.2).
+/// Rule 100: a stopped proxy fails after this time, or the log would fill the disk. openraft retries at once, and
+/// purges no entry that is in flight (`try_purge_log` in `engine/handler/replication_handler/mod.rs`, 0.10.2).
 const STOPPED_PAUSE: Duration = Duration::from_millis(250);
 
 pub struct Proxy {
@@ -69,7 +69,8 @@ impl Proxy {
         self.check(voter).map(|()| VoteResponse::new(request.vote, None, true))
     }
 
-    /// Rule 10: a snapshot has only entries that this node has synced.
+    /// Rule 10: a snapshot has only entries that this node has synced, so a crash loses none that are acknowledged
+    /// here.
     pub async fn acknowledge_snapshot(&self, voter: u64) -> Result<(), Unreachable<Types>> {
         self.wait_briefly(voter).await
     }
@@ -100,7 +101,8 @@ impl Proxy {
     ) -> Result<Option<LogId>, RPCError<Types>> {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         if let Some(last) = last {
-            // Rule 89: a leader sends entries before it has synced them.
+            // Rule 89: a leader sends entries before it has synced them. If the proxy acknowledged those, a power cut
+            // could lose a committed entry.
             self.log.wait_flushed(last.index).await.map_err(|error| Unreachable::new(&error))?;
         }
         self.check(voter).map(|()| last)

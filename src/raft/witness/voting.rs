@@ -1,4 +1,5 @@
-//! The leader gives the registered witness a vote while exactly two nodes vote (Rule 96).
+//! The leader gives the registered witness a vote while exactly two nodes vote. With more, a holder would have no
+//! single partner to wait for before it returns the vote (Rule 96).
 //!
 //! Every change of the voting nodes takes that vote away in the same step. The witness then gets a new number and a new
 //! record, so whatever an earlier holder or an old disk knows of it is useless (Rule 95).
@@ -81,7 +82,8 @@ impl RaftNode {
     async fn has_lost_record(&self, voter: NodeId) -> bool {
         let link = &self.inner.services.witness;
         let is_lost = |Answer { record, recognition, .. }: Answer| {
-            // Rule 108: while a running process has that floor, these two nodes may be the clones.
+            // Rule 108: while a running process has that floor, these two nodes may be the clones, which must not take
+            // the record from it.
             let is_foreign = recognition.is_some() && record.floor > self.inner.log.last();
             (record.voter != Some(voter) || is_foreign)
                 && recognition.is_none_or(Recognition::is_rightful)

@@ -29,7 +29,7 @@ use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
 use litefs_py_raft::RaftNode;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
-/// default. With slow heartbeats, it waits for `raft.election_timeout_min` instead.
+/// default. With slow heartbeats, it waits longer ([`NodeGroup::quorum_age_max`]).
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 
 /// The parts of the status that need locks whose holders may be waiting for the disk.
@@ -80,7 +80,7 @@ impl EmbeddedEngine {
             id: NodeId(config.node.id),
             name: config.node.name.clone(),
             started: Instant::now(),
-            quorum_age_max: QUORUM_AGE_MAX.max(config.raft.election_timeout_min),
+            quorum_age_max: parts.group.quorum_age_max(QUORUM_AGE_MAX),
             databases: Arc::clone(&parts.databases),
             arbiter: Arc::clone(&parts.arbiter),
             raft: Arc::clone(&parts.raft),

@@ -45,7 +45,8 @@ const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Serves until a signal, the removal of the node, or a failure.
 ///
 /// # Errors
-/// An unrecoverable failure occurred. Nothing is cleaned up then, and the next start recovers from the log (Rule 7).
+/// An unrecoverable failure occurred. Nothing is cleaned up then, and the next start recovers from the log, so the
+/// failure cannot undo what the cluster has committed (Rule 7).
 pub async fn run(
     config: &Config,
     parts: &Parts,

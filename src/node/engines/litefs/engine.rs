@@ -305,8 +305,10 @@ impl Transfers for LitefsEngine {
                 return Err(TransferError::Missing(format!("there is no database {database}")));
             }
             let spooled = tokio::time::timeout(timeout, self.litefs.spool(database.as_str())).await;
-            let late = |_| Err(unavailable(format!("not written within {timeout:?}")));
-            let (spooled, bytes) = spooled.unwrap_or_else(late)?;
+            let Ok(spooled) = spooled else {
+                return Err(unavailable(format!("not written within {timeout:?}")));
+            };
+            let (spooled, bytes) = spooled?;
             // The file is removed when `spooled` is dropped, but the open descriptor can still read it.
             let file = std::fs::File::open(&spooled.path);
             let file = file.map_err(|error| unavailable(error.to_string()))?;

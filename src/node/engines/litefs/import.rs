@@ -30,8 +30,12 @@ impl Intake for LitefsIntake {
         Box::pin(async move {
             let name = upload.database.clone();
             let looked = tokio::task::spawn_blocking(move || look_through(&upload, &data));
-            let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
-            let outside = looked.await.map_err(stopped).flatten()?;
+            let outside = match looked.await {
+                Ok(outside) => outside?,
+                Err(_) => {
+                    return Err(TransferError::Unavailable("the node is stopping".to_owned()));
+                }
+            };
             self.litefs.import_database(name, outside, self.as_wal).await
         })
     }

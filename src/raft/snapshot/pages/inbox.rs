@@ -1,4 +1,4 @@
-//! What a node needs to receive databases: where their files go, and whose turn it is.
+//! What a node needs to receive databases: where their files go, and which transfer may write them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use crate::replica::Replica;
-use crate::snapshot::pages::{self, Turns};
+use crate::snapshot::pages::{self, ReceivePermits};
 use crate::snapshot::spool::Spool;
 use crate::transfer_progress::DatabaseTransfers;
 
@@ -16,7 +16,7 @@ pub struct Inbox {
     /// This node's databases: pages that they already have are not sent.
     pub replica: Arc<dyn Replica>,
     pub transfers: Arc<DatabaseTransfers>,
-    pub turns: Turns,
+    pub permits: ReceivePermits,
     next_spool: AtomicU64,
 }
 
@@ -26,9 +26,9 @@ impl Inbox {
         replica: Arc<dyn Replica>,
         transfers: Arc<DatabaseTransfers>,
     ) -> Self {
-        let turns = Turns::default();
+        let permits = ReceivePermits::default();
         let next_spool = AtomicU64::new(0);
-        Self { folder: folder.to_owned(), replica, transfers, turns, next_spool }
+        Self { folder: folder.to_owned(), replica, transfers, permits, next_spool }
     }
 
     /// At a start: removes what an earlier process left and nobody can use any more.

@@ -23,13 +23,13 @@
 pub mod inbox;
 mod page_set;
 mod partial;
+mod permits;
 mod receive;
 mod send;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 pub use partial::clean;
+pub use permits::{ReceivePermit, ReceivePermits};
 pub use receive::receive_pages;
 pub use send::send_pages;
-pub use turns::{Turn, Turns};

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use super::page_set::PageSet;
-use super::turns::Turn;
+use super::permits::ReceivePermit;
 use crate::page_source::Pages;
 use crate::received_pages::ReceivedPages;
 use crate::received_pages::{PARTIAL, RECEIVED, keep_for_next_attempt};
@@ -41,7 +41,7 @@ pub struct Partial {
     unsynced: usize,
     progress: Arc<Transferring>,
     /// Keeps other transfers from writing to the file.
-    _turn: Turn,
+    _permit: ReceivePermit,
 }
 
 impl Partial {
@@ -51,14 +51,14 @@ impl Partial {
         folder: &Path,
         incarnation: Incarnation,
         progress: Arc<Transferring>,
-        turn: Turn,
+        permit: ReceivePermit,
     ) -> io::Result<Self> {
         let path = partial_path(folder, incarnation);
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
         let sums = Vec::new();
         let wanted = Vec::new();
-        Ok(Self { path, file, page_size: 0, sums, wanted, unsynced: 0, progress, _turn: turn })
+        Ok(Self { path, file, page_size: 0, sums, wanted, unsynced: 0, progress, _permit: permit })
     }
 
     /// Takes over the offered pages that are in the file or in `here`, this node's own database.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::page_set::PageSet;
 use super::partial::{self, Partial};
-use super::turns::Turn;
+use super::permits::ReceivePermit;
 use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
 use crate::received_pages::ReceivedPages;
@@ -25,7 +25,7 @@ const FRAME_BYTES: usize = 256 << 10;
 pub async fn receive_pages(
     inbox: &Inbox,
     from: u64,
-    turn: &Turn,
+    permit: &ReceivePermit,
     sender: &mut dyn Sender,
     receiver: &mut dyn Receiver,
     mut offer: Offer,
@@ -57,12 +57,12 @@ pub async fn receive_pages(
         let replica = Arc::clone(&inbox.replica);
         let offered = offer.clone();
         let folder = inbox.folder.clone();
-        let turn = Arc::clone(turn);
+        let permit = Arc::clone(permit);
         let counted = Arc::clone(&progress);
         let compare = blocking(move || {
             let mut partial = match partial {
                 Some(partial) => partial,
-                None => Partial::open(&folder, offered.header.incarnation, counted, turn)?,
+                None => Partial::open(&folder, offered.header.incarnation, counted, permit)?,
             };
             let mut here = replica.pages_here(&offered.header.name);
             let compared = partial.compare(&offered, sums, here.as_mut());

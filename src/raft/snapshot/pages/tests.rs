@@ -206,9 +206,10 @@ async fn once(
     let take = async {
         let first = receive(&mut *theirs.receiver, "a database").await?;
         let Part::Offer(offer) = first else { return Err(LinkError::new("no offer")) };
-        let turn = inbox.turns.wait().await;
+        let permit = inbox.permits.wait().await;
         let Stream { sender, receiver } = &mut theirs;
-        let taken = receive_pages(&inbox, 1, &turn, &mut **sender, &mut **receiver, offer).await?;
+        let taken =
+            receive_pages(&inbox, 1, &permit, &mut **sender, &mut **receiver, offer).await?;
         progress.lock().unwrap().extend(inbox.transfers.now());
         Ok(taken)
     };
@@ -354,20 +355,20 @@ fn a_page_set_has_one_bit_for_each_page() {
 /// A restarted leader sends another snapshot. The earlier transfer is aborted and releases its file.
 #[tokio::test]
 async fn a_later_snapshot_aborts_an_earlier_one() {
-    let turns = Arc::new(Turns::default());
-    let earlier = Arc::clone(&turns);
+    let permits = Arc::new(ReceivePermits::default());
+    let earlier = Arc::clone(&permits);
     let began = Arc::new(tokio::sync::Notify::new());
     let begun = Arc::clone(&began);
     let first = tokio::spawn(async move {
-        let work = |turn| async move {
+        let work = |permit| async move {
             begun.notify_one();
-            let _turn: Turn = turn;
+            let _permit: ReceivePermit = permit;
             std::future::pending::<Result<(), LinkError>>().await
         };
         earlier.supersede(work).await
     });
     began.notified().await;
-    let second = turns.supersede(|_turn| async { Ok(5) }).await.unwrap();
+    let second = permits.supersede(|_permit| async { Ok(5) }).await.unwrap();
     assert_eq!(second, 5);
     assert!(first.await.unwrap().unwrap_err().why.contains("another snapshot"));
 }

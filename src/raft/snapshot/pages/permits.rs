@@ -8,29 +8,32 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use crate::links::LinkError;
 
 /// Kept for as long as a transfer writes into a file.
-pub type Turn = Arc<OwnedMutexGuard<()>>;
+pub type ReceivePermit = Arc<OwnedMutexGuard<()>>;
 
-pub struct Turns {
+pub struct ReceivePermits {
     busy: Arc<Mutex<()>>,
     /// The number of the latest snapshot.
     latest: watch::Sender<u64>,
 }
 
-impl Default for Turns {
+impl Default for ReceivePermits {
     fn default() -> Self {
         Self { busy: Arc::default(), latest: watch::Sender::new(0) }
     }
 }
 
-impl Turns {
+impl ReceivePermits {
     /// Waits until the current transfer is over.
-    pub async fn wait(&self) -> Turn {
+    pub async fn wait(&self) -> ReceivePermit {
         Arc::new(Arc::clone(&self.busy).lock_owned().await)
     }
 
     /// Receives a snapshot with `work`. A later snapshot replaces an earlier one: the earlier work
     /// is dropped and answered with an error.
-    pub async fn supersede<T, F>(&self, work: impl FnOnce(Turn) -> F) -> Result<T, LinkError>
+    pub async fn supersede<T, F>(
+        &self,
+        work: impl FnOnce(ReceivePermit) -> F,
+    ) -> Result<T, LinkError>
     where
         F: Future<Output = Result<T, LinkError>>,
     {
@@ -41,8 +44,8 @@ impl Turns {
         });
         let mut later = self.latest.subscribe();
         let all = async {
-            let turn = self.wait().await;
-            work(turn).await
+            let permit = self.wait().await;
+            work(permit).await
         };
         tokio::select! {
             done = all => done,

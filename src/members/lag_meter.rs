@@ -1,0 +1,94 @@
+//! Measures how far a node lags: the last moment at which the leader had committed no more than the node has applied now.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+/// When this many reports of the leader are stored, every second one is dropped.
+const REPORTS_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub struct LagMeter {
+    /// What is not applied yet, and when the leader last reported it.
+    reports: VecDeque<(Instant, u64)>,
+    up_to_date: Option<Instant>,
+}
+
+impl LagMeter {
+    /// As of when this node was last up to date. It never moves backwards.
+    pub fn up_to_date(&self) -> Option<Instant> {
+        self.up_to_date
+    }
+
+    /// On a follower. `committed` is the leader's last report: its time, and the committed index.
+    pub fn note_report(&mut self, committed: (Instant, u64), applied: Option<u64>) {
+        // While the leader commits nothing, only the time of its last report moves on.
+        self.reports.pop_back_if(|last| last.1 == committed.1);
+        if self.reports.len() >= REPORTS_MAX {
+            self.reports = self.reports.iter().step_by(2).copied().collect();
+        }
+        self.reports.push_back(committed);
+        let reached =
+            std::iter::from_fn(|| self.reports.pop_front_if(|report| applied >= Some(report.1)));
+        // The last report of a deposed leader is from before its own term.
+        self.up_to_date = self.up_to_date.max(reached.last().map(|(at, _)| at));
+    }
+
+    /// On a leader, which is up to date while a quorum answers it.
+    pub fn note_quorum(&mut self, now: Instant) {
+        self.up_to_date = Some(now);
+    }
+
+    /// The node no longer follows the leader that has made the reports.
+    pub fn forget_reports(&mut self) {
+        self.reports.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn report(
+        meter: &mut LagMeter,
+        committed: (Instant, u64),
+        applied: Option<u64>,
+    ) -> Option<Instant> {
+        meter.note_report(committed, applied);
+        meter.up_to_date()
+    }
+
+    #[test]
+    fn the_lag_is_measured_by_what_the_leader_committed() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut lag_meter = LagMeter::default();
+        assert_eq!(report(&mut lag_meter, (at(0), 7), None), None, "it has nothing yet");
+        assert_eq!(report(&mut lag_meter, (at(1), 7), Some(7)), Some(at(1)));
+        // Heartbeats arrive, but no entries: it is not up to date.
+        assert_eq!(report(&mut lag_meter, (at(2), 8), Some(7)), Some(at(1)));
+        assert_eq!(report(&mut lag_meter, (at(900), 9), Some(7)), Some(at(1)));
+        // Under load there is always more to apply, and it keeps up all the same.
+        assert_eq!(report(&mut lag_meter, (at(950), 12), Some(8)), Some(at(2)));
+        assert_eq!(report(&mut lag_meter, (at(960), 13), Some(12)), Some(at(950)));
+        assert_eq!(report(&mut lag_meter, (at(970), 13), Some(13)), Some(at(970)));
+        // After a long time without entries it gets nearly all at once.
+        for second in 1..=100 {
+            assert_eq!(
+                report(&mut lag_meter, (at(second * 1000), 13 + second), Some(13)),
+                Some(at(970))
+            );
+        }
+        assert_eq!(report(&mut lag_meter, (at(100_050), 114), Some(112)), Some(at(99_000)));
+    }
+
+    #[test]
+    fn a_deposed_leader_does_not_lag_by_its_whole_term() {
+        let elected = Instant::now();
+        let deposed = elected + Duration::from_hours(1);
+        let mut lag_meter = LagMeter::default();
+        lag_meter.note_quorum(deposed);
+        assert_eq!(report(&mut lag_meter, (elected, 7), Some(900)), Some(deposed));
+    }
+}
