@@ -15,7 +15,8 @@ use super::lag_meter::LagMeter;
 use super::raft_port::{RaftPort, leadership_of};
 use super::roster::Roster;
 use super::tasks::Tasks;
-use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet, config};
+use litefs_py_base::config::Config;
+use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_commit::WriteCall;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_logic::cluster::Command;
@@ -63,7 +64,7 @@ impl NodeGroup {
         roster: Arc<Roster>,
         mesh: Mesh,
         staged: Arc<dyn StagedFiles>,
-        timing: &config::RaftSettings,
+        config: &Config,
     ) -> Arc<Self> {
         Arc::new(Self {
             me,
@@ -71,8 +72,8 @@ impl NodeGroup {
             mesh,
             raft: RaftPort::new(staged),
             leadership: watch::Sender::new(Leadership::default()),
-            heartbeat: timing.heartbeat,
-            election_timeout_min: timing.election_timeout_min,
+            heartbeat: config.raft.heartbeat,
+            election_timeout_min: config.raft.election_timeout_min,
             lag_meter: Mutex::default(),
             in_touch: Mutex::new(None),
             heard: Mutex::new(None),

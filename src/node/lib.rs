@@ -171,7 +171,7 @@ async fn start(
     // The databases come before Raft, which replays its log into them.
     let staged =
         wiring::open_staged(folder.path()).map_err(NodeError::io("open the staged files"))?;
-    let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), &config.raft);
+    let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config);
     let wiring = Wiring {
         data_dir: folder.path(),
         boot: folder.boot(),
