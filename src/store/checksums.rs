@@ -6,8 +6,8 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
+use super::files::bytes::read_or_zeros;
 use litefs_py_base::{Checksum, Position, Txid};
 use litefs_py_logic::ltx::{lock_page, page_checksum};
 
@@ -229,23 +229,6 @@ impl ChecksumTable {
             *slot = sum.0;
         }
     }
-}
-
-/// Fills `buffer` from `offset`; with zeros beyond the end of the file.
-pub(super) fn read_or_zeros(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-    let mut done = 0;
-    while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, offset + done as u64) {
-            Ok(0) => {
-                rest.fill(0);
-                return Ok(());
-            }
-            Ok(n) => done += n,
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! is not synced. If it is lost, the node asks the other nodes.
 
 use std::fs;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::database::Database;
 use super::error::{StoreError, io_at};
 
 const FILE: &str = "commit-time";
@@ -23,14 +23,16 @@ pub struct CommitTime {
     pub is_copy: bool,
 }
 
-impl Database {
-    pub fn saved_commit_time(&self) -> Option<CommitTime> {
-        serde_json::from_slice(&fs::read(self.folder().join(FILE)).ok()?).ok()
+impl CommitTime {
+    /// Returns `None` if the file is missing or damaged.
+    pub(crate) fn load(directory: &Path) -> Option<Self> {
+        let bytes = fs::read(directory.join(FILE)).ok()?;
+        serde_json::from_slice(&bytes).ok()
     }
 
-    pub fn save_commit_time(&self, time: CommitTime) -> Result<(), StoreError> {
-        let path = self.folder().join(FILE);
-        let bytes = serde_json::to_vec(&time).map_err(std::io::Error::from);
-        bytes.and_then(|bytes| fs::write(&path, bytes)).map_err(io_at("writing", &path))
+    pub(crate) fn save(&self, directory: &Path) -> Result<(), StoreError> {
+        let path = directory.join(FILE);
+        let bytes = serde_json::to_vec(self).map_err(|e| io_at("writing", &path)(e.into()))?;
+        fs::write(&path, bytes).map_err(io_at("writing", &path))
     }
 }

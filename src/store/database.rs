@@ -1,47 +1,38 @@
-//! One database of this node.
-//!
-//! [`Database`] owns the files of a database, the checksum of every page, and the position that it
-//! has reached. The other modules of this crate add methods to it: `apply` for transactions, `read`
-//! for readers of a whole database, `checkpoint` for what reaches the disk.
+//! One database of this node, as the owner of its parts.
 
-use std::fs::File;
-use std::io;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
-
+use super::apply::append::Appender;
+use super::apply::exclusive_use::ExclusiveUse;
+use super::apply::file_writer::FileWriter;
+use super::apply::in_place::InPlaceApplier;
+use super::apply::install_snapshot::SnapshotInstaller;
+use super::apply::rollback_overlay::RollbackOverlay;
 use super::changed_pages::PageWatches;
+use super::checkpoint::durability::Checkpoints;
 use super::checksum_file::{self, ChecksumFile};
-use super::checksums::{ChangeError, Changes, ChecksumTable, Preview};
+use super::checksums::{Changes, ChecksumTable};
+use super::commit_time::CommitTime;
 use super::error::{StoreError, io_at};
-use super::files::bytes::{file_len, read_full, remove_if_there, reserve_space};
-use super::files::left_wal;
-use super::files::open_files::{self, Closed, Files};
-use super::files::overlay::Overlay;
-use super::files::restart_file::Inherited;
-use super::files::shm::View;
+use super::file_handles::FileHandles;
+use super::files::bytes::file_len;
+use super::files::open_files::{self, Closed, OpenFiles};
+use super::history::History;
+use super::journal_choice::JournalChoice;
+use super::live_wal::LiveWal;
+use super::location::Location;
+use super::lock_cache::LockCacheFiles;
+use super::ports::Ports;
 use super::progress::AppliedState;
+use super::read::reader::Readers;
+use super::read::scrub::Scrubber;
 use super::record::Record;
+use super::restart::RestartState;
+use super::rollback_journal::RollbackJournal;
 use super::state::{HistoryPoint, State};
-use super::waiting::DiskMutex;
-use litefs_py_base::durable::sync_error;
-use litefs_py_base::ports::{
-    ByteRange, CommittedMark, DaemonLocks, KernelCache, LockFile, LockKind, NoKernelCache, NoMark,
-};
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, JournalMode, Position, Txid};
-use litefs_py_logic::ltx::LtxError;
-use litefs_py_logic::sqlite::wal_index::{self, regions_for};
-use litefs_py_logic::sqlite::{DatabaseHeader, IndexError, WalTip, wal};
-
-/// The lock owner ([`DaemonLocks`]) under which this crate takes read locks to restart a WAL. The
-/// caller holds byte 120 under another owner.
-pub const APPLIER_LOCK_OWNER: u64 = 1;
-
-/// Lock owners from this number on belong to this crate. Each checkpoint and each snapshot gets its
-/// own.
-pub const FIRST_LOCK_OWNER: u64 = 1 << 32;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, JournalMode, Position};
 
 /// Sizes for the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,51 +47,42 @@ pub struct Sizes {
     pub backfilled: u32,
 }
 
-/// One database of this node. All methods can be called from any thread.
+/// One database of this node: its files, the checksum of every page, and the position that it has reached.
 ///
-/// The caller holds byte 120 of the shm when it appends to the WAL, and the database exclusively
-/// when it writes to the database file.
+/// It owns the parts that hold this state, and lends them to short-lived operations such as [`Readers`]. All methods
+/// can be called from any thread. Each part has its lock inside, and knows only parts that stand before it among the
+/// fields. So locks are taken from the last field towards the first.
+///
+/// # Life cycle
+///
+/// 1. `Store` creates it empty or from a snapshot, or finds it at a start. One that was found is *recovering*: the log
+///    is replayed into its file, until [`History::finish_recovery`] has compared the checksum. One that is resumed
+///    with the open files of the previous daemon needs no recovery.
+/// 2. [`Ports::connect`] gives it the lock table and the kernel's cache, and applications may use it. Its first commit
+///    gives it an incarnation.
+/// 3. Its files open when they are needed, and [`Self::close_files`] closes them while it is idle.
+/// 4. `Store` deletes it or sets it aside. After [`Self::let_go_of_files`], its files are never opened again.
+///
+/// # Invariants
+///
+/// - The database file holds only committed pages. Uncommitted ones are in the overlay, or in the WAL beyond its end.
+/// - The visible position is the committed one, or one local transaction behind it. No other transaction is accepted
+///   until that one is visible.
+/// - Outside of recovery, the checksums of the pages add up to the checksum of the committed position.
+/// - The database file and the pinned file together hold everything that the record names, durably.
+/// - The caller holds byte 120 of the shm when it appends to the WAL, and the database exclusively when it applies a
+///   transaction to the database file.
 pub struct Database {
-    pub(super) id: u64,
-    name: DatabaseName,
-    folder: Mutex<PathBuf>,
-    pub(super) files: DiskMutex<Files>,
-    /// Uncommitted writes of a rollback-journal transaction.
-    pub(super) overlay: Mutex<Option<Overlay>>,
-    pub(super) journal: Mutex<Option<Arc<File>>>,
-    state: DiskMutex<State>,
-    ports: RwLock<(Arc<dyn DaemonLocks>, Arc<dyn KernelCache>)>,
-    mark: RwLock<Arc<dyn CommittedMark>>,
-    /// Held during a checkpoint and while the record is written.
-    pub(super) checkpointing: Mutex<()>,
-    /// The state that the previous daemon left for this one.
-    pub(super) inherited: Mutex<Option<Inherited>>,
-    /// Programs of this node use a rollback journal, though the file says WAL.
-    pub(super) wal_left: AtomicBool,
-    /// An application reads the file without the WAL, though the file says WAL.
-    pub(super) wal_rests: AtomicBool,
-    /// Programs of this node see a WAL, whatever the file says.
-    pub(super) wal_shown: AtomicBool,
-}
-
-/// Grants every lock. It is used while the log is replayed, before any application can open the
-/// database.
-struct NoLocks;
-
-impl DaemonLocks for NoLocks {
-    fn lock(&self, _: u64, _: LockFile, _: ByteRange, _: LockKind) -> bool {
-        true
-    }
-
-    fn is_locked_exclusively(&self, _: LockFile, _: ByteRange) -> bool {
-        false
-    }
-}
-
-/// A new lock owner for this crate.
-pub(super) fn new_lock_owner() -> u64 {
-    static NEXT: AtomicU64 = AtomicU64::new(FIRST_LOCK_OWNER);
-    NEXT.fetch_add(1, Ordering::Relaxed)
+    id: u64,
+    location: Arc<Location>,
+    handles: Arc<FileHandles>,
+    journal: RollbackJournal,
+    ports: Arc<Ports>,
+    history: Arc<History>,
+    choice: Arc<JournalChoice>,
+    restart: RestartState,
+    overlay: RollbackOverlay,
+    checkpoints: Checkpoints,
 }
 
 impl Database {
@@ -142,12 +124,15 @@ impl Database {
         }
         let loaded = checksum_file::load(folder, page_size, head.pages);
         let checksums_from_file = loaded.is_some();
-        let scan = || ChecksumTable::scan(&main, page_size, head.pages);
-        let table =
-            loaded.map_or_else(scan, Ok).map_err(io_at("computing the checksums of", &at))?;
+        let table = match loaded {
+            Some(table) => table,
+            None => ChecksumTable::scan(&main, page_size, head.pages)
+                .map_err(io_at("computing the checksums of", &at))?,
+        };
         let mode = open_files::journal_mode(&main).map_err(io_at("reading", &at))?;
         let closed = Closed { mode, len: file_len(&main, &at)? };
         let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
+        let location = Location::new(record.name.clone(), folder);
         let state = State {
             table,
             sums,
@@ -159,392 +144,297 @@ impl Database {
             watches: PageWatches::default(),
             record,
         };
-        Ok(Self::of(id, folder, Files { open: None, closed, generation, gone: false }, state))
+        Ok(Self::new(id, FileHandles::closed(location, closed, generation), state))
     }
 
-    pub(super) fn of(id: u64, folder: &Path, files: Files, state: State) -> Self {
+    pub(super) fn new(id: u64, handles: FileHandles, state: State) -> Self {
+        let location = Arc::clone(handles.location());
+        let handles = Arc::new(handles);
+        let journal = RollbackJournal::new(location.clone());
+        let ports = Arc::new(Ports::new(location.clone()));
+        let history = Arc::new(History::new(handles.clone(), state));
+        let choice = Arc::new(JournalChoice::new(handles.clone(), history.clone()));
+        let restart = RestartState::new(handles.clone(), history.clone());
+        let overlay = RollbackOverlay::new(handles.clone(), ports.clone(), history.clone());
+        let checkpoints =
+            Checkpoints::new(handles.clone(), ports.clone(), history.clone(), choice.clone());
         Self {
             id,
-            name: state.record.name.clone(),
-            folder: Mutex::new(folder.to_owned()),
-            files: DiskMutex::new(files),
-            overlay: Mutex::new(None),
-            journal: Mutex::new(None),
-            state: DiskMutex::new(state),
-            ports: RwLock::new((Arc::new(NoLocks), Arc::new(NoKernelCache))),
-            mark: RwLock::new(Arc::new(NoMark)),
-            checkpointing: Mutex::new(()),
-            inherited: Mutex::new(None),
-            wal_left: AtomicBool::new(left_wal::was_left(folder)),
-            wal_rests: AtomicBool::new(false),
-            wal_shown: AtomicBool::new(false),
+            location,
+            handles,
+            journal,
+            ports,
+            history,
+            choice,
+            restart,
+            overlay,
+            checkpoints,
         }
     }
 
-    /// Sets the lock table and the kernel cache to use from now on.
-    pub fn connect(&self, locks: Arc<dyn DaemonLocks>, cache: Arc<dyn KernelCache>) {
-        *self.ports.write() = (locks, cache);
+    /// Its files, open or closed.
+    pub fn handles(&self) -> &FileHandles {
+        &self.handles
     }
 
-    /// Sets the log whose committed mark is synced before the database file is changed (Rule 10).
-    pub fn use_mark(&self, mark: Arc<dyn CommittedMark>) {
-        *self.mark.write() = mark;
+    /// The journal of a local writer.
+    pub fn rollback_journal(&self) -> &RollbackJournal {
+        &self.journal
     }
 
-    /// Syncs the committed mark of the log (Rule 10). Blocks.
-    pub fn sync_mark(&self) -> Result<(), StoreError> {
-        let mark = self.mark.read().clone();
-        mark.sync().map_err(|e| self.io("syncing the log's committed mark", "", sync_error(e)))
+    /// The lock table, the kernel's cache and the log's committed mark.
+    pub fn ports(&self) -> &Ports {
+        &self.ports
     }
 
-    /// Like [`Self::sync_mark`], but does nothing if the mark covers this entry already. That saves
-    /// a sync per entry while the log is replayed.
-    pub(super) fn sync_mark_up_to(&self, entry: EntryId) -> Result<(), StoreError> {
-        let mark = self.mark.read().clone();
-        if mark.covers(entry.index) { Ok(()) } else { self.sync_mark() }
+    /// Its positions and checksums.
+    pub fn history(&self) -> &History {
+        &self.history
     }
 
-    /// The number of its slot. No other database gets it while the daemon runs (Rule 17).
+    /// The journal mode that this node's programs have chosen.
+    pub fn journal_choice(&self) -> &JournalChoice {
+        &self.choice
+    }
+
+    /// What outlives a restart of the daemon.
+    pub fn restart_state(&self) -> &RestartState {
+        &self.restart
+    }
+
+    /// The uncommitted writes of a rollback-journal transaction.
+    pub fn overlay(&self) -> &RollbackOverlay {
+        &self.overlay
+    }
+
+    /// Its checkpoints and its record.
+    pub fn checkpoints(&self) -> &Checkpoints {
+        &self.checkpoints
+    }
+
+    /// Its WAL and wal-index.
+    pub fn wal(&self) -> LiveWal<'_> {
+        LiveWal::new(&self.handles)
+    }
+
+    /// The lock caches of programs that use the native library.
+    pub fn lock_cache_files(&self) -> LockCacheFiles<'_> {
+        LockCacheFiles::new(&self.location)
+    }
+
+    /// Writes committed pages into the database file.
+    pub fn file_writer(&self) -> FileWriter<'_> {
+        FileWriter::new(&self.handles, &self.ports, &self.history)
+    }
+
+    /// Supports an application that has exclusive use of the WAL.
+    pub fn exclusive_use(&self) -> ExclusiveUse<'_> {
+        ExclusiveUse::new(&self.handles, &self.ports, &self.history)
+    }
+
+    /// Reads the whole database while it is in use.
+    pub fn readers(&self) -> Readers<'_> {
+        Readers::new(&self.handles, &self.ports, &self.history, &self.choice, &self.overlay)
+    }
+
+    /// Finds and repairs corrupted pages.
+    pub fn scrubber(&self) -> Scrubber<'_> {
+        Scrubber::new(&self.handles, &self.ports, &self.history, &self.choice, &self.overlay)
+    }
+
+    /// Replaces the content by a snapshot.
+    pub fn snapshot_installer(&self) -> SnapshotInstaller<'_> {
+        SnapshotInstaller::new(
+            &self.handles,
+            &self.ports,
+            &self.history,
+            &self.choice,
+            &self.checkpoints,
+        )
+    }
+
+    /// The number of its slot. No other database gets it while the daemon runs, so a handle of a deleted database
+    /// never reaches its successor (Rule 17).
     pub fn slot(&self) -> u64 {
         self.id
     }
 
     pub fn name(&self) -> &DatabaseName {
-        &self.name
+        self.location.name()
     }
 
     /// The directory of its files.
     pub fn folder(&self) -> PathBuf {
-        self.folder.lock().clone()
+        self.location.folder()
     }
 
     /// `None` until the first commit.
     pub fn incarnation(&self) -> Option<Incarnation> {
-        self.state().incarnation
+        self.history.incarnation()
     }
 
-    /// The position of the last transaction that a new reader sees (Rule 18).
+    /// The position of the last transaction that a new reader sees.
     pub fn position(&self) -> Position {
-        let mut state = self.state();
-        self.see_published(&mut state);
-        state.visible.position
+        self.history.position()
     }
 
     /// The position of the last committed transaction, on which the next one builds. It is ahead of
-    /// [`Database::position`] while a local writer has not made its transaction visible yet.
+    /// [`History::position`] while a local writer has not made its transaction visible yet.
     pub fn head(&self) -> Position {
-        self.state().head.position
+        self.history.head()
     }
 
     /// The log entry of the last committed transaction.
     pub fn applied(&self) -> EntryId {
-        self.state().head.entry
+        self.history.applied()
     }
 
     /// The page size in bytes, or 0 while the database is empty.
     pub fn page_size(&self) -> u32 {
-        self.state().table.page_size()
+        self.history.page_size()
     }
 
     /// Size of the database after the last committed transaction, in pages.
     pub fn pages(&self) -> u32 {
-        self.state().table.pages()
+        self.history.pages()
     }
 
     /// The record on disk, which says up to which transaction the database is durable.
     pub fn record(&self) -> Record {
-        self.state().record.clone()
+        self.history.record()
     }
 
-    /// The header of the database file. `None` while the file is empty.
-    pub fn header(&self) -> Result<Option<DatabaseHeader>, StoreError> {
-        let mut bytes = [0; litefs_py_logic::sqlite::header::SIZE];
-        match self.read_database(0, &mut bytes)? {
-            0 => Ok(None),
-            n => DatabaseHeader::parse(bytes.get(..n).unwrap_or_default())
-                .map(Some)
-                .map_err(|source| StoreError::Header { name: self.name.clone(), source }),
-        }
-    }
-
-    /// Reads the database file. Returns fewer bytes than the buffer has only at the end. The mount
-    /// serves [`Database::read_with_overlay`] instead.
-    pub fn read_database(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, StoreError> {
-        read_full(&self.files()?.main, offset, buffer)
-            .map_err(|e| self.io("reading", "database", e))
-    }
-
-    /// Maps the shm through the mount from now on. This is needed where the kernel has no FUSE
-    /// passthrough.
+    /// The open files. Opens them if they are closed.
     ///
-    /// Call it before any application opens the shm, while nobody can write to it, and not from a
-    /// FUSE worker.
-    pub fn use_shm(&self, through_mount: File) -> Result<(), StoreError> {
-        let files = self.files()?;
-        let shm = &files.shm;
-        shm.replace(through_mount)
-            .map_err(io_at("mapping the wal-index through the mount", shm.path()))
+    /// # Errors
+    /// The file system reports an error, or too many files are open.
+    pub fn files(&self) -> Result<Arc<OpenFiles>, StoreError> {
+        self.handles.files()
     }
 
-    /// The rollback journal. `create` makes it if it does not exist.
-    pub fn journal(&self, create: bool) -> Result<Option<Arc<File>>, StoreError> {
-        let mut journal = self.journal.lock();
-        if journal.is_none() && create {
-            let path = self.folder().join("journal");
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .open(&path)
-                .map_err(io_at("making the journal", &path))?;
-            *journal = Some(Arc::new(file));
-        }
-        Ok(journal.clone())
+    /// The journal mode in which this node uses the database.
+    pub fn journal_mode(&self) -> Result<JournalMode, StoreError> {
+        self.choice.journal_mode()
     }
 
-    /// Removes the rollback journal, if there is one.
-    pub fn remove_journal(&self) -> Result<(), StoreError> {
-        let mut journal = self.journal.lock();
-        let path = self.folder().join("journal");
-        remove_if_there(&path).map_err(io_at("removing the journal", &path))?;
-        *journal = None;
-        Ok(())
+    /// Appends a transaction to the WAL of a database in WAL mode. New readers see it before its position is
+    /// reported (Rule 18). The caller holds byte 120, so that no local writer appends at the same time (Rule 1).
+    /// `may_restart` allows restarting the WAL if all of it is in the database file.
+    ///
+    /// Needs about 40 bytes of memory for each page of the transaction.
+    ///
+    /// # Errors
+    /// After any error nothing of the transaction is visible. `Diverged`: it builds on another
+    /// position, or leads to another checksum here than on the node that made it.
+    pub fn append(
+        &self,
+        ltx: impl Read,
+        entry: EntryId,
+        may_restart: bool,
+    ) -> Result<Position, StoreError> {
+        Appender::new(&self.handles, &self.ports, &self.history, &self.choice, &self.checkpoints)
+            .append(ltx, entry, may_restart)
     }
 
-    /// Closes the rollback journal of a database that was deleted.
-    pub(super) fn close_journal(&self) {
-        *self.journal.lock() = None;
-    }
-
-    /// The end of the WAL, as the live wal-index has it (Rule 4). `None`: the WAL has no committed
-    /// frame, and the next writer begins it with a new header. The caller holds byte 120.
-    pub fn wal_tip(&self) -> Result<Option<WalTip>, StoreError> {
-        let view = self.header_view()?;
-        Ok(wal_index::read_header(&view).map_err(|e| self.index(e))?.tip())
+    /// Writes a transaction into the database file, without syncing it. The caller replays the log,
+    /// or holds the database exclusively: the EXCLUSIVE lock, and byte 120 in WAL mode.
+    ///
+    /// While the log is replayed, a transaction may be in the file already, and later ones, too. So
+    /// only positions are compared then. [`History::finish_recovery`] compares the bytes at the
+    /// end, so that a wrong file is never served (Rule 13).
+    ///
+    /// # Errors
+    /// `Diverged`: the transaction builds on another position, or leads to another checksum here
+    /// than on the node that made it. The file is unchanged.
+    pub fn apply_in_place(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
+        InPlaceApplier::new(&self.handles, &self.ports, &self.history, &self.choice)
+            .apply_in_place(ltx, entry)
     }
 
     /// Begins to describe a transaction after which the database has `pages` pages of `page_size`
-    /// bytes. Add the changed pages to the result, then pass it to [`Database::preview`].
+    /// bytes. Add the changed pages to the result, then pass it to [`History::preview`].
     pub fn changes(&self, page_size: u32, pages: u32) -> Changes {
         Changes::new(page_size, pages)
     }
 
-    /// Computes the position that a transaction with these pages leads to. Changes nothing.
-    pub fn preview(&self, changes: &Changes) -> Preview {
-        let state = self.state();
-        let txid = Txid(state.head.position.txid.0.saturating_add(1));
-        state.table.preview(changes, state.head.position, txid)
-    }
-
-    /// Records that this entry has committed a local writer's transaction in WAL mode. Its last
-    /// frame is `tip`.
-    ///
-    /// The transaction becomes visible when its writer, or [`Database::publish_if_needed`], updates
-    /// the wal-index (Rule 2). Before that, no other transaction can be adopted.
-    pub fn adopt(&self, preview: &Preview, entry: EntryId, tip: WalTip) -> Result<(), StoreError> {
-        let mut state = self.state();
-        self.see_published(&mut state);
-        self.check_published(&state)?;
-        self.check_base(&state, preview.base)?;
-        state.adopt_sums(&|| self.folder(), preview);
-        state.take_incarnation(entry);
-        state.head = HistoryPoint {
-            entry,
-            position: preview.position,
-            pages: preview.pages,
-            tip: Some(tip),
-        };
-        self.save_progress(&state);
-        Ok(())
-    }
-
-    /// Reserves disk space for a transaction before it is proposed (Rule 7). In WAL mode that is
-    /// space for `frames` more frames and for their entries in the wal-index, otherwise for a
-    /// database of `pages` pages of `page_size` bytes.
+    /// Reserves disk space for a transaction before it is proposed, so that a full disk cannot fail it once it is
+    /// committed (Rule 7). In WAL mode that is space for `frames` more frames and for their entries in the wal-index,
+    /// otherwise for a database of `pages` pages of `page_size` bytes.
     ///
     /// # Errors
     /// Usually the disk is full. The transaction must not be proposed then.
     pub fn reserve(&self, page_size: u32, pages: u32, frames: u32) -> Result<(), StoreError> {
         if self.journal_mode()? == JournalMode::Wal {
-            let files = self.files()?;
-            let tip = self.wal_tip()?.map_or(0, |tip| tip.frame);
-            let last = tip.saturating_add(frames);
-            files
-                .shm
-                .grow(regions_for(last))
-                .map_err(io_at("reserving space for the wal-index", files.shm.path()))?;
-            let from = wal::frame_offset(page_size, tip.saturating_add(1));
-            let len = u64::from(frames) * wal::frame_size(page_size);
-            files.reserve_wal(from, len).map_err(|e| self.io("reserving space", "wal", e))
+            self.wal().reserve(page_size, frames)
         } else {
-            let have = self.len()?;
-            let want = u64::from(pages) * u64::from(page_size);
-            reserve_space(&self.files()?.main, have, want.saturating_sub(have))
-                .map_err(|e| self.io("reserving space", "database", e))
+            self.handles.reserve_database(u64::from(pages) * u64::from(page_size))
         }
-    }
-
-    /// The number of committed frames in the WAL, and how many of them are in the database file.
-    pub fn backfill(&self) -> Result<(u32, u32), StoreError> {
-        if !self.is_open() {
-            return Ok((0, 0));
-        }
-        let view = self.header_view()?;
-        let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
-        let frames = wal_index::read_header(&view).map_or(0, |header| header.max_frame);
-        Ok((frames, info.backfill.min(frames)))
     }
 
     /// Sizes for the metrics.
     pub fn sizes(&self) -> Result<Sizes, StoreError> {
-        let (frames, backfilled) = self.backfill()?;
-        let wal = self.wal_len()?;
-        Ok(Sizes { database: self.len()?, wal, frames, backfilled })
+        let (frames, backfilled) = self.wal().backfill()?;
+        let wal = self.handles.wal_len()?;
+        Ok(Sizes { database: self.handles.database_len()?, wal, frames, backfilled })
     }
 
-    /// Whether the checksums were loaded from the checksum file at the start, instead of being computed from the pages.
-    pub fn has_checksums_from_file(&self) -> bool {
-        self.state().checksums_from_file
+    pub fn saved_commit_time(&self) -> Option<CommitTime> {
+        CommitTime::load(&self.folder())
     }
 
-    /// Ends recovery after the log was replayed: compares the checksum of the bytes with the
-    /// position (Rule 13).
+    pub fn save_commit_time(&self, time: CommitTime) -> Result<(), StoreError> {
+        time.save(&self.folder())
+    }
+
+    /// Replaces the wal-index by a copy. `stop_writes` returns a guard that keeps the daemon from writing, or `None` if
+    /// the daemon is writing now.
+    ///
+    /// Applications of a mount that has ended still map the wal-index, and the kernel still caches their pages. One
+    /// that could not release its read lock begins its next transaction without a request to the daemon (`unixShmLock`).
+    /// After a checkpoint it would mistake old pages for new ones, because the cache of an ended mount cannot be dropped
+    /// (Rule 16). So the daemon closes their wal-index, and continues with a copy.
     ///
     /// # Errors
-    /// `Diverged`: set the database aside, and fetch a snapshot.
-    pub fn finish_recovery(&self) -> Result<Position, StoreError> {
-        let mut state = self.state();
-        let expected = state.head.position;
-        if state.checksums_from_file && state.table.total() != expected.checksum {
-            // The power failed while the checksum file was being written.
-            tracing::info!(database = %self.name, "the checksum file is incomplete; reading all pages");
-            let page_size = state.table.page_size();
-            let pages = state.table.pages();
-            state.table = ChecksumTable::scan(&self.files()?.main, page_size, pages)
-                .map_err(|e| self.io("computing the checksums", "database", e))?;
-            (state.sums, state.checksums_from_file) = (ChecksumFile::Missing, false);
-        }
-        let found = Position { checksum: state.table.total(), ..expected };
-        if found != expected || state.table.pages() != state.head.pages {
-            return Err(self.diverged("the checksum of its file", expected, found));
-        }
-        if self.is_open() {
-            // Replaying the log may have changed the size since the files were opened.
-            self.tell_size(&self.view()?, state.table.page_size(), state.head.pages)?;
-        }
-        state.recovering = false;
-        drop(state);
-        Ok(expected)
-    }
-
-    /// Bytes of the database file.
-    pub(super) fn len(&self) -> Result<u64, StoreError> {
-        match self.files_if_open() {
-            Ok(files) => file_len(&files.main, &self.folder().join("database")),
-            Err(closed) => Ok(closed.len),
-        }
-    }
-
-    /// Bytes of the WAL file.
-    pub fn wal_len(&self) -> Result<u64, StoreError> {
-        match self.files_if_open() {
-            Ok(files) => file_len(&files.wal, &self.folder().join("wal")),
-            Err(_) => Ok(0),
-        }
-    }
-
-    /// Bytes of the wal-index.
-    pub fn shm_len(&self) -> Result<u64, StoreError> {
-        match self.files_if_open() {
-            Ok(files) => file_len(files.shm(), files.shm.path()),
-            Err(_) => Ok(open_files::SHM_LEN),
-        }
-    }
-
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
-    pub(super) fn locks(&self) -> Arc<dyn DaemonLocks> {
-        self.ports.read().0.clone()
-    }
-
-    pub(super) fn cache(&self) -> Arc<dyn KernelCache> {
-        self.ports.read().1.clone()
-    }
-
-    pub(super) fn view(&self) -> Result<View, StoreError> {
-        let files = self.files()?;
-        let shm = &files.shm;
-        shm.view().map_err(io_at("mapping the wal-index", shm.path()))
-    }
-
-    /// A view that has the header and the read marks, but perhaps no later region. It needs no system call.
-    pub(super) fn header_view(&self) -> Result<View, StoreError> {
-        let files = self.files()?;
-        let shm = &files.shm;
-        shm.grow(1).map_err(io_at("mapping the wal-index", shm.path()))
-    }
-
-    pub(super) fn moved_to(&self, folder: PathBuf) {
-        *self.folder.lock() = folder;
-    }
-
-    pub(super) fn check_published(&self, state: &State) -> Result<(), StoreError> {
-        if state.is_published() {
-            Ok(())
-        } else {
-            let name = self.name.clone();
-            let entry = state.head.entry;
-            Err(StoreError::Unpublished { name, entry })
-        }
-    }
-
-    pub(super) fn check_base(&self, state: &State, found: Position) -> Result<(), StoreError> {
-        let expected = state.head.position;
-        if found == expected {
-            Ok(())
-        } else {
-            Err(self.diverged("the position that a transaction builds on", expected, found))
-        }
-    }
-
-    pub(super) fn diverged(
+    /// `Busy` means that the daemon is writing, so try again. After an I/O error the old wal-index stays in use.
+    pub fn replace_index<Guard>(
         &self,
-        what: &'static str,
-        expected: Position,
-        found: Position,
-    ) -> StoreError {
-        StoreError::Diverged { name: self.name.clone(), what, expected, found }
+        stop_writes: impl FnOnce() -> Option<Guard>,
+    ) -> Result<(), StoreError> {
+        let _no_checkpoint = self.checkpoints.pause();
+        let _no_writer =
+            stop_writes().ok_or_else(|| self.location.busy("a transaction is being applied"))?;
+        let Some(old) = self.handles.replace_index()? else { return Ok(()) };
+        self.history.save_progress();
+        old.remove_index()
     }
 
-    pub(super) fn io(&self, what: &'static str, file: &str, source: io::Error) -> StoreError {
-        StoreError::Io { what, path: self.folder().join(file), source }
+    /// Closes the files if nobody uses them and the WAL is empty. The caller makes sure that no
+    /// application has one of them open. It then removes the wal-index
+    /// ([`OpenFiles::remove_index`]), which can take the disk a while.
+    ///
+    /// # Errors
+    /// The file system reports an error. The files then stay open.
+    pub fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
+        if self.overlay.has_changes() || self.journal.file(false)?.is_some() {
+            return Ok(None);
+        }
+        self.history.close_files()
     }
 
-    pub(super) fn index(&self, source: IndexError) -> StoreError {
-        StoreError::Index { name: self.name.clone(), source }
-    }
-
-    pub(super) fn ltx(&self, source: LtxError) -> StoreError {
-        StoreError::Ltx { name: self.name.clone(), source }
-    }
-
-    pub(super) fn change(&self, e: ChangeError) -> StoreError {
-        self.invalid(format!("a transaction has an invalid page: {e}"))
+    /// Call this when the database was deleted or moved away. Its files are closed as soon as their
+    /// last user is done, and are not opened again.
+    pub fn let_go_of_files(&self) {
+        self.handles.let_go();
+        self.journal.close();
     }
 
     /// The error for a database that is behind the position for which a snapshot of it was skipped.
     pub fn gone_back(&self) -> StoreError {
-        self.invalid("it is behind the position that it had when a snapshot of it was skipped")
+        self.location
+            .invalid("it is behind the position that it had when a snapshot of it was skipped")
     }
 
-    pub(super) fn busy(&self, what: &'static str) -> StoreError {
-        StoreError::Busy { name: self.name.clone(), what }
-    }
-
-    pub(super) fn invalid(&self, reason: impl Into<String>) -> StoreError {
-        StoreError::Invalid { name: self.name.clone(), reason: reason.into() }
+    pub(super) fn moved_to(&self, folder: PathBuf) {
+        self.location.moved_to(folder);
     }
 }

@@ -4,16 +4,63 @@
 //! no memory mapping. Its size and journal mode are remembered ([`Closed`]), because they are asked
 //! for most often.
 
+use std::fs::File;
 use std::sync::Arc;
 
-use super::checksum_file::ChecksumFile;
-use super::database::Database;
 use super::error::{StoreError, io_at};
-use super::files::bytes::file_len;
-use super::files::open_files::{Closed, OpenFiles, journal_mode};
-use super::progress::save_applied;
+use super::files::bytes::{file_len, read_full, reserve_space};
+use super::files::open_files::{self, Closed, OpenFiles};
+use super::files::restart_file::RestartValue;
+use super::location::Location;
+use super::waiting::DiskMutex;
+use litefs_py_base::JournalMode;
+use litefs_py_logic::sqlite::{DatabaseHeader, header, wal_index};
 
-impl Database {
+/// The database file, the WAL and the wal-index of one database, whether they are open or closed.
+pub struct FileHandles {
+    location: Arc<Location>,
+    files: DiskMutex<Files>,
+}
+
+/// Whether the files of a database are open.
+struct Files {
+    open: Option<Arc<OpenFiles>>,
+    /// The state of the files when they were last closed.
+    closed: Closed,
+    /// The number in the name of the next wal-index. No number is used twice, because applications may still
+    /// map an earlier wal-index (Rule 3).
+    generation: u64,
+    /// The database was deleted or moved away. Its files are not opened again.
+    gone: bool,
+}
+
+impl FileHandles {
+    /// Files that stay closed until they are needed. Their first wal-index gets the number `generation`.
+    pub(crate) fn closed(location: Location, closed: Closed, generation: u64) -> Self {
+        let files = Files { open: None, closed, generation, gone: false };
+        Self { location: Arc::new(location), files: DiskMutex::new(files) }
+    }
+
+    /// The files that the previous daemon had open, with the wal-index of this `generation`.
+    pub(crate) fn inherited(
+        location: Location,
+        open: OpenFiles,
+        mode: JournalMode,
+        generation: u64,
+    ) -> Self {
+        let files = Files {
+            open: Some(Arc::new(open)),
+            closed: Closed { mode, len: 0 },
+            generation: generation + 1,
+            gone: false,
+        };
+        Self { location: Arc::new(location), files: DiskMutex::new(files) }
+    }
+
+    pub(crate) fn location(&self) -> &Arc<Location> {
+        &self.location
+    }
+
     /// The open files. Opens them if they are closed.
     ///
     /// # Errors
@@ -24,21 +71,21 @@ impl Database {
             return Ok(Arc::clone(open));
         }
         if files.gone {
-            return Err(self.invalid("it was deleted"));
+            return Err(self.location.invalid("it was deleted"));
         }
         files.generation += 1;
-        let open = Arc::new(OpenFiles::open(&self.folder(), files.generation - 1)?);
+        let open = Arc::new(OpenFiles::open(&self.location.folder(), files.generation - 1)?);
         files.open = Some(Arc::clone(&open));
         Ok(open)
     }
 
     /// The open files, or what is remembered of them if they are closed.
-    pub(super) fn files_if_open(&self) -> Result<Arc<OpenFiles>, Closed> {
+    pub(crate) fn files_if_open(&self) -> Result<Arc<OpenFiles>, Closed> {
         let files = self.files.lock();
         files.open.clone().ok_or(files.closed)
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.files.lock().open.is_some()
     }
 
@@ -47,59 +94,143 @@ impl Database {
     /// would wait for itself (see `mount`).
     pub fn has_closed_files(&self) -> bool {
         let Ok(files) = self.files_if_open() else { return true };
-        let is_empty = || {
-            let live = files.shm.view().ok().and_then(|view| self.live_header(&view).ok());
-            live.is_some_and(|live| live.max_frame == 0)
-        };
-        files.shm.is_through_mount() && is_empty()
+        if !files.shm.is_through_mount() {
+            return false;
+        }
+        let Ok(view) = files.shm.view() else { return false };
+        wal_index::read_header(&view).is_ok_and(|live| live.max_frame == 0)
     }
 
-    /// Closes the files if nobody uses them and the WAL is empty. The caller makes sure that no
-    /// application has one of them open. It then removes the wal-index
-    /// ([`OpenFiles::remove_index`]), which can take the disk a while.
+    /// Bytes of the database file.
+    pub(crate) fn database_len(&self) -> Result<u64, StoreError> {
+        match self.files_if_open() {
+            Ok(files) => file_len(&files.main, &self.location.folder().join("database")),
+            Err(closed) => Ok(closed.len),
+        }
+    }
+
+    /// Bytes of the WAL file.
+    pub fn wal_len(&self) -> Result<u64, StoreError> {
+        match self.files_if_open() {
+            Ok(files) => file_len(&files.wal, &self.location.folder().join("wal")),
+            Err(_) => Ok(0),
+        }
+    }
+
+    /// Bytes of the wal-index.
+    pub fn shm_len(&self) -> Result<u64, StoreError> {
+        match self.files_if_open() {
+            Ok(files) => file_len(files.shm(), files.shm.path()),
+            Err(_) => Ok(open_files::SHM_LEN),
+        }
+    }
+
+    /// Reads the database file. Returns fewer bytes than the buffer has only at the end. The mount
+    /// serves `RollbackOverlay::read` instead.
+    pub fn read_database(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, StoreError> {
+        read_full(&self.files()?.main, offset, buffer)
+            .map_err(|e| self.location.io_error("reading", "database", e))
+    }
+
+    /// The header of the database file. `None` while the file is empty.
+    pub fn header(&self) -> Result<Option<DatabaseHeader>, StoreError> {
+        let mut bytes = [0; header::SIZE];
+        match self.read_database(0, &mut bytes)? {
+            0 => Ok(None),
+            n => DatabaseHeader::parse(bytes.get(..n).unwrap_or_default()).map(Some).map_err(
+                |source| StoreError::Header { name: self.location.name().clone(), source },
+            ),
+        }
+    }
+
+    /// The journal mode in the file's header, which is the same on all nodes.
     ///
     /// # Errors
-    /// The file system reports an error. The files then stay open.
-    pub fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
-        if self.has_overlay() || self.journal(false)?.is_some() {
-            return Ok(None);
+    /// The file cannot be read.
+    pub fn mode_in_file(&self) -> Result<JournalMode, StoreError> {
+        match self.files_if_open() {
+            Ok(files) => open_files::journal_mode(&files.main)
+                .map_err(|e| self.location.io_error("reading", "database", e)),
+            Err(closed) => Ok(closed.mode),
         }
-        let mut state = self.state();
+    }
+
+    /// Maps the shm through the mount from now on. This is needed where the kernel has no FUSE
+    /// passthrough.
+    ///
+    /// Call it before any application opens the shm, while nobody can write to it, and not from a
+    /// FUSE worker.
+    pub fn use_shm(&self, through_mount: File) -> Result<(), StoreError> {
+        let files = self.files()?;
+        let shm = &files.shm;
+        shm.replace(through_mount)
+            .map_err(io_at("mapping the wal-index through the mount", shm.path()))
+    }
+
+    /// Saves a value for the next daemon.
+    pub(crate) fn save_for_restart(&self, value: RestartValue, bytes: &[u8]) {
+        // If the files are closed, no application uses them and there is nothing to resume.
+        let Ok(files) = self.files_if_open() else { return };
+        if let Err(error) = files.restart.write(value, bytes) {
+            tracing::warn!(
+                database = %self.location.name(), ?value, %error,
+                "could not save the restart state; programs that have the database open will have to open it again after a restart of this node"
+            );
+        }
+    }
+
+    /// Reserves disk space for a database file of this size.
+    pub(crate) fn reserve_database(&self, bytes: u64) -> Result<(), StoreError> {
+        let have = self.database_len()?;
+        reserve_space(&self.files()?.main, have, bytes.saturating_sub(have))
+            .map_err(|e| self.location.io_error("reserving space", "database", e))
+    }
+
+    /// Closes the files if nobody uses them and the WAL is empty, and returns them. `before_closing` runs when that is
+    /// certain, while nobody can get the files. If it fails, they stay open.
+    pub(crate) fn close_if_unused(
+        &self,
+        before_closing: impl FnOnce() -> Result<(), StoreError>,
+    ) -> Result<Option<OpenFiles>, StoreError> {
         let mut files = self.files.lock();
         let Some(open) = &files.open else { return Ok(None) };
         // Everybody gets the files under this lock, so the count cannot grow now.
-        if Arc::strong_count(open) > 1 || open.shm.is_used() || !state.is_published() {
+        if Arc::strong_count(open) > 1 || open.shm.is_used() {
             return Ok(None);
         }
-        let path = self.folder().join("database");
+        let path = self.location.folder().join("database");
         let view = open.shm.view().map_err(io_at("mapping the wal-index", open.shm.path()))?;
-        if self.live_header(&view)?.max_frame != 0 {
+        if wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?.max_frame != 0 {
             return Ok(None);
         }
         drop(view);
         if file_len(&open.wal, &path)? != 0 {
             open.truncate_wal(0).map_err(io_at("emptying the WAL", &path))?;
         }
-        let mode = journal_mode(&open.main).map_err(io_at("reading", &path))?;
+        let mode = open_files::journal_mode(&open.main).map_err(io_at("reading", &path))?;
         files.closed = Closed { mode, len: file_len(&open.main, &path)? };
-        // The database file holds every transaction.
-        (state.head.tip, state.visible.tip) = (None, None);
-        save_applied(&self.folder(), &state)?;
-        if matches!(state.sums, ChecksumFile::Open(_)) {
-            state.sums = ChecksumFile::Closed;
-        }
+        before_closing()?;
         Ok(files.open.take().and_then(Arc::into_inner))
     }
 
-    /// Call this when the database was deleted or moved away. Its files are closed as soon as their
-    /// last user is done, and are not opened again.
-    pub fn let_go_of_files(&self) {
+    /// Continues with a copy of the wal-index, and returns the files that have the old one. `None`: the files are closed.
+    pub(crate) fn replace_index(&self) -> Result<Option<Arc<OpenFiles>>, StoreError> {
+        let mut files = self.files.lock();
+        let Some(old) = files.open.clone() else { return Ok(None) };
+        files.generation += 1;
+        let new = OpenFiles::open(&self.location.folder(), files.generation - 1)?;
+        old.shm.move_to(&new.shm).map_err(io_at("copying the wal-index to", new.shm.path()))?;
+        files.open = Some(Arc::new(new));
+        Ok(Some(old))
+    }
+
+    /// Closes the files as soon as their last user is done. They are not opened again.
+    pub(crate) fn let_go(&self) {
         let open = {
             let mut files = self.files.lock();
             files.gone = true;
             files.open.take()
         };
         drop(open);
-        self.close_journal();
     }
 }

@@ -2,32 +2,62 @@
 //!
 //! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). They are the same on
 //! all nodes. A program that leaves WAL mode does so only on its own node. That node remembers the choice, and shows
-//! programs a modified header with a change counter of its own (Rule 22).
+//! programs a modified header with a change counter of its own (Rule 22). So it cannot take WAL mode away from the
+//! readers on other nodes.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::database::Database;
 use super::error::StoreError;
-use super::files::{left_wal, open_files};
+use super::file_handles::FileHandles;
+use super::files::left_wal;
+use super::history::History;
+use super::location::Location;
+use super::ports::Ports;
 use litefs_py_base::JournalMode;
 use litefs_py_logic::sqlite::header;
 
 /// Where the header has the versions for writing and reading, the change counter, and the counter for which the size
 /// in the header is valid.
-const VERSIONS: u64 = 18;
-const CHANGE_COUNTER: u64 = 24;
-const VALID_FOR: u64 = 92;
+pub const VERSIONS: u64 = 18;
+pub const CHANGE_COUNTER: u64 = 24;
+pub const VALID_FOR: u64 = 92;
 
 /// 2^32 divided by the golden ratio. Its multiples lie far apart.
 const SCATTER: u32 = 0x9e37_79b9;
 
-impl Database {
+/// What the programs of this node have chosen, where it differs from the header of the database file.
+pub struct JournalChoice {
+    location: Arc<Location>,
+    handles: Arc<FileHandles>,
+    history: Arc<History>,
+    /// Programs of this node use a rollback journal, though the file says WAL.
+    wal_left: AtomicBool,
+    /// An application reads the file without the WAL, though the file says WAL.
+    wal_rests: AtomicBool,
+    /// Programs of this node see a WAL, whatever the file says.
+    wal_shown: AtomicBool,
+}
+
+impl JournalChoice {
+    pub(crate) fn new(handles: Arc<FileHandles>, history: Arc<History>) -> Self {
+        let wal_left = AtomicBool::new(left_wal::was_left(&handles.location().folder()));
+        Self {
+            location: Arc::clone(handles.location()),
+            handles,
+            history,
+            wal_left,
+            wal_rests: AtomicBool::new(false),
+            wal_shown: AtomicBool::new(false),
+        }
+    }
+
     /// Whether programs of this node use a rollback journal, though the file says WAL.
     pub fn is_wal_left(&self) -> bool {
         self.wal_left.load(Ordering::Acquire)
     }
 
-    /// Sets whether programs of this node have left WAL mode. [`Self::keep_journal_choice`] saves that to disk.
+    /// Sets whether programs of this node have left WAL mode. [`Self::keep`] saves that to disk.
     pub fn leave_wal(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
@@ -47,8 +77,8 @@ impl Database {
     ///
     /// # Errors
     /// The file system reports an error.
-    pub fn keep_journal_choice(&self) -> Result<(), StoreError> {
-        left_wal::keep(&self.folder(), self.is_wal_left())
+    pub fn keep(&self) -> Result<(), StoreError> {
+        left_wal::keep(&self.location.folder(), self.is_wal_left())
     }
 
     /// Whether programs of this node see a WAL.
@@ -69,20 +99,7 @@ impl Database {
         if self.is_wal_unused() {
             return Ok(JournalMode::Rollback);
         }
-        if self.is_wal_shown() { Ok(JournalMode::Wal) } else { self.mode_in_file() }
-    }
-
-    /// The journal mode in the file's header, which is the same on all nodes.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    pub fn mode_in_file(&self) -> Result<JournalMode, StoreError> {
-        match self.files_if_open() {
-            Ok(files) => {
-                open_files::journal_mode(&files.main).map_err(|e| self.io("reading", "database", e))
-            }
-            Err(closed) => Ok(closed.mode),
-        }
+        if self.is_wal_shown() { Ok(JournalMode::Wal) } else { self.handles.mode_in_file() }
     }
 
     /// Patches the header in bytes that were read from the file, for programs that have left WAL mode.
@@ -99,11 +116,11 @@ impl Database {
             return Ok(());
         }
         let mut head = [0; header::SIZE];
-        if self.read_database(0, &mut head)? < head.len() {
+        if self.handles.read_database(0, &mut head)? < head.len() {
             return Ok(());
         }
-        let start = (self.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
-        let counter = start.wrapping_add(self.position().txid.0 as u32).to_be_bytes();
+        let start = (self.history.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
+        let counter = start.wrapping_add(self.history.position().txid.0 as u32).to_be_bytes();
         let mut show = |at: u64, value: &[u8]| {
             for (at, byte) in (at..).zip(value) {
                 let place = at.checked_sub(offset).and_then(|at| bytes.get_mut(at as usize));
@@ -120,33 +137,11 @@ impl Database {
         Ok(())
     }
 
-    /// Increments the change counter for a transaction with a rollback journal. With `locking_mode=EXCLUSIVE`, SQLite
-    /// increments it only once while it holds the lock, so programs on other nodes would keep stale pages.
-    ///
-    /// # Errors
-    /// The overlay cannot be read or written.
-    pub fn move_counter(&self) -> Result<(), StoreError> {
-        let mut committed = [0; 4];
-        self.read_database(CHANGE_COUNTER, &mut committed)?;
-        let next = u32::from_be_bytes(committed).wrapping_add(1).to_be_bytes();
-        self.overlay_write(CHANGE_COUNTER, &next)?;
-        self.overlay_write(VALID_FOR, &next)
-    }
-
-    /// Keeps the file in WAL mode when a transaction with a rollback journal is about to commit the first page, so that
-    /// the mode of other nodes does not change. Returns whether this node leaves WAL mode, or stays out of it.
-    ///
-    /// # Errors
-    /// The overlay cannot be read or written.
-    pub fn keep_versions(&self) -> Result<bool, StoreError> {
-        let mut written = [0; 2];
-        let mut committed = [0; 2];
-        self.read_with_overlay(VERSIONS, &mut written)?;
-        self.read_database(VERSIONS, &mut committed)?;
-        let leaves = written != committed;
-        if leaves {
-            self.overlay_write(VERSIONS, &committed)?;
+    /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
+    /// moves with every transaction, whether it wrote the first page or not.
+    pub(crate) fn show_counter(&self, ports: &Ports) {
+        if self.is_wal_left() {
+            ports.cache().invalidate(0, 1);
         }
-        Ok(leaves)
     }
 }

@@ -6,10 +6,10 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
 
-use super::database::Database;
 use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
 use super::files::shm::{LOCK_CACHE, Shm, View};
+use super::location::Location;
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::locks::READERS;
 
@@ -28,18 +28,23 @@ impl LockCache {
     }
 }
 
-impl Database {
-    fn lock_cache_path(&self, handle: u64, owner: u64) -> PathBuf {
-        self.folder().join(format!("{LOCK_CACHE}{handle}-{owner}"))
+/// The lock caches in the directory of one database.
+pub struct LockCacheFiles<'a> {
+    location: &'a Location,
+}
+
+impl<'a> LockCacheFiles<'a> {
+    pub(crate) fn new(location: &'a Location) -> Self {
+        Self { location }
+    }
+
+    fn path(&self, handle: u64, owner: u64) -> PathBuf {
+        self.location.folder().join(format!("{LOCK_CACHE}{handle}-{owner}"))
     }
 
     /// Creates a lock cache. Also returns its file, which the caller passes to the kernel.
-    pub fn create_lock_cache(
-        &self,
-        handle: u64,
-        owner: u64,
-    ) -> Result<(LockCache, File), StoreError> {
-        let path = self.lock_cache_path(handle, owner);
+    pub fn create(&self, handle: u64, owner: u64) -> Result<(LockCache, File), StoreError> {
+        let path = self.path(handle, owner);
         let open = |shm: Shm| {
             Ok((LockCache { handle, owner, view: shm.view()? }, shm.file().try_clone()?))
         };
@@ -47,8 +52,8 @@ impl Database {
     }
 
     /// Opens the lock caches that the previous daemon left.
-    pub fn lock_caches(&self) -> Result<Vec<LockCache>, StoreError> {
-        let folder = self.folder();
+    pub fn inherited(&self) -> Result<Vec<LockCache>, StoreError> {
+        let folder = self.location.folder();
         let mut caches = Vec::new();
         let parse = |name: &str| {
             let (handle, owner) = name.strip_prefix(LOCK_CACHE)?.split_once('-')?;
@@ -68,9 +73,9 @@ impl Database {
         Ok(caches)
     }
 
-    pub fn remove_lock_cache(&self, cache: &LockCache) -> Result<(), StoreError> {
+    pub fn remove(&self, cache: &LockCache) -> Result<(), StoreError> {
         cache.view.store(0, READERS, 1);
-        let path = self.lock_cache_path(cache.handle, cache.owner);
+        let path = self.path(cache.handle, cache.owner);
         remove_if_there(&path).map_err(io_at("removing", &path))
     }
 }

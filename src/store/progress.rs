@@ -58,11 +58,13 @@ pub fn forget_applied(folder: &Path) -> Result<(), StoreError> {
 /// # Errors
 /// The file system reports an error.
 pub fn save_applied(folder: &Path, state: &State) -> Result<(), StoreError> {
-    let written = postcard::to_allocvec(&AppliedState::of(state))
-        .map_err(std::io::Error::other)
-        .and_then(|bytes| fs::write(folder.join(APPLIED), bytes));
-    written.or_else(|error| {
+    let written = match postcard::to_allocvec(&AppliedState::of(state)) {
+        Ok(bytes) => fs::write(folder.join(APPLIED), bytes),
+        Err(error) => Err(std::io::Error::other(error)),
+    };
+    if let Err(error) = written {
         tracing::debug!(?folder, %error, "the next start replays the log into this database");
-        forget_applied(folder)
-    })
+        return forget_applied(folder);
+    }
+    Ok(())
 }

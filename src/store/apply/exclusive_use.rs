@@ -5,35 +5,58 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::wal_restart::next_salts;
-use crate::database::Database;
 use crate::error::StoreError;
-use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, WalHeader, frame_offset};
-use litefs_py_logic::sqlite::{FrameHeader, IndexHeader, WalTip, wal_index};
+use crate::file_handles::FileHandles;
+use crate::files::shm::View;
+use crate::history::History;
+use crate::live_wal::{LiveWal, next_salts};
+use crate::location::Location;
+use crate::ports::Ports;
+use crate::read::point::PageLocations;
+use litefs_py_logic::ltx::lock_page;
+use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset};
+use litefs_py_logic::sqlite::{FrameHeader, IndexHeader, WalHeader, WalTip, wal_index};
 
-impl Database {
+/// Does for the WAL and the wal-index what an application with exclusive use leaves undone.
+pub struct ExclusiveUse<'a> {
+    location: &'a Location,
+    wal: LiveWal<'a>,
+    handles: &'a FileHandles,
+    ports: &'a Ports,
+    history: &'a History,
+}
+
+impl<'a> ExclusiveUse<'a> {
+    pub(crate) fn new(handles: &'a FileHandles, ports: &'a Ports, history: &'a History) -> Self {
+        Self { location: handles.location(), wal: LiveWal::new(handles), handles, ports, history }
+    }
+
     /// Makes the WAL file hold exactly the frames that the wal-index has, because the application will read it to its
     /// end.
     ///
     /// # Errors
     /// The file system reports an error.
     pub fn match_wal_to_index(&self) -> Result<(), StoreError> {
-        let tip = self.wal_tip()?;
+        let tip = self.wal.tip()?;
         if let Some(tip) = tip {
             self.repair_checksums(tip)?;
         }
         let end = tip.map_or(0, |tip| frame_offset(tip.page_size, tip.frame + 1));
-        self.files()?.truncate_wal(end).map_err(|e| self.io("truncating", "wal", e))
+        self.handles
+            .files()?
+            .truncate_wal(end)
+            .map_err(|e| self.location.io_error("truncating", "wal", e))
     }
 
     /// Repairs frame checksums, because SQLite stops at the first wrong one. A writer that outgrew its cache leaves
     /// committed frames without a checksum if it is killed or uses an older SQLite.
     fn repair_checksums(&self, last: WalTip) -> Result<(), StoreError> {
-        let wal = &self.files()?.wal;
-        let failed = |e| self.io("repairing frame checksums", "wal", e);
+        let wal = &self.handles.files()?.wal;
+        let failed = |e| self.location.io_error("repairing frame checksums", "wal", e);
         let mut start = [0; HEADER_SIZE];
         wal.read_exact_at(&mut start, 0).map_err(failed)?;
-        let mut tip = WalHeader::parse(&start).map_err(|e| self.invalid(e.to_string()))?.tip();
+        let mut tip =
+            WalHeader::parse(&start).map_err(|e| self.location.invalid(e.to_string()))?.tip();
         let mut head = [0; FRAME_HEADER_SIZE];
         let mut page = vec![0; last.page_size as usize];
         for frame in 1..=last.frame {
@@ -47,9 +70,9 @@ impl Database {
             }
             tip = next;
         }
-        let view = self.view()?;
-        let live = IndexHeader { frame_checksum: tip.checksum, ..self.live_header(&view)? };
-        wal_index::write_header(&view, &live).map_err(|e| self.index(e))
+        let view = self.wal.view()?;
+        let live = IndexHeader { frame_checksum: tip.checksum, ..self.wal.live_header(&view)? };
+        wal_index::write_header(&view, &live).map_err(|e| self.location.index_error(e))
     }
 
     /// Updates the wal-index after the application has committed up to `tip` or restarted the WAL there. The
@@ -58,13 +81,13 @@ impl Database {
     /// # Errors
     /// The wal-index cannot be written.
     pub fn index_for_application(&self, tip: Option<WalTip>) -> Result<(), StoreError> {
-        let view = self.view()?;
-        let live = self.live_header(&view)?;
+        let view = self.wal.view()?;
+        let live = self.wal.live_header(&view)?;
         if let Some(tip) = tip.filter(|tip| tip.salts != live.salts) {
             // SQLite does that when all of the WAL is in the database file (`walRestartLog`).
-            self.restart(&view, &live, tip.salts)?;
+            self.wal.restart(&view, &live, tip.salts)?;
         }
-        self.publish_if_needed()
+        self.history.publish_if_needed()
     }
 
     /// Records in the wal-index that the application has copied all of the WAL into the database file.
@@ -72,9 +95,9 @@ impl Database {
     /// # Errors
     /// The wal-index cannot be written.
     pub fn all_is_copied(&self) -> Result<(), StoreError> {
-        let view = self.view()?;
-        let live = self.live_header(&view)?;
-        wal_index::set_backfill(&view, live.max_frame).map_err(|e| self.index(e))
+        let view = self.wal.view()?;
+        let live = self.wal.live_header(&view)?;
+        wal_index::set_backfill(&view, live.max_frame).map_err(|e| self.location.index_error(e))
     }
 
     /// Empties the wal-index, because the application has copied all of the WAL into the database file and will
@@ -83,8 +106,51 @@ impl Database {
     /// # Errors
     /// The wal-index cannot be written.
     pub fn forget_frames(&self) -> Result<(), StoreError> {
-        let view = self.view()?;
-        let live = self.live_header(&view)?;
-        self.restart(&view, &live, next_salts(live.salts))
+        let view = self.wal.view()?;
+        let live = self.wal.live_header(&view)?;
+        self.wal.restart(&view, &live, next_salts(live.salts))
+    }
+
+    /// Handles the removal of the WAL by the application. Copies the frames that it has not copied into the database
+    /// file, and returns whether there were any.
+    ///
+    /// # Errors
+    /// The file system reports an error. The WAL then stays in use.
+    pub fn end_wal(&self) -> Result<bool, StoreError> {
+        self.history.publish_if_needed()?;
+        let view = self.wal.view()?;
+        let live = self.wal.live_header(&view)?;
+        let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+        let copies = info.backfill < live.max_frame;
+        if copies {
+            self.ports.sync_mark()?;
+            self.copy_frames(&view, &live, info.backfill + 1)?;
+        }
+        if live.max_frame != 0 {
+            self.forget_frames()?;
+        }
+        self.handles
+            .files()?
+            .truncate_wal(0)
+            .map_err(|e| self.location.io_error("truncating", "wal", e))?;
+        Ok(copies)
+    }
+
+    fn copy_frames(&self, view: &View, live: &IndexHeader, first: u32) -> Result<(), StoreError> {
+        let IndexHeader { page_size, pages, max_frame, .. } = *live;
+        let frames = Some((view.clone(), first, max_frame));
+        let source =
+            PageLocations::new(self.handles.location(), self.handles.files()?, page_size, frames);
+        let main = &source.files.main;
+        let mut page = Vec::new();
+        for pgno in self.wal.pages_in_frames(view, first, max_frame)? {
+            if pgno <= pages && pgno != lock_page(page_size) {
+                source.read_page(pgno, &mut page)?;
+                main.write_all_at(&page, u64::from(pgno - 1) * u64::from(page_size))
+                    .map_err(|e| self.location.io_error("writing", "database", e))?;
+            }
+        }
+        main.set_len(u64::from(pages) * u64::from(page_size))
+            .map_err(|e| self.location.io_error("truncating", "database", e))
     }
 }

@@ -5,19 +5,58 @@
 //! otherwise into the database file.
 
 use std::io::Read;
-use std::os::unix::fs::FileExt;
 
+use super::append::Appender;
+use super::file_writer::FileWriter;
 use super::incoming_snapshot::IncomingSnapshot;
 use super::page_source::PageSource;
+use crate::checkpoint::durability::Checkpoints;
 use crate::checksums::Changes;
-use crate::database::Database;
-use crate::error::StoreError;
-use crate::files::bytes::reserve_space;
+use crate::error::{StoreError, io_at};
+use crate::file_handles::FileHandles;
+use crate::files::bytes::remove_if_there;
 use crate::files::page_file::PageFile;
-use crate::files::periodic_sync::PeriodicSync;
+use crate::history::History;
+use crate::journal_choice::JournalChoice;
+use crate::live_wal::LiveWal;
+use crate::location::Location;
+use crate::ports::Ports;
 use litefs_py_base::{EntryId, Incarnation, Position};
 
-impl Database {
+/// Replaces the content of one database by a snapshot.
+pub struct SnapshotInstaller<'a> {
+    location: &'a Location,
+    wal: LiveWal<'a>,
+    writer: FileWriter<'a>,
+    appender: Appender<'a>,
+    handles: &'a FileHandles,
+    ports: &'a Ports,
+    history: &'a History,
+    choice: &'a JournalChoice,
+    checkpoints: &'a Checkpoints,
+}
+
+impl<'a> SnapshotInstaller<'a> {
+    pub(crate) fn new(
+        handles: &'a FileHandles,
+        ports: &'a Ports,
+        history: &'a History,
+        choice: &'a JournalChoice,
+        checkpoints: &'a Checkpoints,
+    ) -> Self {
+        Self {
+            location: handles.location(),
+            wal: LiveWal::new(handles),
+            writer: FileWriter::new(handles, ports, history),
+            appender: Appender::new(handles, ports, history, choice, checkpoints),
+            handles,
+            ports,
+            history,
+            choice,
+            checkpoints,
+        }
+    }
+
     /// Installs a snapshot, given as LTX, as one transaction in the WAL. Applications may have the
     /// database open. Its previous content was set aside before (nothing-discarded). The caller
     /// holds byte 120.
@@ -27,18 +66,18 @@ impl Database {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let snapshot = self.keep_ltx(ltx, entry)?;
+        let snapshot = IncomingSnapshot::keep_ltx(self.location, ltx, entry)?;
         self.append_incoming(&snapshot, entry, incarnation)
     }
 
-    /// Like [`Database::append_snapshot`], for a file of pages, which is moved away from its place.
+    /// Like [`Self::append_snapshot`], for a file of pages, which is moved away from its place.
     pub fn append_pages(
         &self,
         pages: &PageFile,
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let snapshot = self.keep_pages(pages, entry)?;
+        let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
         self.append_incoming(&snapshot, entry, incarnation)
     }
 
@@ -50,11 +89,11 @@ impl Database {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let snapshot = self.keep_ltx(ltx, entry)?;
+        let snapshot = IncomingSnapshot::keep_ltx(self.location, ltx, entry)?;
         self.install_incoming(&snapshot, entry, incarnation)
     }
 
-    /// Like [`Database::install_in_place`], for a file of pages, which is moved away from its
+    /// Like [`Self::install_in_place`], for a file of pages, which is moved away from its
     /// place.
     pub fn install_pages_in_place(
         &self,
@@ -62,7 +101,7 @@ impl Database {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let snapshot = self.keep_pages(pages, entry)?;
+        let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
         self.install_incoming(&snapshot, entry, incarnation)
     }
 
@@ -72,9 +111,10 @@ impl Database {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let installed = self
-            .open_incoming(snapshot)
-            .and_then(|pages| self.append_as(pages, entry, Some(incarnation), true));
+        let installed = match snapshot.open(self.location) {
+            Ok(pages) => self.appender.append_as(pages, entry, Some(incarnation), true),
+            Err(error) => Err(error),
+        };
         self.forget_if_failed(snapshot, entry, installed)
     }
 
@@ -86,7 +126,7 @@ impl Database {
     ) -> Result<Position, StoreError> {
         let installed = self.write_incoming(snapshot, entry, incarnation);
         let position = self.forget_if_failed(snapshot, entry, installed)?;
-        self.state().recovering = false;
+        self.history.skip_recovery();
         Ok(position)
     }
 
@@ -97,67 +137,44 @@ impl Database {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
-        let mut pages = self.open_incoming(snapshot)?;
+        let mut pages = snapshot.open(self.location)?;
         let header = pages.header();
-        self.check_header(&header, true)?;
-        self.empty_wal()?;
+        self.history.check_header(&header, true)?;
+        self.wal.empty(self.ports)?;
         // The first pass only checks the snapshot. Nothing is in the file yet.
         let mut changes = Changes::new(header.page_size, header.commit);
         let mut page = Vec::new();
-        while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.ltx(e))? {
-            if !self.has_page(header.page_size, pgno, &page) {
-                changes.page(pgno, &page).map_err(|e| self.change(e))?;
+        while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.location.ltx_error(e))? {
+            if !self.history.has_page(header.page_size, pgno, &page) {
+                changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             }
         }
-        let checksum = pages.finish().map_err(|e| self.ltx(e))?;
-        let preview = self.state().table.preview(&changes, header.base(), header.max_txid);
-        let expected = Position { txid: header.max_txid, checksum };
-        if preview.position != expected {
-            return Err(self.diverged("the position after a snapshot", expected, preview.position));
-        }
-        // Rule 7: once the record names the snapshot, nothing may fail.
-        let have = self.len()?;
-        let end = u64::from(header.commit) * u64::from(header.page_size);
-        reserve_space(&self.files()?.main, have, end.saturating_sub(have))
-            .map_err(|e| self.io("reserving space", "database", e))?;
-        self.sync_mark()?;
-        let _recording = self.record_snapshot(&preview, entry, incarnation)?;
-        self.write_changed_pages(snapshot, &changes)?;
+        let checksum = pages.finish().map_err(|e| self.location.ltx_error(e))?;
+        let preview =
+            self.history.verify(&changes, &header, checksum, "the position after a snapshot")?;
+        // Rule 7: once the record names the snapshot, a full disk must not stop it halfway.
+        self.handles.reserve_database(u64::from(header.commit) * u64::from(header.page_size))?;
+        self.ports.sync_mark()?;
+        let _recording = self.checkpoints.record_snapshot(&preview, entry, incarnation)?;
+        self.writer.write_changed_pages(snapshot, &changes)?;
         // Rule 16: tell the kernel before anyone can take the locks that make the new pages readable.
-        self.tell_end()?;
-        self.cache().invalidate(0, 0);
-        self.adopt_in_place(&preview, entry, Some(incarnation))?;
-        self.show_counter();
-        Ok(expected)
+        self.writer.tell_end()?;
+        self.ports.cache().invalidate(0, 0);
+        self.history.adopt_in_place(&preview, entry, Some(incarnation))?;
+        self.choice.show_counter(self.ports);
+        Ok(preview.position)
     }
 
-    /// Writes the pages of a snapshot that are among the changes.
-    fn write_changed_pages(
+    /// Removes the snapshot if installing it failed before the record named it.
+    fn forget_if_failed<T>(
         &self,
         snapshot: &IncomingSnapshot,
-        changes: &Changes,
-    ) -> Result<(), StoreError> {
-        let mut pages = self.open_incoming(snapshot)?;
-        let header = pages.header();
-        let size = u64::from(header.page_size);
-        let end = u64::from(header.commit) * size;
-        let writing = |e| self.io("writing", "database", e);
-        let files = self.files()?;
-        let main = &files.main;
-        // Cut first, so that old bytes beyond the new end do not come back when the file grows
-        // again.
-        let keep = if header.page_size == self.page_size() { self.len()?.min(end) } else { 0 };
-        main.set_len(keep).map_err(writing)?;
-        let mut sync = PeriodicSync::new(main);
-        let mut wanted = changes.numbers().peekable();
-        let mut page = Vec::new();
-        while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.ltx(e))? {
-            if wanted.next_if_eq(&pgno).is_some() {
-                let offset = u64::from(pgno - 1) * size;
-                main.write_all_at(&page, offset).map_err(writing)?;
-                sync.wrote(page.len()).map_err(writing)?;
-            }
+        entry: EntryId,
+        installed: Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        if installed.is_err() && self.history.record().pinned != Some(entry.index) {
+            remove_if_there(snapshot.path()).map_err(io_at("removing", snapshot.path()))?;
         }
-        main.set_len(end).map_err(writing)
+        installed
     }
 }

@@ -1,8 +1,6 @@
 //! Moves transactions from the WAL into the database file, and makes them durable.
 
-mod by_application;
-mod durability;
-mod end_of_wal;
+pub mod durability;
 mod vfs;
 
-pub use vfs::CheckpointMode;
+pub use vfs::{CheckpointMode, Checkpointed};

@@ -1,4 +1,4 @@
-//! Lets the bundled SQLite run a checkpoint on a [`Database`].
+//! Lets the bundled SQLite run a checkpoint on a database.
 //!
 //! SQLite reaches files, shared memory and locks through a VFS. The one here gives it the files of
 //! the database without the mount, the daemon's mapping of the wal-index, and the daemon's own lock
@@ -17,7 +17,7 @@
 //! READ0 exclusively meanwhile. A reader that finds it locked uses a read mark instead, and does
 //! not wait.
 //!
-//! `xSync` does nothing. [`Database::make_durable`] syncs the file (Rules 11 and 12). Until then
+//! `xSync` does nothing. `Checkpoints::make_durable` syncs the file (Rules 11 and 12). Until then
 //! the log has every page.
 //!
 //! `unsafe`: SQLite calls these functions through pointers, with memory that it has allocated.
@@ -35,10 +35,10 @@ use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 use rusqlite::{Connection, OpenFlags};
 
-use crate::database::Database;
 use crate::files::bytes::{read_full, read_or_zeros};
 use crate::files::open_files::OpenFiles;
 use crate::files::shm::View;
+use crate::ports::Ports;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
 use litefs_py_logic::gate::CHECKPOINT_SLOT;
 use litefs_py_logic::sqlite::locks::{
@@ -60,7 +60,7 @@ const START_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The database that one SQLite connection works on.
 struct Target {
-    database: Arc<Database>,
+    ports: Arc<Ports>,
     files: Arc<OpenFiles>,
     locks: Arc<dyn DaemonLocks>,
     since: Instant,
@@ -115,17 +115,17 @@ pub struct Checkpointed {
 
 /// Runs a checkpoint on a database whose file is not empty.
 pub fn checkpoint(
-    database: &Arc<Database>,
+    ports: &Arc<Ports>,
     files: Arc<OpenFiles>,
     mode: CheckpointMode,
 ) -> Result<Checkpointed, rusqlite::Error> {
     register()?;
-    // No two databases have the same address, and each has one checkpoint at a time.
-    let name = format!("litefs-py-{:p}", Arc::as_ptr(database));
+    // No two databases have the same ports, and each has one checkpoint at a time.
+    let name = format!("litefs-py-{:p}", Arc::as_ptr(ports));
     let target = Arc::new(Target {
-        database: database.clone(),
+        ports: ports.clone(),
         files,
-        locks: database.locks(),
+        locks: ports.locks(),
         since: Instant::now(),
         progress: Mutex::default(),
     });
@@ -296,7 +296,7 @@ impl Target {
             (std::mem::take(&mut progress.written), progress.highest.take())
         };
         // An application may have opened the file for the first time since the checkpoint began.
-        let cache = self.database.cache();
+        let cache = self.ports.cache();
         if let Some((offset, page)) = highest {
             cache.grown(offset, &page);
         }
@@ -427,7 +427,7 @@ unsafe extern "C" fn write(
     // Rule 10. This must happen here and not before the checkpoint, because more transactions may
     // be committed before SQLite reads the wal-index.
     if !target.progress.lock().marked {
-        if target.database.sync_mark().is_err() {
+        if target.ports.sync_mark().is_err() {
             return ffi::SQLITE_IOERR_WRITE;
         }
         target.progress.lock().marked = true;
@@ -462,7 +462,7 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     }
     if kind == Kind::Database {
         // Rule 16: drop these pages from the cache before `nBackfill` tells readers to use the file.
-        target.database.cache().invalidate(size, 0);
+        target.ports.cache().invalidate(size, 0);
     }
     ffi::SQLITE_OK
 }

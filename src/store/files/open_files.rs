@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::bytes::{file_len, read_full, remove_if_there, reserve_space};
@@ -37,17 +36,6 @@ pub struct Closed {
     pub mode: JournalMode,
     /// Size of the database file, in bytes.
     pub len: u64,
-}
-
-/// Whether the files of a database are open.
-pub struct Files {
-    pub open: Option<Arc<OpenFiles>>,
-    /// The state of the files when they were last closed.
-    pub closed: Closed,
-    /// The number in the name of the next wal-index. No number is used twice (Rule 3).
-    pub generation: u64,
-    /// The database was deleted or moved away. Its files are not opened again.
-    pub gone: bool,
 }
 
 impl OpenFiles {

@@ -41,7 +41,7 @@ impl Store {
             record.write(&unfinished.join("record"))?;
             Ok(record)
         })?;
-        match database.finish_recovery() {
+        match database.history().finish_recovery() {
             Ok(_) => Ok(database),
             Err(error) => {
                 self.delete(&database)?;

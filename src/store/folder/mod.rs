@@ -12,6 +12,7 @@ mod aside_list;
 mod from_snapshot;
 mod names;
 mod recovery;
+mod resume;
 mod set_aside;
 mod set_aside_copy;
 mod set_aside_pages;

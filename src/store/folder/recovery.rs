@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::names::{GAVE_WAY, WHY, number};
+use super::resume::resume;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::bytes::remove_if_there;
@@ -60,7 +61,7 @@ pub fn recover_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>,
 
 fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> {
     if start == Start::Resume
-        && let Some(resumed) = Database::resume(slot.id, &slot.folder)?
+        && let Some(resumed) = resume(slot.id, &slot.folder)?
     {
         return Ok(Some(resumed));
     }
@@ -101,7 +102,7 @@ fn recover_at(
     let database = Database::open_at(id, folder, generation, record, applied)?;
     // A file that is ahead of the record has later versions of the pinned pages.
     if !is_ahead {
-        database.apply_pinned()?;
+        database.file_writer().apply_pinned()?;
     }
     Ok(Some(database))
 }

@@ -29,7 +29,7 @@ impl Store {
         why: &str,
     ) -> Result<Aside, StoreError> {
         let mut slots = self.slots.lock();
-        database.trim_wal()?;
+        database.wal().trim()?;
         let aside = self.move_aside(&database.folder(), now, why)?;
         database.moved_to(aside.folder.clone());
         slots.databases.remove(&database.slot());

@@ -61,9 +61,11 @@ impl LastSlot {
     /// Returns 0 if no slot number was assigned yet.
     fn read(&self) -> u64 {
         let mut text = [0; SLOT_DIGITS];
-        let read =
-            self.0.read_exact_at(&mut text, 0).ok().and_then(|()| std::str::from_utf8(&text).ok());
-        read.and_then(|text| text.parse().ok()).unwrap_or(0)
+        if self.0.read_exact_at(&mut text, 0).is_err() {
+            return 0;
+        }
+        let Ok(text) = std::str::from_utf8(&text) else { return 0 };
+        text.parse().unwrap_or(0)
     }
 
     /// Uses a single write of constant length, so that a killed process leaves either all of it or none.
@@ -78,7 +80,7 @@ impl LastSlot {
 /// The databases that a start found.
 pub struct Recovered {
     /// Replay the log for each of them from after `record().applied`, then call
-    /// [`Database::finish_recovery`].
+    /// [`History::finish_recovery`](crate::History::finish_recovery).
     pub databases: Vec<Arc<Database>>,
     /// Databases that could not be used and are now set aside, with the reason.
     pub set_aside: Vec<(Aside, StoreError)>,

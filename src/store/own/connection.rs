@@ -44,7 +44,7 @@ impl OwnConnection {
     /// Holds the database as it is now, until [`Self::end`]. Without a database, SQLite sees an empty file. Call
     /// [`Self::show`] next.
     pub fn begin(&mut self, database: Option<&Arc<Database>>) -> Result<(), StoreError> {
-        let point = database.map(|database| database.begin_read()).transpose()?;
+        let point = database.map(|database| database.readers().begin_read()).transpose()?;
         let mut view = self.view.lock();
         *view =
             View { base: database.cloned().zip(point), counter: view.counter, ..View::default() };
@@ -116,7 +116,7 @@ impl OwnConnection {
             .iter()
             .fold(base.checksum, |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)));
         if let Some((database, _)) = &view.base {
-            let state = database.state();
+            let state = database.history().state();
             if state.head.position != base {
                 return None;
             }

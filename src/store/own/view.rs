@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::database::Database;
-use crate::read::reader::ReadPoint;
+use crate::read::point::ReadPoint;
 use litefs_py_logic::ltx::page_checksum;
 
 pub const PAGE_SIZE: u32 = 4096;
@@ -79,15 +79,16 @@ impl View {
         else {
             return Some(page);
         };
-        database.read_page(&point.locations, pgno, &mut page).ok()?;
+        point.locations.read_page(pgno, &mut page).ok()?;
         let found = page_checksum(pgno, &page);
-        if database.state().table.get(pgno) != found {
-            // Rule 13. If the page is not corrupt, a later transaction has changed it, or it was just repaired.
-            if database.is_corrupt(pgno).unwrap_or(false) {
+        if database.history().state().table.get(pgno) != found {
+            // Rule 13: a corrupt page must not get into a transaction. If it is not corrupt, a later transaction has
+            // changed it, or it was just repaired.
+            if database.scrubber().is_corrupt(pgno).unwrap_or(false) {
                 self.corrupt = Some(pgno);
                 return None;
             }
-            database.read_page(&point.locations, pgno, &mut page).ok()?;
+            point.locations.read_page(pgno, &mut page).ok()?;
         }
         Some(page)
     }

@@ -1,11 +1,10 @@
 //! Reads a database as an SQLite file while it is in use.
 
 use std::io::{self, Read};
-use std::sync::Arc;
 
-use super::reader::{HeldLock, PageLocations, ReadPoint};
-use crate::database::Database;
+use super::point::{PageLocations, ReadPoint};
 use crate::error::StoreError;
+use crate::ports::HeldLock;
 use litefs_py_base::{Checksum, EntryId, JournalMode, Position};
 use litefs_py_logic::ltx::{lock_page, page_checksum};
 
@@ -15,7 +14,6 @@ const READ_AHEAD: usize = 256 << 10;
 /// The bytes of the database file as of one transaction. The database is locked for reading until
 /// this is dropped: the WAL is not restarted, and a rollback-journal writer waits.
 pub struct Image {
-    database: Arc<Database>,
     /// The position of the image.
     pub position: Position,
     /// The log entry that led to this position.
@@ -34,19 +32,15 @@ pub struct Image {
     _locks: Vec<HeldLock>,
 }
 
-impl Database {
-    /// Begins to read what new readers see.
-    ///
-    /// # Errors
-    /// `Busy` or `Unpublished`: try again in a moment. `Invalid`: the database is empty.
-    pub fn image(self: &Arc<Self>) -> Result<Image, StoreError> {
-        let mode = self.journal_mode()?;
-        let ReadPoint { locations, position, entry, pages, locks, .. } = self.begin_read()?;
+impl Image {
+    pub(super) fn new(point: ReadPoint, mode: JournalMode) -> Result<Self, StoreError> {
+        let ReadPoint { locations, position, entry, pages, locks, .. } = point;
         if pages == 0 {
-            return Err(self.invalid("the database is empty and has no file to read"));
+            return Err(locations
+                .database
+                .invalid("the database is empty and has no file to read"));
         }
-        Ok(Image {
-            database: Arc::clone(self),
+        Ok(Self {
             position,
             entry,
             mode,
@@ -61,9 +55,7 @@ impl Database {
             _locks: locks,
         })
     }
-}
 
-impl Image {
     /// Size of the file, in bytes.
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.locations.page_size)
@@ -81,7 +73,7 @@ impl Image {
                 self.page.clear();
                 self.page.resize(self.locations.page_size as usize, 0);
             } else {
-                let read = self.database.read_page(&self.locations, self.next, &mut self.page);
+                let read = self.locations.read_page(self.next, &mut self.page);
                 read.map_err(io::Error::other)?;
                 self.sum = self.sum.toggle(page_checksum(self.next, &self.page));
             }
@@ -91,7 +83,11 @@ impl Image {
         if self.next > self.pages && self.sum != self.position.checksum {
             let found = Position { checksum: self.sum, ..self.position };
             let what = "the checksum of its pages";
-            return Err(io::Error::other(self.database.diverged(what, self.position, found)));
+            return Err(io::Error::other(self.locations.database.diverged(
+                what,
+                self.position,
+                found,
+            )));
         }
         Ok(())
     }

@@ -3,10 +3,9 @@
 
 mod changes;
 mod image;
-mod page_check;
-mod read_marks;
+pub mod point;
 pub mod reader;
-mod scrub;
+pub mod scrub;
 mod snapshot;
 
 pub use changes::Reading;

@@ -1,76 +1,141 @@
-//! A reader inside the daemon, which sees the database as of one transaction.
+//! Begins readers inside the daemon, each of which sees the database as of one transaction.
 //!
-//! It takes the same locks as an SQLite reader ([`HeldLock`]). Until they are released, the WAL is
+//! A reader takes the same locks as an SQLite reader ([`HeldLock`]). Until they are released, the WAL is
 //! not restarted, and a rollback-journal writer waits.
 
-use std::os::unix::fs::FileExt;
-use std::sync::Arc;
-
-use crate::database::{Database, new_lock_owner};
+use super::changes::Reading;
+use super::image::Image;
+use super::point::{PageLocations, ReadPoint};
+use super::snapshot::Snapshot;
+use crate::apply::rollback_overlay::RollbackOverlay;
+use crate::changed_pages::{PageSet, PageWatch};
 use crate::error::StoreError;
-use crate::files::bytes::read_or_zeros;
-use crate::files::open_files::OpenFiles;
+use crate::file_handles::FileHandles;
 use crate::files::shm::View;
-use crate::old_pages::OldPages;
+use crate::history::History;
+use crate::journal_choice::JournalChoice;
+use crate::live_wal::LiveWal;
+use crate::location::Location;
+use crate::ports::{HeldLock, Ports, new_lock_owner};
+use litefs_py_base::JournalMode;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
-use litefs_py_base::{EntryId, Incarnation, JournalMode, Position};
 use litefs_py_logic::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHARED_SIZE};
-use litefs_py_logic::sqlite::wal_index;
-use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, wal};
+use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, wal_index};
 
 /// How often a reader starts again because a writer or a checkpoint came in between.
-pub const ATTEMPTS: u32 = 100;
+const ATTEMPTS: u32 = 100;
 
-/// Where the pages of a database are at one position.
-pub struct PageLocations {
-    /// The files stay open, even if the database is deleted.
-    pub files: Arc<OpenFiles>,
-    pub page_size: u32,
-    /// The wal-index, with the first and the last frame to use. `None`: all pages are in the
-    /// database file.
-    pub frames: Option<(View, u32, u32)>,
-    /// For a reader without a lock: the pages that were overwritten in the file since it began.
-    pub overwritten: Option<Arc<OldPages>>,
+/// Begins to read a whole database while it is in use.
+pub struct Readers<'a> {
+    location: &'a Location,
+    wal: LiveWal<'a>,
+    handles: &'a FileHandles,
+    ports: &'a Ports,
+    history: &'a History,
+    choice: &'a JournalChoice,
+    overlay: &'a RollbackOverlay,
 }
 
-impl PageLocations {
-    pub fn new(files: Arc<OpenFiles>, page_size: u32, frames: Option<(View, u32, u32)>) -> Self {
-        Self { files, page_size, frames, overwritten: None }
+impl<'a> Readers<'a> {
+    pub(crate) fn new(
+        handles: &'a FileHandles,
+        ports: &'a Ports,
+        history: &'a History,
+        choice: &'a JournalChoice,
+        overlay: &'a RollbackOverlay,
+    ) -> Self {
+        Self {
+            location: handles.location(),
+            wal: LiveWal::new(handles),
+            handles,
+            ports,
+            history,
+            choice,
+            overlay,
+        }
     }
-}
 
-/// A lock in the daemon's lock table. Dropping it releases the lock.
-pub struct HeldLock {
-    pub locks: Arc<dyn DaemonLocks>,
-    /// The lock's owner.
-    pub owner: u64,
-    pub file: LockFile,
-    pub range: ByteRange,
-}
-
-impl Drop for HeldLock {
-    fn drop(&mut self) {
-        self.locks.lock(self.owner, self.file, self.range, LockKind::Unlock);
+    /// Begins to read what new readers see.
+    ///
+    /// # Errors
+    /// `Busy` or `Unpublished`: try again in a moment. `Invalid`: the database is empty.
+    pub fn image(&self) -> Result<Image, StoreError> {
+        let mode = self.choice.journal_mode()?;
+        Image::new(self.begin_read()?, mode)
     }
-}
 
-/// The position that a reader sees, and how it reads it.
-pub struct ReadPoint {
-    pub locations: PageLocations,
-    pub position: Position,
-    /// The log entry that led to this position.
-    pub entry: EntryId,
-    pub incarnation: Option<Incarnation>,
-    /// Size of the database, in pages.
-    pub pages: u32,
-    /// This field is last, so that the locks are released after the other fields are dropped.
-    pub locks: Vec<HeldLock>,
-}
+    /// Begins a snapshot of what new readers see. `node` and `timestamp_ms` go into the LTX header.
+    ///
+    /// # Errors
+    /// `Busy` or `Unpublished`: try again in a moment. `Invalid`: the database is empty.
+    pub fn snapshot(&self, node: u64, timestamp_ms: i64) -> Result<Snapshot, StoreError> {
+        Snapshot::new(self.begin_read()?, node, timestamp_ms)
+    }
 
-impl Database {
+    /// Like [`Self::snapshot`], and returns the checksum of each page with it.
+    ///
+    /// # Errors
+    /// As for [`Self::snapshot`].
+    pub fn snapshot_with_sums(&self) -> Result<(Snapshot, Vec<u64>), StoreError> {
+        for _ in 0..ATTEMPTS {
+            let snapshot = self.snapshot(0, 0)?;
+            let state = self.history.state();
+            // Otherwise a transaction was applied since the snapshot began.
+            if state.head.position == snapshot.position {
+                return Ok((snapshot, state.table.sums().to_vec()));
+            }
+        }
+        Err(self.location.busy("transactions are applied too fast for a snapshot with checksums"))
+    }
+
+    /// Like [`Self::snapshot_with_sums`]. With a rollback journal it takes no lock, which a program with
+    /// `locking_mode=EXCLUSIVE` would never grant. The caller has to compare each page with its checksum.
+    ///
+    /// # Errors
+    /// As for [`Self::snapshot`].
+    pub fn snapshot_beside_writers(&self) -> Result<(Snapshot, Vec<u64>), StoreError> {
+        if self.choice.journal_mode()? == JournalMode::Wal {
+            return self.snapshot_with_sums();
+        }
+        let (point, sums) = self.begin_unlocked_read()?;
+        Ok((Snapshot::new(point, 0, 0)?, sums))
+    }
+
+    /// Begins to read the last committed state. Adds to `changed` the pages that have changed since the last call with
+    /// this watch. If `sums` is given, it receives the checksum of each page.
+    ///
+    /// # Errors
+    /// After `Busy` or `Unpublished`, try again in a moment. The pages that were added to `changed` remain valid.
+    pub fn read_changed(
+        &self,
+        watch: &'a PageWatch,
+        changed: &mut PageSet,
+        sums: Option<&mut Vec<u64>>,
+    ) -> Result<Reading<'a>, StoreError> {
+        for _ in 0..ATTEMPTS {
+            let reading = match self.choice.journal_mode()? {
+                JournalMode::Wal => Reading::new(self.history, watch, self.begin_read()?, None),
+                JournalMode::Rollback => {
+                    let (point, sums) = self.begin_unlocked_read()?;
+                    Reading::new(self.history, watch, point, Some(sums))
+                }
+            };
+            let state = self.history.state();
+            changed.add(&watch.take());
+            // Otherwise the set has pages of a transaction that the reader does not see, and would lack them next time.
+            if state.head.position == reading.position() {
+                if let Some(sums) = sums {
+                    sums.extend_from_slice(state.table.sums());
+                }
+                return Ok(reading);
+            }
+        }
+        Err(self.location.busy("transactions are applied too fast to copy what has changed"))
+    }
+
     /// Begins to read what a new SQLite reader would see now.
     pub(crate) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
-        match self.journal_mode()? {
+        match self.choice.journal_mode()? {
             JournalMode::Wal => self.begin_wal_read(),
             JournalMode::Rollback => self.begin_file_read(),
         }
@@ -78,8 +143,8 @@ impl Database {
 
     /// Begins to read in WAL mode, with the locks that `walTryBeginRead` takes.
     fn begin_wal_read(&self) -> Result<ReadPoint, StoreError> {
-        let locks = self.locks();
-        let files = self.files()?;
+        let locks = self.ports.locks();
+        let files = self.handles.files()?;
         let owner = new_lock_owner();
         let shared = self.lock_shared(owner)?;
         let lock_reader = |reader: usize| {
@@ -89,21 +154,24 @@ impl Database {
             granted.then(|| HeldLock { locks: locks.clone(), owner, file: LockFile::Shm, range })
         };
         for _ in 0..ATTEMPTS {
-            let view = self.view()?;
+            let view = self.wal.view()?;
             let Ok(live) = wal_index::read_header(&view) else { continue };
-            let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
-            let held = if info.backfill == live.max_frame {
-                lock_reader(0).map(|lock| (lock, None))
+            let info =
+                wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+            let reader = if info.backfill == live.max_frame {
+                None
             } else {
-                self.read_mark(&view, &live, &*locks, owner)?
-                    .and_then(|reader| lock_reader(reader).map(|lock| (lock, Some(reader))))
+                let Some(reader) = self.read_mark(&view, &live, &*locks, owner)? else { continue };
+                Some(reader)
             };
-            let Some((lock, reader)) = held else { continue };
+            // Mark 0 means the database file alone.
+            let Some(lock) = lock_reader(reader.unwrap_or(0)) else { continue };
             view.barrier();
             let frames = match reader {
                 None => None,
                 Some(reader) => {
-                    let info = wal_index::checkpoint_info(&view).map_err(|e| self.index(e))?;
+                    let info = wal_index::checkpoint_info(&view)
+                        .map_err(|e| self.location.index_error(e))?;
                     if info.read_marks.get(reader) != Some(&live.max_frame) {
                         continue;
                     }
@@ -111,15 +179,15 @@ impl Database {
                 }
             };
             view.barrier();
-            let mut state = self.state();
-            self.see_published(&mut state);
-            self.check_published(&state)?;
+            let state = self.history.fresh_state();
+            self.history.check_published(&state)?;
             // If the wal-index has not changed, and every commit is visible, this reader sees
             // `visible`.
             if wal_index::read_header(&view) != Ok(live) {
                 continue;
             }
-            let locations = PageLocations::new(files, state.table.page_size(), frames);
+            let locations =
+                PageLocations::new(self.handles.location(), files, state.table.page_size(), frames);
             return Ok(ReadPoint {
                 locations,
                 position: state.visible.position,
@@ -129,7 +197,7 @@ impl Database {
                 locks: vec![shared, lock],
             });
         }
-        Err(self.busy("writers and checkpoints keep a reader from starting"))
+        Err(self.location.busy("writers and checkpoints keep a reader from starting"))
     }
 
     /// Finds a read mark at the live end of the WAL, or sets one that nobody uses.
@@ -140,7 +208,7 @@ impl Database {
         locks: &dyn DaemonLocks,
         owner: u64,
     ) -> Result<Option<usize>, StoreError> {
-        let info = wal_index::checkpoint_info(view).map_err(|e| self.index(e))?;
+        let info = wal_index::checkpoint_info(view).map_err(|e| self.location.index_error(e))?;
         let there = (1..READERS).find(|r| info.read_marks.get(*r) == Some(&live.max_frame));
         if there.is_some() {
             return Ok(there);
@@ -151,7 +219,7 @@ impl Database {
             if locks.lock(owner, LockFile::Shm, range, LockKind::Exclusive) {
                 let set = wal_index::set_read_mark(view, reader, live.max_frame);
                 locks.lock(owner, LockFile::Shm, range, LockKind::Unlock);
-                set.map_err(|e| self.index(e))?;
+                set.map_err(|e| self.location.index_error(e))?;
                 return Ok(Some(reader));
             }
         }
@@ -160,11 +228,12 @@ impl Database {
 
     /// Begins to read in rollback-journal mode.
     fn begin_file_read(&self) -> Result<ReadPoint, StoreError> {
-        let files = self.files()?;
+        let files = self.handles.files()?;
         let lock = self.lock_shared(new_lock_owner())?;
-        let state = self.state();
-        self.check_published(&state)?;
-        let locations = PageLocations::new(files, state.table.page_size(), None);
+        let state = self.history.state();
+        self.history.check_published(&state)?;
+        let locations =
+            PageLocations::new(self.handles.location(), files, state.table.page_size(), None);
         Ok(ReadPoint {
             locations,
             position: state.visible.position,
@@ -178,16 +247,14 @@ impl Database {
     /// Begins to read in rollback-journal mode without a lock, so that writers go on. A page may be wrong then: compare
     /// each with the checksums that this returns.
     pub(crate) fn begin_unlocked_read(&self) -> Result<(ReadPoint, Vec<u64>), StoreError> {
-        let files = self.files()?;
-        // This lock ensures that no local COMMIT is half written.
-        let _overlay = self.overlay.lock();
-        let mut state = self.state();
+        let files = self.handles.files()?;
+        let _no_commit = self.overlay.pause();
+        let (state, old) = self.history.state_with_old_pages();
         let head = state.head;
-        let page_size = state.table.page_size();
-        let old = Arc::new(OldPages::new(page_size, head.pages));
-        state.watches.add_reader(&old);
+        let locations =
+            PageLocations::new(self.handles.location(), files, state.table.page_size(), None);
         let point = ReadPoint {
-            locations: PageLocations { files, page_size, frames: None, overwritten: Some(old) },
+            locations: PageLocations { overwritten: Some(old), ..locations },
             position: head.position,
             entry: head.entry,
             incarnation: state.incarnation,
@@ -200,62 +267,19 @@ impl Database {
     /// Takes the SHARED lock on the database file. Every reader holds it, also in WAL mode. It
     /// keeps out everybody who would change the file in place.
     fn lock_shared(&self, owner: u64) -> Result<HeldLock, StoreError> {
-        let locks = self.locks();
+        let locks = self.ports.locks();
         let file = LockFile::Database;
         let pending = ByteRange { start: PENDING, end: PENDING };
         let range = ByteRange { start: SHARED_FIRST, end: SHARED_FIRST + SHARED_SIZE - 1 };
         if !locks.lock(owner, file, pending, LockKind::Shared) {
-            return Err(self.busy("a writer is about to write"));
+            return Err(self.location.busy("a writer is about to write"));
         }
         let shared = locks.lock(owner, file, range, LockKind::Shared);
         locks.lock(owner, file, pending, LockKind::Unlock);
         if shared {
             Ok(HeldLock { locks, owner, file, range })
         } else {
-            Err(self.busy("a writer holds it"))
+            Err(self.location.busy("a writer holds it"))
         }
-    }
-
-    /// The pages of these frames, ascending, each once.
-    pub(crate) fn pages_in_frames(
-        &self,
-        view: &View,
-        first: u32,
-        last: u32,
-    ) -> Result<Vec<u32>, StoreError> {
-        let mut pages = (first..=last)
-            .map(|frame| wal_index::frame_page(view, frame).map_err(|e| self.index(e)))
-            .collect::<Result<Vec<_>, _>>()?;
-        pages.sort_unstable();
-        pages.dedup();
-        Ok(pages)
-    }
-
-    /// Reads a page from the WAL or from the database file.
-    pub(crate) fn read_page(
-        &self,
-        source: &PageLocations,
-        pgno: u32,
-        page: &mut Vec<u8>,
-    ) -> Result<(), StoreError> {
-        page.resize(source.page_size as usize, 0);
-        if let Some((view, min, max)) = &source.frames {
-            let found = wal_index::lookup(view, *max, pgno, *min).map_err(|e| self.index(e))?;
-            if let Some(frame) = found {
-                let offset = wal::frame_offset(source.page_size, frame);
-                return source
-                    .files
-                    .wal
-                    .read_exact_at(page, offset + wal::FRAME_HEADER_SIZE as u64)
-                    .map_err(|e| self.io("reading a frame", "wal", e));
-            }
-        }
-        let offset = u64::from(pgno.saturating_sub(1)) * u64::from(source.page_size);
-        read_or_zeros(&source.files.main, page, offset)
-            .map_err(|e| self.io("reading a page", "database", e))?;
-        if let Some(old) = &source.overwritten {
-            old.restore(pgno, page);
-        }
-        Ok(())
     }
 }

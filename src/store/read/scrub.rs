@@ -3,17 +3,21 @@
 //! The checksum of every page is in memory, so reading all pages finds the corrupted ("rotten")
 //! ones. A replacement is written only if it has the checksum that this node expects (one-history).
 //!
-//! A corrupted page does not spread. A [`Snapshot`] with one fails, because its checksum is wrong.
+//! A corrupted page does not spread. A `Snapshot` with one fails, because its checksum is wrong.
 
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 
-use super::reader::HeldLock;
-use super::snapshot::Snapshot;
-use crate::database::{Database, new_lock_owner};
+use super::reader::Readers;
+use crate::apply::rollback_overlay::RollbackOverlay;
 use crate::error::StoreError;
+use crate::file_handles::FileHandles;
+use crate::history::History;
+use crate::journal_choice::JournalChoice;
+use crate::live_wal::LiveWal;
+use crate::location::Location;
+use crate::ports::{HeldLock, Ports, new_lock_owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_base::{Checksum, JournalMode, Position};
+use litefs_py_base::{JournalMode, Position};
 use litefs_py_logic::ltx::{lock_page, page_checksum};
 use litefs_py_logic::sqlite::locks::CKPT;
 
@@ -31,20 +35,88 @@ pub struct Scrubbed {
     pub rotten: Vec<u32>,
 }
 
-impl Database {
+/// Compares the pages of one database with their checksums, and replaces those that differ.
+pub struct Scrubber<'a> {
+    location: &'a Location,
+    wal: LiveWal<'a>,
+    readers: Readers<'a>,
+    handles: &'a FileHandles,
+    ports: &'a Ports,
+    history: &'a History,
+    choice: &'a JournalChoice,
+    overlay: &'a RollbackOverlay,
+}
+
+impl<'a> Scrubber<'a> {
+    pub(crate) fn new(
+        handles: &'a FileHandles,
+        ports: &'a Ports,
+        history: &'a History,
+        choice: &'a JournalChoice,
+        overlay: &'a RollbackOverlay,
+    ) -> Self {
+        Self {
+            location: handles.location(),
+            wal: LiveWal::new(handles),
+            readers: Readers::new(handles, ports, history, choice, overlay),
+            handles,
+            ports,
+            history,
+            choice,
+            overlay,
+        }
+    }
+
+    /// Looks for a corrupted page in `bytes`, which were read from `offset`. Only complete pages
+    /// are checked. A page that a transaction is changing at this moment looks corrupted, too;
+    /// [`Self::is_corrupt`] tells them apart.
+    ///
+    /// The kernel caches pages, so only the first read of a page comes through here. A page is skipped if the WAL has a
+    /// newer frame of it: SQLite then reads the frame, which has its own checksum.
+    pub fn suspect(&self, offset: u64, bytes: &[u8]) -> Option<u32> {
+        let (size, pages) = {
+            let state = self.history.state();
+            if state.recovering || !state.is_published() {
+                return None;
+            }
+            (state.table.page_size(), state.table.pages())
+        };
+        if size == 0 || self.overlay.has_changes() {
+            return None;
+        }
+        let first = u32::try_from(offset.div_ceil(u64::from(size))).ok()?.checked_add(1)?;
+        let skip = usize::try_from(u64::from(first - 1) * u64::from(size) - offset).ok()?;
+        let whole = bytes.get(skip..)?.chunks_exact(size as usize);
+        let lock = lock_page(size);
+        let mut numbered = (first..=pages).zip(whole).filter(|(pgno, _)| *pgno != lock);
+        let found = numbered.find(|(pgno, page)| {
+            self.history.checksum_of(*pgno) != Some(page_checksum(*pgno, page))
+                && !self.wal.has_frame(*pgno).unwrap_or(true)
+        });
+        found.map(|(pgno, _)| pgno)
+    }
+
+    /// Whether a page is corrupted. Reads it several times to be sure.
+    ///
+    /// # Errors
+    /// `Busy` and `Unpublished` mean that a writer is active, so try again. All others are I/O errors.
+    pub fn is_corrupt(&self, pgno: u32) -> Result<bool, StoreError> {
+        Ok(!self.still_corrupt(vec![pgno])?.is_empty())
+    }
+
     /// Reads every page and compares it with its checksum. Calls `pause` after each MiB, so that a
     /// scheduled scrub leaves time for others on the disk.
     ///
     /// # Errors
     /// After `Busy` or `Unpublished`, try again in a moment. All others are I/O errors.
-    pub fn scrub(self: &Arc<Self>, pause: &dyn Fn()) -> Result<Scrubbed, StoreError> {
-        let mut snapshot = self.snapshot(0, 0)?;
+    pub fn scrub(&self, pause: &dyn Fn()) -> Result<Scrubbed, StoreError> {
+        let mut snapshot = self.readers.snapshot(0, 0)?;
         let position = snapshot.position;
         let pages = snapshot.pages;
         let mut suspects = Vec::new();
         let each_mib = (1 << 20) / snapshot.page_size().max(512);
         for pgno in 1..=pages {
-            if !snapshot.is_sound(pgno)? {
+            if !snapshot.is_sound(pgno, self.history)? {
                 suspects.push(pgno);
             }
             if pgno % each_mib == 0 {
@@ -58,16 +130,13 @@ impl Database {
         Ok(Scrubbed { position, pages, rotten })
     }
 
-    pub(crate) fn still_corrupt(
-        self: &Arc<Self>,
-        mut suspects: Vec<u32>,
-    ) -> Result<Vec<u32>, StoreError> {
+    fn still_corrupt(&self, mut suspects: Vec<u32>) -> Result<Vec<u32>, StoreError> {
         for _ in 0..CONFIRMATIONS {
-            let mut snapshot = self.snapshot(0, 0)?;
+            let mut snapshot = self.readers.snapshot(0, 0)?;
             let mut left = Vec::new();
             for pgno in suspects {
                 // A truncated page no longer exists.
-                if pgno <= snapshot.pages && !snapshot.is_sound(pgno)? {
+                if pgno <= snapshot.pages && !snapshot.is_sound(pgno, self.history)? {
                     left.push(pgno);
                 }
             }
@@ -80,9 +149,9 @@ impl Database {
     ///
     /// # Errors
     /// As [`Self::scrub`].
-    pub fn sound_page(self: &Arc<Self>, pgno: u32) -> Result<Option<Vec<u8>>, StoreError> {
-        let mut snapshot = self.snapshot(0, 0)?;
-        if pgno == 0 || pgno > snapshot.pages || !snapshot.is_sound(pgno)? {
+    pub fn sound_page(&self, pgno: u32) -> Result<Option<Vec<u8>>, StoreError> {
+        let mut snapshot = self.readers.snapshot(0, 0)?;
+        if pgno == 0 || pgno > snapshot.pages || !snapshot.is_sound(pgno, self.history)? {
             return Ok(None);
         }
         Ok(Some(snapshot.into_page()))
@@ -94,70 +163,41 @@ impl Database {
     ///
     /// # Errors
     /// `Busy` means that a checkpoint or a writer is active. All others are I/O errors.
-    pub fn repair_page(self: &Arc<Self>, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
+    pub fn repair_page(&self, pgno: u32, bytes: &[u8]) -> Result<bool, StoreError> {
         // A checkpoint could write a newer page to the file, which the repair would overwrite. With
         // a rollback journal, the snapshot's own lock keeps writers out of the file.
-        let _lock = match self.journal_mode()? {
+        let _lock = match self.choice.journal_mode()? {
             JournalMode::Wal => Some(self.keep_checkpoints_out()?),
             JournalMode::Rollback => None,
         };
-        let snapshot = self.snapshot(0, 0)?;
+        let snapshot = self.readers.snapshot(0, 0)?;
         let size = snapshot.page_size();
         let fits = pgno >= 1
             && pgno <= snapshot.pages
             && pgno != lock_page(size)
             && bytes.len() == size as usize
             && !snapshot.is_in_wal(pgno)?
-            && self.expected(pgno) == Some(page_checksum(pgno, bytes));
+            && self.history.checksum_of(pgno) == Some(page_checksum(pgno, bytes));
         if !fits {
             return Ok(false);
         }
         let offset = u64::from(pgno - 1) * u64::from(size);
-        let files = self.files()?;
+        let files = self.handles.files()?;
         let main = &files.main;
-        main.write_all_at(bytes, offset)
-            .and_then(|()| main.sync_data())
-            .map_err(|e| self.io("repairing a page", "database", e))?;
-        self.cache().invalidate(offset, u64::from(size));
+        let repairing = |e| self.location.io_error("repairing a page", "database", e);
+        main.write_all_at(bytes, offset).map_err(repairing)?;
+        main.sync_data().map_err(repairing)?;
+        self.ports.cache().invalidate(offset, u64::from(size));
         Ok(true)
     }
 
     fn keep_checkpoints_out(&self) -> Result<HeldLock, StoreError> {
-        let locks = self.locks();
+        let locks = self.ports.locks();
         let owner = new_lock_owner();
         let range = ByteRange { start: CKPT, end: CKPT };
         if !locks.lock(owner, LockFile::Shm, range, LockKind::Exclusive) {
-            return Err(self.busy("a checkpoint is running"));
+            return Err(self.location.busy("a checkpoint is running"));
         }
         Ok(HeldLock { locks, owner, file: LockFile::Shm, range })
-    }
-
-    /// The checksum that a page must have. `None`: there is no such page.
-    pub(crate) fn expected(&self, pgno: u32) -> Option<Checksum> {
-        let state = self.state();
-        (pgno <= state.table.pages()).then(|| state.table.get(pgno))
-    }
-}
-
-impl Snapshot {
-    fn into_page(mut self) -> Vec<u8> {
-        std::mem::take(&mut self.page)
-    }
-
-    /// Reads a page and compares it with its checksum. The lock page has no content and is always
-    /// sound.
-    fn is_sound(&mut self, pgno: u32) -> Result<bool, StoreError> {
-        let database = Arc::clone(&self.database);
-        database.read_page(&self.locations, pgno, &mut self.page)?;
-        if pgno == lock_page(self.locations.page_size) {
-            return Ok(true);
-        }
-        Ok(database.expected(pgno) == Some(page_checksum(pgno, &self.page)))
-    }
-
-    fn is_in_wal(&self, pgno: u32) -> Result<bool, StoreError> {
-        let Some((view, min, max)) = &self.locations.frames else { return Ok(false) };
-        let found = litefs_py_logic::sqlite::wal_index::lookup(view, *max, pgno, *min);
-        found.map(|frame| frame.is_some()).map_err(|error| self.database.index(error))
     }
 }

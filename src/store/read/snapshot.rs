@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::reader::{ATTEMPTS, HeldLock, PageLocations, ReadPoint};
-use crate::database::Database;
+use super::point::{PageLocations, ReadPoint};
 use crate::error::StoreError;
-use litefs_py_base::{Checksum, EntryId, Incarnation, JournalMode, Position, Txid};
-use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page};
+use crate::history::History;
+use crate::ports::HeldLock;
+use litefs_py_base::{Checksum, EntryId, Incarnation, Position, Txid};
+use litefs_py_logic::ltx::{Encoder, Header, WalSpan, lock_page, page_checksum};
 
 /// An LTX snapshot that is encoded while it is read. The database is locked for reading until this
 /// is dropped: the WAL is not restarted, and a rollback-journal writer waits.
 pub struct Snapshot {
-    pub(super) database: Arc<Database>,
     /// The position of the snapshot.
     pub position: Position,
     /// The log entry that led to this position.
@@ -23,13 +23,13 @@ pub struct Snapshot {
     pub incarnation: Option<Incarnation>,
     /// Size of the database, in pages.
     pub pages: u32,
-    pub(super) locations: PageLocations,
+    locations: PageLocations,
     next: u32,
     encoder: Option<Encoder<EncodedBytes>>,
     encoded: EncodedBytes,
     ready: Vec<u8>,
     given: usize,
-    pub(super) page: Vec<u8>,
+    page: Vec<u8>,
     /// This field is last, so that the locks are released after the other fields are dropped.
     _locks: Vec<HeldLock>,
 }
@@ -49,25 +49,8 @@ impl Write for EncodedBytes {
     }
 }
 
-impl Database {
-    /// Begins a snapshot of what new readers see. `node` and `timestamp_ms` go into the LTX header.
-    ///
-    /// # Errors
-    /// `Busy` or `Unpublished`: try again in a moment. `Invalid`: the database is empty.
-    pub fn snapshot(
-        self: &Arc<Self>,
-        node: u64,
-        timestamp_ms: i64,
-    ) -> Result<Snapshot, StoreError> {
-        self.snapshot_at(self.begin_read()?, node, timestamp_ms)
-    }
-
-    fn snapshot_at(
-        self: &Arc<Self>,
-        point: ReadPoint,
-        node: u64,
-        timestamp_ms: i64,
-    ) -> Result<Snapshot, StoreError> {
+impl Snapshot {
+    pub(super) fn new(point: ReadPoint, node: u64, timestamp_ms: i64) -> Result<Self, StoreError> {
         let ReadPoint { locations, position, entry, incarnation, pages, locks } = point;
         let header = Header {
             page_size: locations.page_size,
@@ -80,12 +63,12 @@ impl Database {
             wal: WalSpan::default(),
         };
         if pages == 0 {
-            return Err(self.invalid("an empty database has no snapshot"));
+            return Err(locations.database.invalid("an empty database has no snapshot"));
         }
         let encoded = EncodedBytes::default();
-        let encoder = Encoder::new(encoded.clone(), header).map_err(|e| self.ltx(e))?;
-        Ok(Snapshot {
-            database: self.clone(),
+        let encoder =
+            Encoder::new(encoded.clone(), header).map_err(|e| locations.database.ltx_error(e))?;
+        Ok(Self {
             position,
             entry,
             incarnation,
@@ -101,37 +84,6 @@ impl Database {
         })
     }
 
-    /// Like [`Database::snapshot`], and returns the checksum of each page with it.
-    ///
-    /// # Errors
-    /// As for [`Database::snapshot`].
-    pub fn snapshot_with_sums(self: &Arc<Self>) -> Result<(Snapshot, Vec<u64>), StoreError> {
-        for _ in 0..ATTEMPTS {
-            let snapshot = self.snapshot(0, 0)?;
-            let state = self.state();
-            // Otherwise a transaction was applied since the snapshot began.
-            if state.head.position == snapshot.position {
-                return Ok((snapshot, state.table.sums().to_vec()));
-            }
-        }
-        Err(self.busy("transactions are applied too fast for a snapshot with checksums"))
-    }
-
-    /// Like [`Database::snapshot_with_sums`]. With a rollback journal it takes no lock, which a program with
-    /// `locking_mode=EXCLUSIVE` would never grant. The caller has to compare each page with its checksum.
-    ///
-    /// # Errors
-    /// As for [`Database::snapshot`].
-    pub fn snapshot_beside_writers(self: &Arc<Self>) -> Result<(Snapshot, Vec<u64>), StoreError> {
-        if self.journal_mode()? == JournalMode::Wal {
-            return self.snapshot_with_sums();
-        }
-        let (point, sums) = self.begin_unlocked_read()?;
-        Ok((self.snapshot_at(point, 0, 0)?, sums))
-    }
-}
-
-impl Snapshot {
     /// The page size in bytes.
     pub fn page_size(&self) -> u32 {
         self.locations.page_size
@@ -142,7 +94,25 @@ impl Snapshot {
     /// # Errors
     /// The file system reports an error.
     pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), StoreError> {
-        self.database.read_page(&self.locations, pgno, page)
+        self.locations.read_page(pgno, page)
+    }
+
+    /// Reads a page and compares it with its checksum. The lock page has no content and is always sound.
+    pub(super) fn is_sound(&mut self, pgno: u32, history: &History) -> Result<bool, StoreError> {
+        self.locations.read_page(pgno, &mut self.page)?;
+        if pgno == lock_page(self.locations.page_size) {
+            return Ok(true);
+        }
+        Ok(history.checksum_of(pgno) == Some(page_checksum(pgno, &self.page)))
+    }
+
+    /// The page that [`Self::is_sound`] has read last.
+    pub(super) fn into_page(mut self) -> Vec<u8> {
+        mem::take(&mut self.page)
+    }
+
+    pub(super) fn is_in_wal(&self, pgno: u32) -> Result<bool, StoreError> {
+        self.locations.is_in_wal(pgno)
     }
 
     /// Encodes the next bytes into `ready`, which stays empty at the end of the snapshot.
@@ -154,9 +124,7 @@ impl Snapshot {
             self.next += 1;
         }
         if self.next <= self.pages {
-            self.database
-                .read_page(&self.locations, self.next, &mut self.page)
-                .map_err(io::Error::other)?;
+            self.locations.read_page(self.next, &mut self.page).map_err(io::Error::other)?;
             encoder.page(self.next, &self.page).map_err(io::Error::other)?;
             self.next += 1;
         } else if let Some(encoder) = self.encoder.take() {

@@ -50,13 +50,13 @@ print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
         ));
         node.append(&transaction).unwrap();
         assert_eq!(node.database.position(), transaction.position);
-        let tip = node.database.wal_tip().unwrap().unwrap();
+        let tip = node.database.wal().tip().unwrap().unwrap();
         restarts += u32::from(tip.frame < before);
         before = tip.frame;
         highest = highest.max(tip.frame);
         // Regions of the index end at 4062 and 8158 frames; after that, checkpoints.
         if highest > 8500 && id % 50 == 0 {
-            node.database.checkpoint(CheckpointMode::Passive).unwrap();
+            node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         }
     }
     for reader in readers {
@@ -64,7 +64,7 @@ print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
         assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "ok");
     }
     assert!(highest > 8158, "{highest} frames cross no region");
-    node.database.checkpoint(CheckpointMode::Truncate).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Truncate).unwrap();
     node.check_file(&origin.image);
     println!("{highest} frames, {restarts} restarts");
 }
@@ -100,7 +100,7 @@ fn page_sizes() {
             assert_eq!(seen, format!("{},{}", expected.0, expected.1), "{page_size}: {step}");
             assert_eq!(client.run("PRAGMA integrity_check"), "ok");
         }
-        let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+        let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         assert_eq!((done.frames, done.busy), (done.backfilled, false));
         node.check_file(&origin.image);
     }
@@ -123,7 +123,7 @@ fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
     let two = origin.run("INSERT INTO t VALUES(2)");
     assert!(matches!(node.append(&two), Err(StoreError::Diverged { .. })));
     node.append(&one).unwrap();
-    let tip = node.database.wal_tip().unwrap();
+    let tip = node.database.wal().tip().unwrap();
 
     // The LTX file is well-formed, but one of its pages differs from the origin's.
     let page = vec![9; 4096];
@@ -135,7 +135,7 @@ fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
     // The LTX file is truncated.
     let cut = Transaction { ltx: two.ltx[..two.ltx.len() - 9].to_vec(), ..wrong };
     assert!(matches!(node.append(&cut), Err(StoreError::Ltx { .. })));
-    assert_eq!(node.database.wal_tip().unwrap(), tip);
+    assert_eq!(node.database.wal().tip().unwrap(), tip);
     assert_eq!(node.database.position(), one.position);
     assert_eq!(client.run("SELECT count(*) FROM t"), "1");
     node.append(&two).unwrap();
@@ -169,10 +169,10 @@ fn pages_left_out_are_zeros() {
     for (pgno, page) in &pages {
         changes.page(*pgno, page).unwrap();
     }
-    let to = node.database.preview(&changes).position;
+    let to = node.database.history().preview(&changes).position;
     let ltx = origin.encode(9, &pages, to);
     node.append(&Transaction { ltx, image: Arc::default(), position: to }).unwrap();
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     node.check_file(&grown);
 }
 
@@ -185,18 +185,19 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
     let mut client = node.client();
     for round in 1..=20 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({round})"))).unwrap();
-        let before = node.database.wal_tip().unwrap().unwrap();
+        let before = node.database.wal().tip().unwrap().unwrap();
         assert_eq!(client.run("BEGIN IMMEDIATE"), "");
         assert!(!node.lock(LockKind::Exclusive));
         assert_eq!(client.run(&format!("UPDATE t SET v = v + 1000 WHERE v = {round}")), "");
         assert_eq!(client.run("COMMIT"), "");
-        let after = node.database.wal_tip().unwrap().unwrap();
+        let after = node.database.wal().tip().unwrap().unwrap();
         assert!(after.frame > before.frame || after.salts != before.salts);
         // Describe SQLite's commit as the write path would have captured it.
-        let view = node.database.view().unwrap();
+        let view = node.database.wal().view().unwrap();
         let live = wal_index::read_header(&view).unwrap();
         let mut changes = Changes::new(4096, live.pages);
-        let source = crate::read::reader::PageLocations {
+        let source = crate::read::point::PageLocations {
+            database: node.database.handles().location().clone(),
             overwritten: None,
             files: node.database.files().unwrap(),
             page_size: 4096,
@@ -205,14 +206,14 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
         let mut pages = Vec::new();
         for pgno in 1..=live.pages {
             let mut page = Vec::new();
-            node.database.read_page(&source, pgno, &mut page).unwrap();
+            source.read_page(pgno, &mut page).unwrap();
             changes.page(pgno, &page).unwrap();
             pages.push(page);
         }
-        let preview = node.database.preview(&changes);
+        let preview = node.database.history().preview(&changes);
         node.index += 1;
-        node.database.adopt(&preview, entry(node.index), after).unwrap();
-        node.database.publish_if_needed().unwrap();
+        node.database.history().adopt(&preview, entry(node.index), after).unwrap();
+        node.database.history().publish_if_needed().unwrap();
         assert_eq!(node.database.position(), preview.position);
         // The origin continues from there.
         origin.transaction(pages.concat());
@@ -223,7 +224,7 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
         origin.reopen();
         if round % 4 == 0 {
             let mode = [CheckpointMode::Restart, CheckpointMode::Truncate][round % 8 / 4];
-            assert!(!node.database.checkpoint(mode).unwrap().busy);
+            assert!(!node.database.checkpoints().run(mode).unwrap().busy);
         }
         assert_eq!(client.run("PRAGMA integrity_check"), "ok");
         assert_eq!(client.run("SELECT count(*) FROM t"), round.to_string());

@@ -15,25 +15,28 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
     let mut reader = node.client();
     reader.run("BEGIN");
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "1");
-    let pinned = node.database.wal_tip().unwrap().unwrap().frame;
+    let pinned = node.database.wal().tip().unwrap().unwrap().frame;
     // Everything is backfilled, but the WAL does not restart while the reader uses it.
-    assert_eq!(node.database.checkpoint(CheckpointMode::Passive).unwrap().backfilled, pinned);
+    assert_eq!(
+        node.database.checkpoints().run(CheckpointMode::Passive).unwrap().backfilled,
+        pinned
+    );
     for v in 2..10 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({v})"))).unwrap();
-        let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+        let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         assert_eq!(done.backfilled, pinned);
-        assert_eq!(node.database.wal_tip().unwrap().unwrap().frame, done.frames);
+        assert_eq!(node.database.wal().tip().unwrap().unwrap().frame, done.frames);
         assert!(done.frames > pinned);
         assert_eq!(reader.run("SELECT sum(v) FROM t"), "1");
     }
-    assert!(node.database.checkpoint(CheckpointMode::Truncate).unwrap().busy);
+    assert!(node.database.checkpoints().run(CheckpointMode::Truncate).unwrap().busy);
     assert_eq!(reader.run("COMMIT"), "");
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "45");
-    let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(done.frames, done.backfilled);
     node.check_file(&origin.image);
     node.append(&origin.run("INSERT INTO t VALUES(10)")).unwrap();
-    assert!(node.database.wal_tip().unwrap().unwrap().frame < done.frames);
+    assert!(node.database.wal().tip().unwrap().unwrap().frame < done.frames);
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "55");
 }
 
@@ -46,7 +49,7 @@ fn a_reader_of_the_file_stops_the_checkpoint() {
     reader.run("BEGIN");
     assert_eq!(reader.run("SELECT count(*) FROM t"), "0");
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
-    let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(done.backfilled, 0);
     assert_eq!(reader.run("SELECT count(*) FROM t"), "0");
     reader.run("COMMIT");
@@ -64,12 +67,12 @@ fn a_checkpoint_that_cannot_begin_gives_up_soon() {
     node.append(&last).unwrap();
     let marks =
         ByteRange { start: locks::READ0 + 1, end: locks::READ0 + locks::READERS as u64 - 1 };
-    assert!(node.database.locks().lock(WRITER, LockFile::Shm, marks, LockKind::Exclusive));
-    let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    assert!(node.database.ports().locks().lock(WRITER, LockFile::Shm, marks, LockKind::Exclusive));
+    let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert!(done.busy);
-    node.database.make_durable(entry(2), 1 << 30).unwrap();
-    node.database.locks().lock(WRITER, LockFile::Shm, marks, LockKind::Unlock);
-    let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().make_durable(entry(2), 1 << 30).unwrap();
+    node.database.ports().locks().lock(WRITER, LockFile::Shm, marks, LockKind::Unlock);
+    let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!((done.busy, done.frames), (false, done.backfilled));
     node.check_file(&origin.image);
 }
@@ -80,9 +83,11 @@ fn a_checkpoint_reports_a_full_disk_like_any_other_write() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let of = |code| rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None);
-    let full = node.database.checkpoint_failed(of(rusqlite::ffi::SQLITE_FULL)).to_string();
+    let full =
+        node.database.checkpoints().checkpoint_failed(of(rusqlite::ffi::SQLITE_FULL)).to_string();
     assert!(full.contains("No space left on device") && full.contains("/database"), "{full}");
-    let other = node.database.checkpoint_failed(of(rusqlite::ffi::SQLITE_IOERR)).to_string();
+    let other =
+        node.database.checkpoints().checkpoint_failed(of(rusqlite::ffi::SQLITE_IOERR)).to_string();
     assert!(!other.contains("No space left"), "{other}");
 }
 
@@ -97,7 +102,7 @@ struct Watch {
 impl KernelCache for Watch {
     fn invalidate(&self, offset: u64, len: u64) {
         let database = self.database.upgrade().unwrap();
-        let view = database.view().unwrap();
+        let view = database.wal().view().unwrap();
         let backfill = wal_index::checkpoint_info(&view).unwrap().backfill;
         self.calls.lock().unwrap().push((offset, len, backfill));
     }
@@ -105,7 +110,7 @@ impl KernelCache for Watch {
     fn grown(&self, offset: u64, bytes: &[u8]) {
         let database = self.database.upgrade().unwrap();
         let mut there = vec![0; bytes.len()];
-        database.read_database(offset, &mut there).unwrap();
+        database.handles().read_database(offset, &mut there).unwrap();
         assert_eq!(bytes, there, "the kernel is given what is in the file");
         let end = offset + bytes.len() as u64;
         let calls = self.calls.lock().unwrap().len();
@@ -128,8 +133,8 @@ fn pages_are_invalidated_before_they_are_reachable() {
         calls: Mutex::default(),
         ends: Mutex::default(),
     });
-    node.database.connect(node.locks.clone(), watch.clone());
-    let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.ports().connect(node.locks.clone(), watch.clone());
+    let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!((done.backfilled, done.busy), (done.frames, false));
     let calls = std::mem::take(&mut *watch.calls.lock().unwrap());
     assert!(calls.iter().all(|(_, _, backfill)| *backfill == 0));
@@ -139,13 +144,13 @@ fn pages_are_invalidated_before_they_are_reachable() {
     node.append(&origin.run("INSERT INTO t VALUES(randomblob(90000))")).unwrap();
     watch.calls.lock().unwrap().clear();
     watch.ends.lock().unwrap().clear();
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     // The file grew. The kernel learned the new size before any page was invalidated.
     assert_eq!(*watch.ends.lock().unwrap(), [(origin.image.len() as u64, 0)]);
     node.append(&origin.run("DELETE FROM t; ")).unwrap();
     node.append(&origin.run("VACUUM")).unwrap();
     watch.calls.lock().unwrap().clear();
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     let calls = std::mem::take(&mut *watch.calls.lock().unwrap());
     let end = origin.image.len() as u64;
     assert!(calls.contains(&(end, 0, 0)), "{calls:?}");
@@ -159,7 +164,7 @@ fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
     struct FirstOpen(Weak<Database>, Arc<KernelLocks>, Arc<Watch>);
     impl CommittedMark for FirstOpen {
         fn sync(&self) -> std::io::Result<()> {
-            self.0.upgrade().unwrap().connect(self.1.clone(), self.2.clone());
+            self.0.upgrade().unwrap().ports().connect(self.1.clone(), self.2.clone());
             Ok(())
         }
     }
@@ -171,8 +176,8 @@ fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
         Watch { database: database.clone(), calls: Mutex::default(), ends: Mutex::default() };
     let watch = Arc::new(watch);
     let mark = FirstOpen(database, node.locks.clone(), watch.clone());
-    node.database.use_mark(Arc::new(mark));
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.ports().use_mark(Arc::new(mark));
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     let calls = watch.calls.lock().unwrap();
     assert!(calls.iter().any(|(offset, len, _)| *offset == 0 && *len >= 4096), "{calls:?}");
 }
@@ -186,7 +191,7 @@ fn the_mark_is_durable_before_the_file_changes() {
         fn sync(&self) -> std::io::Result<()> {
             let database = self.1.upgrade().unwrap();
             let mut file = vec![0; 1 << 20];
-            let len = database.read_database(0, &mut file).unwrap();
+            let len = database.handles().read_database(0, &mut file).unwrap();
             file.truncate(len);
             self.0.lock().unwrap().push(file);
             if self.2 { Ok(()) } else { Err(std::io::Error::other("the disk failed")) }
@@ -196,16 +201,16 @@ fn the_mark_is_durable_before_the_file_changes() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(randomblob(50000))")).unwrap();
     let mut before = vec![0; 1 << 20];
-    let len = node.database.read_database(0, &mut before).unwrap();
+    let len = node.database.handles().read_database(0, &mut before).unwrap();
     before.truncate(len);
     let log = |good| Arc::new(Log(Mutex::default(), Arc::downgrade(&node.database), good));
     let failing = log(false);
-    node.database.use_mark(failing.clone());
-    assert!(node.database.checkpoint(CheckpointMode::Passive).is_err());
+    node.database.ports().use_mark(failing.clone());
+    assert!(node.database.checkpoints().run(CheckpointMode::Passive).is_err());
     assert_eq!(*failing.0.lock().unwrap(), [before.clone()]);
     let good = log(true);
-    node.database.use_mark(good.clone());
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.ports().use_mark(good.clone());
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(*good.0.lock().unwrap(), [before], "once, and nothing was written before it");
     node.check_file(&origin.image);
 }
@@ -216,7 +221,7 @@ fn space_is_reserved() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.reserve(4096, 9000, 9000).unwrap();
-    let view = node.database.view().unwrap();
+    let view = node.database.wal().view().unwrap();
     assert_eq!(litefs_py_logic::sqlite::IndexMemory::regions(&view), 3);
     let files = node.database.files().unwrap();
     let blocks = std::os::unix::fs::MetadataExt::blocks(&files.wal().metadata().unwrap());
@@ -231,8 +236,11 @@ fn the_end_of_a_wal_leaves_the_database_whole() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES (randomblob(30000))")).unwrap();
     node.append(&origin.run("UPDATE t SET v = randomblob(20000)")).unwrap();
-    assert!(node.database.end_wal().unwrap());
-    assert_eq!((node.database.backfill().unwrap(), node.database.wal_len().unwrap()), ((0, 0), 0));
-    assert!(node.database.scrub(&|| ()).unwrap().rotten.is_empty());
-    assert!(!node.database.end_wal().unwrap(), "nothing is left to copy");
+    assert!(node.database.exclusive_use().end_wal().unwrap());
+    assert_eq!(
+        (node.database.wal().backfill().unwrap(), node.database.handles().wal_len().unwrap()),
+        ((0, 0), 0)
+    );
+    assert!(node.database.scrubber().scrub(&|| ()).unwrap().rotten.is_empty());
+    assert!(!node.database.exclusive_use().end_wal().unwrap(), "nothing is left to copy");
 }

@@ -206,7 +206,7 @@ impl Node {
             assert!(locks.lock(0, file, range, LockKind::Shared));
         };
         shared(LockFile::Shm, locks::DMS, 1);
-        database.connect(locks.clone(), Arc::new(NoKernelCache));
+        database.ports().connect(locks.clone(), Arc::new(NoKernelCache));
         let index = database.applied().index;
         Self { dir, store, database, locks, index }
     }
@@ -226,7 +226,7 @@ impl Node {
     }
 
     fn unlock_write(&self) {
-        self.database.publish_if_needed().unwrap();
+        self.database.history().publish_if_needed().unwrap();
         self.lock(LockKind::Unlock);
     }
 
@@ -259,14 +259,14 @@ impl Node {
         let database = &self.database;
         let main = &database.files().unwrap().main;
         let fresh = ChecksumTable::scan(main, database.page_size(), database.pages());
-        let table = database.state().table.clone();
+        let table = database.history().state().table.clone();
         assert_eq!(table, fresh.unwrap());
         assert_eq!(table.total(), database.position().checksum);
     }
 
     fn check_file(&self, image: &[u8]) {
-        let mut file = vec![0; self.database.len().unwrap() as usize];
-        self.database.read_database(0, &mut file).unwrap();
+        let mut file = vec![0; self.database.handles().database_len().unwrap() as usize];
+        self.database.handles().read_database(0, &mut file).unwrap();
         // These images are too small to have a lock page, which a checkpoint of SQLite treats as zeros.
         assert!(image.len() as u64 <= u64::from(lock_page(512)) * 512);
         assert!(file == image, "the file differs from the origin's");

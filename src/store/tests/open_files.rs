@@ -24,14 +24,14 @@ fn a_database_that_nobody_uses_has_no_file_open() {
         let added = origin.run("INSERT INTO t VALUES (randomblob(9000))");
         database.append(&added.ltx[..], entry(index), true).unwrap();
         assert!(database.close_files().unwrap().is_none(), "the WAL holds it alone");
-        database.checkpoint(CheckpointMode::Truncate).unwrap();
-        let reader = database.snapshot(1, 0).unwrap();
+        database.checkpoints().run(CheckpointMode::Truncate).unwrap();
+        let reader = database.readers().snapshot(1, 0).unwrap();
         assert!(database.close_files().unwrap().is_none(), "somebody reads");
         drop(reader);
-        assert!(open_in(dir.path()) > 0 && !database.has_closed_files());
+        assert!(open_in(dir.path()) > 0 && !database.handles().has_closed_files());
 
         database.close_files().unwrap().expect("nobody uses it").remove_index().unwrap();
-        assert!(database.has_closed_files());
+        assert!(database.handles().has_closed_files());
         assert_eq!(open_in(dir.path()), 0);
         assert_eq!(database.journal_mode().unwrap(), JournalMode::Wal);
         let sizes = database.sizes().unwrap();
@@ -40,7 +40,7 @@ fn a_database_that_nobody_uses_has_no_file_open() {
         assert!(fs::read(database.folder().join("database")).unwrap() == *added.image);
         assert_eq!(fs::read(database.folder().join("wal")).unwrap(), b"");
     }
-    database.make_durable(entry(9), 0).unwrap();
+    database.checkpoints().make_durable(entry(9), 0).unwrap();
     assert_eq!(database.record().position, origin.position);
     assert_eq!(open_in(dir.path()), 0);
 }
@@ -52,7 +52,7 @@ fn a_deleted_database_has_no_file_open() {
     let database = store.create_slot(&name()).unwrap();
     let mut origin = Origin::new(4096, true);
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
-    let mut reader = database.snapshot(1, 0).unwrap();
+    let mut reader = database.readers().snapshot(1, 0).unwrap();
     store.delete(&database).unwrap();
     database.let_go_of_files();
     // A reader that had already started can read to the end.
@@ -69,17 +69,17 @@ fn the_wal_index_has_the_size_of_the_database() {
     let mut log = vec![origin.run("CREATE TABLE t(v)")];
     let mut node = Node::from(&log[0]);
     let has_size = |node: &Node, origin: &Origin, when| {
-        let (live, _) = node.database.wal_ends().unwrap();
+        let (live, _) = node.database.restart_state().wal_ends().unwrap();
         assert_eq!(u64::from(live.pages) * 4096, origin.image.len() as u64, "{when}");
     };
     has_size(&node, &origin, "after a transaction in the file");
     log.push(origin.run("INSERT INTO t VALUES (randomblob(90000))"));
     node.append(&log[1]).unwrap();
     has_size(&node, &origin, "after one in the WAL");
-    node.database.checkpoint(CheckpointMode::Truncate).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Truncate).unwrap();
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     has_size(&node, &origin, "after the files were closed");
-    node.database.make_durable(entry(2), 0).unwrap();
+    node.database.checkpoints().make_durable(entry(2), 0).unwrap();
     log.push(origin.run("INSERT INTO t VALUES (randomblob(90000))"));
     let node = restart(copy(&node), &log);
     has_size(&node, &origin, "after the log was replayed");

@@ -6,12 +6,12 @@ use litefs_py_logic::sqlite::{IndexMemory, WalTip};
 
 /// The words of the first region, from which a test can restore the wal-index.
 fn words(node: &Node) -> Vec<u32> {
-    let view = node.database.view().unwrap();
+    let view = node.database.wal().view().unwrap();
     (0..REGION_SIZE / 4).map(|word| view.load(0, word)).collect()
 }
 
 fn put_back(node: &Node, words: &[u32], range: std::ops::Range<usize>) {
-    let view = node.database.view().unwrap();
+    let view = node.database.wal().view().unwrap();
     range.for_each(|word| view.store(0, word, words[word]));
 }
 
@@ -19,21 +19,22 @@ fn put_back(node: &Node, words: &[u32], range: std::ops::Range<usize>) {
 fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     let mut client = node.client();
     assert_eq!(client.run(sql), "");
-    let tip = node.database.wal_tip().unwrap().unwrap();
-    let view = node.database.view().unwrap();
+    let tip = node.database.wal().tip().unwrap().unwrap();
+    let view = node.database.wal().view().unwrap();
     let page_size = tip.page_size;
     let frames = Some((view, 1, tip.frame));
     let files = node.database.files().unwrap();
-    let source = crate::read::reader::PageLocations::new(files, page_size, frames);
+    let location = node.database.handles().location();
+    let source = crate::read::point::PageLocations::new(location, files, page_size, frames);
     let mut changes = Changes::new(page_size, tip.pages);
     for pgno in 1..=tip.pages {
         let mut page = Vec::new();
-        node.database.read_page(&source, pgno, &mut page).unwrap();
+        source.read_page(pgno, &mut page).unwrap();
         changes.page(pgno, &page).unwrap();
     }
-    let preview = node.database.preview(&changes);
+    let preview = node.database.history().preview(&changes);
     node.index += 1;
-    node.database.adopt(&preview, entry(node.index), tip).unwrap();
+    node.database.history().adopt(&preview, entry(node.index), tip).unwrap();
     (tip, preview.position)
 }
 
@@ -55,17 +56,17 @@ fn a_killed_writers_commit_is_published() {
         // Restore either the whole wal-index, or only its header so that the entries remain.
         let range = if round % 2 == 0 { 0..before.len() } else { 0..24 };
         put_back(&node, &before, range);
-        assert_ne!(node.database.wal_tip().unwrap(), Some(tip));
+        assert_ne!(node.database.wal().tip().unwrap(), Some(tip));
         assert_ne!(node.database.position(), position);
         assert_eq!(node.database.head(), position);
         assert_eq!(reader.run("SELECT max(v) FROM t"), (round - 1).to_string());
-        node.database.publish_if_needed().unwrap();
-        assert_eq!(node.database.wal_tip().unwrap(), Some(tip));
+        node.database.history().publish_if_needed().unwrap();
+        assert_eq!(node.database.wal().tip().unwrap(), Some(tip));
         assert_eq!(node.database.position(), position);
         assert_eq!(reader.run("SELECT max(v) FROM t"), round.to_string());
         assert_eq!(reader.run("PRAGMA integrity_check"), "ok");
     }
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     node.check_table();
 }
 
@@ -74,13 +75,13 @@ fn a_killed_writers_commit_is_published() {
 fn a_killed_writers_first_commit_after_a_wal_restart_is_published() {
     let (mut node, _) = node();
     for value in 2..6 {
-        assert!(!node.database.checkpoint(CheckpointMode::Truncate).unwrap().busy);
+        assert!(!node.database.checkpoints().run(CheckpointMode::Truncate).unwrap().busy);
         let before = words(&node);
         let (tip, _) = commit(&mut node, &format!("INSERT INTO t VALUES({value})"));
         assert!(tip.frame <= 2);
         put_back(&node, &before, 0..before.len());
-        node.database.publish_if_needed().unwrap();
-        assert_eq!(node.database.wal_tip().unwrap(), Some(tip));
+        node.database.history().publish_if_needed().unwrap();
+        assert_eq!(node.database.wal().tip().unwrap(), Some(tip));
         assert_eq!(node.client().run("SELECT max(v) FROM t"), value.to_string());
     }
 }
@@ -93,10 +94,13 @@ fn a_commit_stays_published_when_its_writer_restarts_the_wal() {
     let (_, position) = commit(&mut node, "INSERT INTO t VALUES(2)");
     let mut writer = node.client();
     writer.run("PRAGMA wal_checkpoint(PASSIVE)");
-    node.database.truncate_checkpointed(fs::metadata(node.path()).unwrap().len()).unwrap();
+    node.database
+        .file_writer()
+        .truncate_checkpointed(fs::metadata(node.path()).unwrap().len())
+        .unwrap();
     assert_eq!(writer.run("PRAGMA wal_checkpoint(TRUNCATE)"), "0,0,0");
     assert_eq!(node.database.position(), position);
-    node.database.publish_if_needed().unwrap();
+    node.database.history().publish_if_needed().unwrap();
     assert_eq!(writer.run("SELECT max(v) FROM t"), "2");
 }
 
@@ -107,9 +111,9 @@ fn a_half_written_header_is_repaired() {
     let before = words(&node);
     let (tip, position) = commit(&mut node, "INSERT INTO t VALUES(2)");
     put_back(&node, &before, 0..12);
-    assert!(node.database.wal_tip().is_err());
-    node.database.publish_if_needed().unwrap();
-    assert_eq!(node.database.wal_tip().unwrap(), Some(tip));
+    assert!(node.database.wal().tip().is_err());
+    node.database.history().publish_if_needed().unwrap();
+    assert_eq!(node.database.wal().tip().unwrap(), Some(tip));
     assert_eq!(node.database.position(), position);
     assert_eq!(node.client().run("SELECT count(*) FROM t"), "2");
 }
@@ -118,14 +122,14 @@ fn a_half_written_header_is_repaired() {
 #[test]
 fn an_interrupted_wal_restart_is_finished() {
     let (mut node, mut origin) = node();
-    let one = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    let one = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(one.frames, one.backfilled);
     let full = words(&node);
-    assert!(!node.database.checkpoint(CheckpointMode::Truncate).unwrap().busy);
+    assert!(!node.database.checkpoints().run(CheckpointMode::Truncate).unwrap().busy);
     put_back(&node, &full, 24..25);
-    node.database.publish_if_needed().unwrap();
+    node.database.history().publish_if_needed().unwrap();
     assert_eq!(node.database.sizes().unwrap().backfilled, 0);
-    let view = node.database.view().unwrap();
+    let view = node.database.wal().view().unwrap();
     assert_eq!(view.load(0, 24), 0);
     node.append(&origin.run("INSERT INTO t VALUES(2)")).unwrap();
     assert_eq!(node.client().run("SELECT count(*) FROM t"), "2");
@@ -141,10 +145,10 @@ fn an_unpublished_commit_blocks_appends_and_snapshots() {
     let next = origin.run("INSERT INTO t VALUES(3)");
     let refused = node.database.append(&next.ltx[..], entry(99), true);
     assert!(matches!(refused, Err(StoreError::Unpublished { .. })));
-    assert!(matches!(node.database.snapshot(1, 0), Err(StoreError::Unpublished { .. })));
-    let durable = node.database.make_durable(entry(99), 0);
+    assert!(matches!(node.database.readers().snapshot(1, 0), Err(StoreError::Unpublished { .. })));
+    let durable = node.database.checkpoints().make_durable(entry(99), 0);
     assert!(matches!(durable, Err(StoreError::Unpublished { .. })));
-    node.database.publish_if_needed().unwrap();
-    node.database.make_durable(entry(99), 0).unwrap();
+    node.database.history().publish_if_needed().unwrap();
+    node.database.checkpoints().make_durable(entry(99), 0).unwrap();
     assert_eq!(node.database.record().position, node.database.position());
 }

@@ -5,7 +5,7 @@ use litefs_py_logic::sqlite::locks::READERS;
 use litefs_py_logic::sqlite::wal_index;
 
 fn marks(node: &Node) -> [u32; READERS] {
-    wal_index::checkpoint_info(&node.database.view().unwrap()).unwrap().read_marks
+    wal_index::checkpoint_info(&node.database.wal().view().unwrap()).unwrap().read_marks
 }
 
 #[test]
@@ -16,8 +16,8 @@ fn a_reader_finds_its_mark() {
     for value in 1..20 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({value})"))).unwrap();
         node.lock_write();
-        node.database.offer_read_mark(|_| true).unwrap();
-        let end = node.database.wal_tip().unwrap().unwrap().frame;
+        node.database.wal().offer_read_mark(|_| true).unwrap();
+        let end = node.database.wal().tip().unwrap().unwrap().frame;
         node.unlock_write();
         let offered = marks(&node);
         assert!(offered[1..].contains(&end));
@@ -33,18 +33,18 @@ fn a_mark_that_is_used_stays() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
     let before = marks(&node);
-    node.database.offer_read_mark(|_| false).unwrap();
+    node.database.wal().offer_read_mark(|_| false).unwrap();
     assert_eq!(marks(&node), before);
-    node.database.offer_read_mark(|mark| mark == 3).unwrap();
-    let end = node.database.wal_tip().unwrap().unwrap().frame;
+    node.database.wal().offer_read_mark(|mark| mark == 3).unwrap();
+    let end = node.database.wal().tip().unwrap().unwrap().frame;
     assert_eq!(marks(&node)[3], end);
     // Nothing changes if a mark is already at the end of the WAL, or if the file has all frames.
     let named = marks(&node);
-    node.database.offer_read_mark(|_| true).unwrap();
+    node.database.wal().offer_read_mark(|_| true).unwrap();
     assert_eq!(marks(&node), named);
-    let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(done.frames, done.backfilled);
     let backfilled = marks(&node);
-    node.database.offer_read_mark(|_| true).unwrap();
+    node.database.wal().offer_read_mark(|_| true).unwrap();
     assert_eq!(marks(&node), backfilled);
 }

@@ -32,7 +32,7 @@ pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
     for (index, transaction) in (1..).zip(log).skip(durable as usize) {
         database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
     }
-    assert_eq!(database.finish_recovery().unwrap(), log.last().unwrap().position);
+    assert_eq!(database.history().finish_recovery().unwrap(), log.last().unwrap().position);
     // Rule 9: the local WAL and journal do not survive a start.
     assert_eq!(database.sizes().unwrap().wal, 0);
     assert!(!database.folder().join("journal").exists());
@@ -83,11 +83,11 @@ proptest! {
                 Step::Delete(part) => format!("DELETE FROM t WHERE id % 100 >= {part}"),
                 Step::Vacuum => "VACUUM".to_owned(),
                 Step::Checkpoint => {
-                    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+                    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
                     continue;
                 }
                 Step::Durable => {
-                    node.database.make_durable(node.database.applied(), 1 << 30).unwrap();
+                    node.database.checkpoints().make_durable(node.database.applied(), 1 << 30).unwrap();
                     prop_assert_eq!(node.database.record().position, node.database.position());
                     continue;
                 }
@@ -141,7 +141,7 @@ proptest! {
             log.extend(origin.try_run(&sql));
         }
         let mut node = Node::from(&log[0]);
-        node.database.make_durable(entry(1), 1 << 30).unwrap();
+        node.database.checkpoints().make_durable(entry(1), 1 << 30).unwrap();
         for transaction in log.iter().skip(1) {
             if wal { node.append(transaction) } else { node.in_place(transaction) }.unwrap();
         }
@@ -153,7 +153,7 @@ proptest! {
         for (index, transaction) in (1..).zip(&log).skip(1).take(durable.max(died)) {
             database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
             if index as usize == durable + 1 {
-                database.make_durable(entry(index), 1 << 30).unwrap();
+                database.checkpoints().make_durable(entry(index), 1 << 30).unwrap();
                 prop_assert_eq!(database.record().applied, entry(index));
             }
         }
@@ -167,13 +167,13 @@ proptest! {
 fn the_mark_is_durable_before_an_entry_is_replayed() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.make_durable(entry(1), 1 << 30).unwrap();
+    node.database.checkpoints().make_durable(entry(1), 1 << 30).unwrap();
     let next = origin.run("INSERT INTO t VALUES(randomblob(30000))");
     let copied = copy(&node);
     let (_store, recovered) = open(copied.path());
     let database = &recovered.databases[0];
     let before = fs::read(database.folder().join("database")).unwrap();
-    database.use_mark(Arc::new(FailingMark));
+    database.ports().use_mark(Arc::new(FailingMark));
     let refused = database.apply_in_place(&next.ltx[..], entry(2));
     assert!(matches!(refused, Err(StoreError::Io { .. })));
     assert!(!refused.unwrap_err().is_damage());
@@ -194,7 +194,7 @@ fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
     // The pinned file is written into a pipe, which holds only its first pages.
     let path = database.folder().join(format!("pinned-{}.ltx.new", last.index));
     rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
-    let durable = std::thread::spawn(move || database.make_durable(last, 1 << 30));
+    let durable = std::thread::spawn(move || database.checkpoints().make_durable(last, 1 << 30));
     let mut pipe = fs::File::open(&path).unwrap();
     application.run("COMMIT");
     assert_eq!(application.run("PRAGMA wal_checkpoint(TRUNCATE)"), "0,0,0");
@@ -218,10 +218,10 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
         node.append(log.last().unwrap()).unwrap();
     }
     let last = node.database.applied();
-    let refused = node.database.make_durable(last, 4096);
+    let refused = node.database.checkpoints().make_durable(last, 4096);
     assert!(matches!(refused, Err(StoreError::Busy { .. })));
     assert_eq!(node.database.record().applied, EntryId::default());
-    node.database.make_durable(last, 1 << 20).unwrap();
+    node.database.checkpoints().make_durable(last, 1 << 20).unwrap();
     let record = node.database.record();
     assert_eq!((record.applied, record.pinned), (last, Some(last.index)));
     let pinned = node.database.folder().join(format!("pinned-{}.ltx", last.index));
@@ -234,7 +234,7 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     reader.run("COMMIT");
     log.push(origin.run("INSERT INTO t(v) VALUES(1)"));
     node.append(log.last().unwrap()).unwrap();
-    node.database.make_durable(node.database.applied(), 0).unwrap();
+    node.database.checkpoints().make_durable(node.database.applied(), 0).unwrap();
     assert_eq!(node.database.record().pinned, None);
     assert!(!pinned.exists());
     restart(copy(&node), &log);
@@ -248,7 +248,7 @@ fn a_damaged_file_is_found_and_set_aside() {
     let log = [origin.run("CREATE TABLE t(v)"), origin.run("INSERT INTO t VALUES('kept')")];
     let mut node = Node::from(&log[0]);
     node.append(&log[1]).unwrap();
-    node.database.make_durable(entry(9), 0).unwrap();
+    node.database.checkpoints().make_durable(entry(9), 0).unwrap();
     let dir = copy(&node);
     let path = dir.path().join("dbs/1/database");
     let mut bytes = fs::read(&path).unwrap();
@@ -258,7 +258,7 @@ fn a_damaged_file_is_found_and_set_aside() {
     let (store, recovered) = open(dir.path());
     let database = &recovered.databases[0];
     assert_eq!(database.incarnation(), Some(litefs_py_base::Incarnation(1)));
-    assert!(matches!(database.finish_recovery(), Err(StoreError::Diverged { .. })));
+    assert!(matches!(database.history().finish_recovery(), Err(StoreError::Diverged { .. })));
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(77);
     let aside = store.set_aside(database, now, "damaged").unwrap();
     assert!(aside.folder.ends_with("aside/app.db-1-77"));
@@ -269,7 +269,7 @@ fn a_damaged_file_is_found_and_set_aside() {
 
     let again = store.create_slot(&name()).unwrap();
     again.apply_in_place(&log[0].ltx[..], entry(1)).unwrap();
-    again.make_durable(entry(1), 0).unwrap();
+    again.checkpoints().make_durable(entry(1), 0).unwrap();
     let second = store.set_aside(&again, now, "again").unwrap();
     assert!(second.folder.ends_with("aside/app.db-1-77-2"));
     assert_eq!(store.asides().unwrap(), [aside, second]);
@@ -302,7 +302,7 @@ fn a_damaged_record_sets_one_database_aside() {
         .collect();
     for database in &kept[..2] {
         database.apply_in_place(&first.ltx[..], entry(5)).unwrap();
-        database.make_durable(entry(5), 0).unwrap();
+        database.checkpoints().make_durable(entry(5), 0).unwrap();
     }
     let path = kept[0].folder().join("record");
     let mut bytes = fs::read(&path).unwrap();
@@ -315,7 +315,7 @@ fn a_damaged_record_sets_one_database_aside() {
     let (store, recovered) = open(dir.path());
     assert_eq!(recovered.databases.len(), 1);
     assert_eq!(recovered.databases[0].name().as_str(), "b");
-    recovered.databases[0].finish_recovery().unwrap();
+    recovered.databases[0].history().finish_recovery().unwrap();
     // Rule 3: each start creates a new wal-index.
     assert!(!shm.exists());
     recovered.databases[0].files().unwrap();
@@ -331,7 +331,7 @@ fn a_damaged_record_sets_one_database_aside() {
 fn a_deleted_database_is_gone() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.make_durable(entry(1), 0).unwrap();
+    node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     // A crash interrupted this deletion.
     let half = node.dir.path().join("dbs/deleted-77");
     fs::create_dir(&half).unwrap();
@@ -347,7 +347,7 @@ fn a_deleted_database_is_gone() {
 fn a_database_that_gave_way_is_taken_back() {
     let mut origin = Origin::new(4096, true);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.make_durable(entry(1), 0).unwrap();
+    node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     let position = node.database.position();
     let life = node.database.incarnation().unwrap();
     let at = SystemTime::UNIX_EPOCH;
@@ -359,7 +359,7 @@ fn a_database_that_gave_way_is_taken_back() {
     let other = litefs_py_base::Incarnation(life.0 + 1);
     assert!(store.take_back(&name(), other).unwrap().is_none());
     let back = store.take_back(&name(), life).unwrap().unwrap();
-    assert_eq!(back.finish_recovery().unwrap(), position);
+    assert_eq!(back.history().finish_recovery().unwrap(), position);
     assert!(store.asides().unwrap().is_empty());
     assert!(store.take_back(&name(), life).unwrap().is_none());
 

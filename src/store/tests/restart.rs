@@ -19,7 +19,7 @@ fn large() -> (Vec<Transaction>, Node) {
         origin.run("INSERT INTO t VALUES ('more')"),
     ];
     let mut node = Node::from(&log[0]);
-    node.database.make_durable(entry(1), 0).unwrap();
+    node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     node.append(&log[1]).unwrap();
     (log, node)
 }
@@ -35,7 +35,7 @@ fn change_a_byte(path: &Path, offset: u64) {
 fn a_start_does_not_read_a_large_database() {
     let (log, node) = large();
     let node = restart(copy(&node), &log);
-    assert!(node.database.has_checksums_from_file());
+    assert!(node.database.history().has_checksums_from_file());
 }
 
 /// Rule 13.
@@ -45,22 +45,22 @@ fn checksums_that_do_not_match_are_recomputed() {
     let dir = copy(&node);
     change_a_byte(&dir.path().join("dbs/1/sums"), 4000);
     let node = restart(dir, &log);
-    assert!(!node.database.has_checksums_from_file());
+    assert!(!node.database.history().has_checksums_from_file());
 }
 
 /// Rule 13.
 #[test]
 fn a_page_that_was_damaged_meanwhile_is_found() {
     let (_, node) = large();
-    node.database.checkpoint(CheckpointMode::Truncate).unwrap();
-    node.database.make_durable(entry(2), 0).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Truncate).unwrap();
+    node.database.checkpoints().make_durable(entry(2), 0).unwrap();
     let dir = copy(&node);
     change_a_byte(&dir.path().join("dbs/1/database"), 4000 * 1024 + 5);
     let (_store, mut recovered) = open(dir.path());
     let database = recovered.databases.pop().unwrap();
-    database.finish_recovery().unwrap();
-    assert!(database.has_checksums_from_file());
-    assert_eq!(database.scrub(&|| ()).unwrap().rotten, [4001]);
+    database.history().finish_recovery().unwrap();
+    assert!(database.history().has_checksums_from_file());
+    assert_eq!(database.scrubber().scrub(&|| ()).unwrap().rotten, [4001]);
 }
 
 /// Nothing is replayed, and the frames that applications see stay in the WAL.
@@ -68,20 +68,20 @@ fn a_page_that_was_damaged_meanwhile_is_found() {
 fn an_open_database_is_resumed_unchanged() {
     let mut origin = Origin::new(4096, true);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.begin_use().unwrap();
-    node.database.save_users(b"one reader");
+    node.database.history().begin_use().unwrap();
+    node.database.restart_state().save_users(b"one reader");
     for number in 0..5 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES ({number})"))).unwrap();
     }
-    node.database.save_proposal(b"the sixth");
+    node.database.restart_state().save_proposal(b"the sixth");
     let dir = copy(&node);
     let goes_on = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::Resume);
     let (_store, mut recovered) = goes_on.unwrap();
     let database = recovered.databases.pop().unwrap();
     assert_eq!(database.position(), origin.position);
     assert_eq!(database.applied(), node.database.applied());
-    assert_eq!(database.wal_tip().unwrap(), node.database.wal_tip().unwrap());
-    let left = database.take_inherited().unwrap();
+    assert_eq!(database.wal().tip().unwrap(), node.database.wal().tip().unwrap());
+    let left = database.restart_state().take_inherited().unwrap();
     assert_eq!(left.users, b"one reader");
     assert_eq!(left.proposal.as_deref(), Some(&b"the sixth"[..]));
 }
@@ -96,7 +96,7 @@ fn next_start(dir: &TempDir, start: Start) -> Arc<Database> {
 fn unused() -> (Origin, Node) {
     let mut origin = Origin::new(4096, true);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.make_durable(entry(1), 0).unwrap();
+    node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     for number in 0..2 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES ({number})"))).unwrap();
     }
@@ -108,19 +108,19 @@ fn the_log_is_not_replayed_into_a_database_that_nobody_has_open() {
     let (origin, node) = unused();
     let database = next_start(&copy(&node), Start::Resume);
     assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
-    assert!(database.take_inherited().unwrap().users.is_empty());
+    assert!(database.restart_state().take_inherited().unwrap().users.is_empty());
 }
 
 #[test]
 fn the_log_is_not_replayed_into_a_database_whose_files_are_closed() {
     let (origin, node) = unused();
-    node.database.checkpoint(CheckpointMode::Truncate).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Truncate).unwrap();
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     let dir = copy(&node);
     for _ in 0..2 {
         let database = next_start(&dir, Start::Resume);
         assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
-        assert_eq!(database.finish_recovery().unwrap(), origin.position);
+        assert_eq!(database.history().finish_recovery().unwrap(), origin.position);
         assert_eq!(database.record().applied, entry(1), "it is not durable");
     }
 }
@@ -134,7 +134,7 @@ fn a_database_file_that_was_emptied_is_found() {
     fs::write(dir.path().join("dbs/1/database"), []).unwrap();
     let database = next_start(&dir, Start::Resume);
     assert_eq!(database.applied(), entry(1), "the log is replayed, and tells");
-    assert!(database.finish_recovery().is_err());
+    assert!(database.history().finish_recovery().is_err());
 }
 
 /// Rule 9. After a power loss the files may be older than the saved progress.
@@ -142,7 +142,7 @@ fn a_database_file_that_was_emptied_is_found() {
 fn a_fresh_start_ignores_the_saved_progress() {
     let (_, node) = unused();
     assert_eq!(next_start(&copy(&node), Start::Afresh).applied(), entry(1));
-    node.database.checkpoint(CheckpointMode::Truncate).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Truncate).unwrap();
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     let dir = copy(&node);
     assert_eq!(next_start(&dir, Start::Afresh).applied(), entry(1));
@@ -155,12 +155,12 @@ fn a_fresh_start_ignores_the_saved_progress() {
 fn a_partly_written_transaction_is_completed_from_the_log() {
     let mut origin = Origin::new(4096, false);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.begin_use().unwrap();
-    node.database.save_users(b"one reader");
+    node.database.history().begin_use().unwrap();
+    node.database.restart_state().save_users(b"one reader");
     let changes = ["INSERT INTO t VALUES (randomblob(30000))", "DELETE FROM t", "VACUUM"];
     for sql in changes {
         let next = origin.run(sql);
-        node.database.save_pending_file_write();
+        node.database.history().save_pending_file_write();
         let pages = next.image.len() / 4096;
         for written in [0, pages / 2, pages] {
             let dir = copy(&node);
@@ -175,7 +175,7 @@ fn a_partly_written_transaction_is_completed_from_the_log() {
             let entry = entry(node.index + 1);
             assert_eq!(database.apply_in_place(&next.ltx[..], entry).unwrap(), next.position);
             assert_eq!(fs::read(dir.path().join("dbs/1/database")).unwrap(), *next.image);
-            assert_eq!(database.take_inherited().unwrap().users, b"one reader");
+            assert_eq!(database.restart_state().take_inherited().unwrap().users, b"one reader");
         }
         node.in_place(&next).unwrap();
         let database = next_start(&copy(&node), Start::Resume);

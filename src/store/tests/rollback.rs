@@ -13,32 +13,32 @@ fn an_overlay_is_committed_or_dropped() {
     for commit in [false, true] {
         let mut changes = Changes::new(4096, (next.image.len() / 4096) as u32);
         for (pgno, page) in (1_u32..).zip(next.image.chunks(4096)) {
-            node.database.overlay_write(u64::from(pgno - 1) * 4096, page).unwrap();
+            node.database.overlay().write(u64::from(pgno - 1) * 4096, page).unwrap();
             changes.page(pgno, page).unwrap();
         }
-        assert!(node.database.has_overlay());
-        assert_eq!(node.database.size_with_overlay().unwrap(), next.image.len() as u64);
+        assert!(node.database.overlay().has_changes());
+        assert_eq!(node.database.overlay().size().unwrap(), next.image.len() as u64);
         let mut seen = vec![0; next.image.len()];
-        node.database.read_with_overlay(0, &mut seen).unwrap();
+        node.database.overlay().read(0, &mut seen).unwrap();
         assert!(seen == *next.image);
         node.check_file(&before);
         assert_eq!(node.client().run("SELECT count(*) FROM t"), "0");
         if commit {
-            let preview = node.database.preview(&changes);
+            let preview = node.database.history().preview(&changes);
             assert_eq!(preview.position, next.position);
             node.database.reserve(4096, preview.pages, 0).unwrap();
-            node.database.overlay_commit(&preview, entry(2)).unwrap();
+            node.database.overlay().commit(&preview, entry(2)).unwrap();
             node.check_file(&next.image);
             assert_eq!(node.client().run("SELECT count(*) FROM t"), "1");
         } else {
-            node.database.overlay_drop();
+            node.database.overlay().discard();
             node.check_file(&before);
         }
-        assert!(!node.database.has_overlay());
+        assert!(!node.database.overlay().has_changes());
     }
     // VACUUM truncates the file to the size that it already has.
-    node.database.overlay_truncate(next.image.len() as u64).unwrap();
-    assert!(!node.database.has_overlay());
+    node.database.overlay().truncate(next.image.len() as u64).unwrap();
+    assert!(!node.database.overlay().has_changes());
     node.index = 2;
     node.in_place(&origin.run("DELETE FROM t")).unwrap();
     node.in_place(&origin.run("VACUUM")).unwrap();
@@ -53,16 +53,16 @@ fn the_mark_is_durable_before_pages_change_in_place() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let before = origin.image.clone();
     let next = origin.run("INSERT INTO t VALUES(randomblob(30000))");
-    node.database.use_mark(Arc::new(FailingMark));
+    node.database.ports().use_mark(Arc::new(FailingMark));
     assert!(matches!(node.in_place(&next), Err(StoreError::Io { .. })));
     node.check_file(&before);
     let mut changes = Changes::new(4096, (next.image.len() / 4096) as u32);
     for (pgno, page) in (1_u32..).zip(next.image.chunks(4096)) {
-        node.database.overlay_write(u64::from(pgno - 1) * 4096, page).unwrap();
+        node.database.overlay().write(u64::from(pgno - 1) * 4096, page).unwrap();
         changes.page(pgno, page).unwrap();
     }
-    let preview = node.database.preview(&changes);
-    let refused = node.database.overlay_commit(&preview, entry(2));
+    let preview = node.database.history().preview(&changes);
+    let refused = node.database.overlay().commit(&preview, entry(2));
     assert!(matches!(refused, Err(StoreError::Io { .. })));
     node.check_file(&before);
 }
@@ -112,7 +112,7 @@ fn the_journal_mode_and_the_page_size_can_change() {
     // Frames that are not in the file yet would hide the new pages.
     let next = origin.run("INSERT INTO t VALUES(3)");
     assert!(matches!(node.in_place(&next), Err(StoreError::Busy { .. })));
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     node.in_place(&next).unwrap();
     let mut client = node.client();
     assert_eq!(client.run("SELECT count(*) FROM t"), "4");
@@ -122,12 +122,18 @@ fn the_journal_mode_and_the_page_size_can_change() {
 #[test]
 fn a_journal_is_created_and_removed() {
     let node = Node::new();
-    assert!(node.database.journal(false).unwrap().is_none());
-    let journal = node.database.journal(true).unwrap().unwrap();
+    assert!(node.database.rollback_journal().file(false).unwrap().is_none());
+    let journal = node.database.rollback_journal().file(true).unwrap().unwrap();
     journal.set_len(5).unwrap();
-    assert_eq!(node.database.journal(false).unwrap().unwrap().metadata().unwrap().len(), 5);
-    node.database.remove_journal().unwrap();
-    node.database.remove_journal().unwrap();
-    assert!(node.database.journal(false).unwrap().is_none());
-    assert_eq!(node.database.journal(true).unwrap().unwrap().metadata().unwrap().len(), 0);
+    assert_eq!(
+        node.database.rollback_journal().file(false).unwrap().unwrap().metadata().unwrap().len(),
+        5
+    );
+    node.database.rollback_journal().remove().unwrap();
+    node.database.rollback_journal().remove().unwrap();
+    assert!(node.database.rollback_journal().file(false).unwrap().is_none());
+    assert_eq!(
+        node.database.rollback_journal().file(true).unwrap().unwrap().metadata().unwrap().len(),
+        0
+    );
 }

@@ -27,20 +27,20 @@ fn a_snapshot_is_of_one_position() {
         let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
         for _ in 0..10 {
             node.append(&origin.run("INSERT INTO t VALUES(randomblob(9000))")).unwrap();
-            node.database.checkpoint(CheckpointMode::Passive).unwrap();
+            node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         }
         if !checkpoint_first {
             node.append(&origin.run("UPDATE t SET v = randomblob(100) WHERE rowid % 2")).unwrap();
         }
         let expected = origin.image.clone();
         let at = origin.position;
-        let mut snapshot = node.database.snapshot(1, 0).unwrap();
+        let mut snapshot = node.database.readers().snapshot(1, 0).unwrap();
         assert_eq!((snapshot.position, snapshot.entry), (at, node.database.applied()));
         let mut stream = vec![0; 5000];
         snapshot.read_exact(&mut stream).unwrap();
         for _ in 0..5 {
             node.append(&origin.run("UPDATE t SET v = randomblob(3000)")).unwrap();
-            let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+            let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
             assert!(done.backfilled < done.frames);
         }
         snapshot.read_to_end(&mut stream).unwrap();
@@ -49,7 +49,7 @@ fn a_snapshot_is_of_one_position() {
         assert!(image == *expected, "page size {page_size}");
         assert_eq!(position, at);
         // The snapshot has released its read mark.
-        let done = node.database.checkpoint(CheckpointMode::Passive).unwrap();
+        let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         assert_eq!(done.backfilled, done.frames);
         node.check_file(&origin.image);
     }
@@ -63,16 +63,16 @@ fn a_snapshot_holds_a_rollback_database_shared() {
     let all =
         ByteRange { start: locks::SHARED_FIRST, end: locks::SHARED_FIRST + locks::SHARED_SIZE - 1 };
     let alone = |kind| node.locks.lock(WRITER, LockFile::Database, all, kind);
-    let mut snapshot = node.database.snapshot(1, 0).unwrap();
+    let mut snapshot = node.database.readers().snapshot(1, 0).unwrap();
     assert!(!alone(LockKind::Exclusive));
     let mut stream = Vec::new();
     snapshot.read_to_end(&mut stream).unwrap();
     drop(snapshot);
     assert!(image_of(&stream).0 == *origin.image);
     assert!(alone(LockKind::Exclusive));
-    assert!(matches!(node.database.snapshot(1, 0), Err(StoreError::Busy { .. })));
+    assert!(matches!(node.database.readers().snapshot(1, 0), Err(StoreError::Busy { .. })));
     alone(LockKind::Unlock);
-    assert!(node.database.snapshot(1, 0).is_ok());
+    assert!(node.database.readers().snapshot(1, 0).is_ok());
 }
 
 /// A snapshot replaces a database that readers have open. They keep their view, and see the snapshot in their next
@@ -85,7 +85,7 @@ fn a_snapshot_is_installed_beneath_readers() {
         source.append(&theirs.run("INSERT INTO t VALUES(randomblob(20000))")).unwrap();
     }
     let mut ltx = Vec::new();
-    source.database.snapshot(1, 0).unwrap().read_to_end(&mut ltx).unwrap();
+    source.database.readers().snapshot(1, 0).unwrap().read_to_end(&mut ltx).unwrap();
 
     let mut ours = Origin::new(4096, true);
     let mut node = Node::from(&ours.run("CREATE TABLE t(v); CREATE TABLE other(v)"));
@@ -94,7 +94,11 @@ fn a_snapshot_is_installed_beneath_readers() {
     reader.run("BEGIN");
     assert_eq!(reader.run("SELECT count(*) FROM t"), "1");
     node.lock_write();
-    let at = node.database.append_snapshot(&ltx[..], entry(50), Incarnation(40)).unwrap();
+    let at = node
+        .database
+        .snapshot_installer()
+        .append_snapshot(&ltx[..], entry(50), Incarnation(40))
+        .unwrap();
     node.unlock_write();
     assert_eq!(at, theirs.position);
     assert_eq!(node.database.incarnation(), Some(Incarnation(40)));
@@ -102,18 +106,26 @@ fn a_snapshot_is_installed_beneath_readers() {
     reader.run("COMMIT");
     assert_eq!(reader.run("SELECT count(*) FROM t"), "5");
     assert_eq!(reader.run("PRAGMA integrity_check"), "ok");
-    node.database.checkpoint(CheckpointMode::Passive).unwrap();
+    node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     node.check_file(&theirs.image);
     node.append(&theirs.run("INSERT INTO t VALUES(2)")).unwrap();
 
     // It can also be installed into an empty database.
     let empty = Node::new();
-    empty.database.install_in_place(&ltx[..], entry(50), Incarnation(40)).unwrap();
+    empty
+        .database
+        .snapshot_installer()
+        .install_in_place(&ltx[..], entry(50), Incarnation(40))
+        .unwrap();
     assert_eq!(empty.database.position(), at);
     assert_eq!(empty.client().run("SELECT count(*) FROM t"), "5");
     // A transaction that lacks pages is not a snapshot.
     let part = theirs.run("INSERT INTO t VALUES(3)");
-    let refused = empty.database.install_in_place(&part.ltx[..], entry(51), Incarnation(40));
+    let refused = empty.database.snapshot_installer().install_in_place(
+        &part.ltx[..],
+        entry(51),
+        Incarnation(40),
+    );
     assert!(matches!(refused, Err(StoreError::Invalid { .. })));
 }
 
@@ -147,24 +159,28 @@ fn a_file_of_pages_is_installed_beneath_readers() {
         node.lock_write();
         let install = |file: PageFile| {
             if wal {
-                node.database.append_pages(&file, entry(50), Incarnation(1))
+                node.database.snapshot_installer().append_pages(&file, entry(50), Incarnation(1))
             } else {
-                node.database.install_pages_in_place(&file, entry(50), Incarnation(1))
+                node.database.snapshot_installer().install_pages_in_place(
+                    &file,
+                    entry(50),
+                    Incarnation(1),
+                )
             }
         };
         assert!(matches!(install(rotten), Err(StoreError::Diverged { .. })));
         assert_eq!(node.database.position(), before);
-        let frames = node.database.backfill().unwrap().0;
+        let frames = node.database.wal().backfill().unwrap().0;
         assert_eq!(install(file()).unwrap(), theirs.position);
         node.unlock_write();
         assert!(!came.exists());
         if wal {
-            let written = node.database.backfill().unwrap().0 - frames;
+            let written = node.database.wal().backfill().unwrap().0 - frames;
             assert!(written < 9, "{written} frames for five pages and the first");
             reader.run("COMMIT");
         }
         assert_eq!(reader.run("PRAGMA integrity_check"), "ok");
-        node.database.make_durable(entry(50), 0).unwrap();
+        node.database.checkpoints().make_durable(entry(50), 0).unwrap();
         node.check_file(&theirs.image);
         assert_eq!(node.database.record().pinned, None);
     }
@@ -212,11 +228,11 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         let more = theirs.run("INSERT INTO t VALUES(randomblob(20000))");
         if wal { source.append(&more) } else { source.in_place(&more) }.unwrap();
         let mut ltx = Vec::new();
-        source.database.snapshot(1, 0).unwrap().read_to_end(&mut ltx).unwrap();
+        source.database.readers().snapshot(1, 0).unwrap().read_to_end(&mut ltx).unwrap();
 
         let mut ours = Origin::new(4096, wal);
         let node = Node::from(&ours.run("CREATE TABLE t(v)"));
-        node.database.make_durable(entry(1), 0).unwrap();
+        node.database.checkpoints().make_durable(entry(1), 0).unwrap();
         let path = node.dir.path().join("came");
         let pages = (theirs.image.len() / 4096) as u32;
         std::fs::write(&path, &*theirs.image).unwrap();
@@ -226,16 +242,16 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         if wal {
             node.lock_write();
             if as_pages {
-                node.database.append_pages(&file, at, life).unwrap();
+                node.database.snapshot_installer().append_pages(&file, at, life).unwrap();
             } else {
-                node.database.append_snapshot(&ltx[..], at, life).unwrap();
+                node.database.snapshot_installer().append_snapshot(&ltx[..], at, life).unwrap();
             }
             node.unlock_write();
-            node.database.checkpoint(CheckpointMode::Passive).unwrap();
+            node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         } else if as_pages {
-            node.database.install_pages_in_place(&file, at, life).unwrap();
+            node.database.snapshot_installer().install_pages_in_place(&file, at, life).unwrap();
         } else {
-            node.database.install_in_place(&ltx[..], at, life).unwrap();
+            node.database.snapshot_installer().install_in_place(&ltx[..], at, life).unwrap();
         }
         // Simulate a power loss that drops the unsynced pages.
         node.database.files().unwrap().main.set_len(4096).unwrap();
@@ -243,9 +259,9 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         drop((store, database, locks));
         let (_store, recovered) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
         let database = &recovered.databases[0];
-        assert_eq!(database.finish_recovery().unwrap(), theirs.position);
+        assert_eq!(database.history().finish_recovery().unwrap(), theirs.position);
         assert_eq!(database.applied(), entry(50));
-        database.make_durable(entry(50), 0).unwrap();
+        database.checkpoints().make_durable(entry(50), 0).unwrap();
         // The pinned file is gone.
         assert_eq!(database.record().pinned, None);
         assert!(!database.folder().join("pinned-50.ltx").exists());

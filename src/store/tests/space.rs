@@ -66,15 +66,15 @@ fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
     for index in 3..20 {
         if index == 6 {
             // The space of both files is now allocated.
-            database.make_durable(entry(5), 0).unwrap();
+            database.checkpoints().make_durable(entry(5), 0).unwrap();
             database.files().unwrap().wal().sync_all().unwrap();
             disk.fill();
         }
         let next = origin.run("UPDATE t SET v = randomblob(4000)");
         database.append(&next.ltx[..], entry(index), true).unwrap();
-        let view = database.view().unwrap();
+        let view = database.wal().view().unwrap();
         view.store(0, 100, view.load(0, 100));
-        database.checkpoint(CheckpointMode::Restart).unwrap();
+        database.checkpoints().run(CheckpointMode::Restart).unwrap();
     }
 }
 
@@ -92,7 +92,7 @@ fn rule_7_space_is_reserved_again_after_the_wal_was_truncated() {
         assert!(allocated_bytes() >= 10 * 4096, "before entry {index}");
         let next = origin.run("INSERT INTO t VALUES (1)");
         database.append(&next.ltx[..], entry(index), true).unwrap();
-        database.checkpoint(CheckpointMode::Truncate).unwrap();
+        database.checkpoints().run(CheckpointMode::Truncate).unwrap();
         assert_eq!(allocated_bytes(), 0);
     }
 }

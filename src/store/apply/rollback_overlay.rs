@@ -1,0 +1,178 @@
+//! The writes of local transactions in rollback-journal mode.
+//!
+//! SQLite writes into the database file before it commits. These writes are kept in an [`Overlay`]
+//! beside the file until the transaction is committed by the cluster (Rule 8), so that the file never
+//! needs a rollback. The writer itself reads through the overlay.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::file_writer::FileWriter;
+use crate::checksums::Preview;
+use crate::error::StoreError;
+use crate::file_handles::FileHandles;
+use crate::files::bytes::read_full;
+use crate::files::overlay::Overlay;
+use crate::history::History;
+use crate::journal_choice::{CHANGE_COUNTER, VALID_FOR, VERSIONS};
+use crate::location::Location;
+use crate::ports::Ports;
+use litefs_py_base::EntryId;
+
+/// The database file as a local writer sees it, with the changes that the cluster has not committed yet.
+pub struct RollbackOverlay {
+    location: Arc<Location>,
+    handles: Arc<FileHandles>,
+    ports: Arc<Ports>,
+    history: Arc<History>,
+    /// `None` between transactions.
+    overlay: Mutex<Option<Overlay>>,
+}
+
+impl RollbackOverlay {
+    pub(crate) fn new(handles: Arc<FileHandles>, ports: Arc<Ports>, history: Arc<History>) -> Self {
+        Self {
+            location: Arc::clone(handles.location()),
+            handles,
+            ports,
+            history,
+            overlay: Mutex::new(None),
+        }
+    }
+
+    /// Keeps an application's write to the database file in the overlay. Not for writes of a
+    /// checkpoint.
+    pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
+        let mut slot = self.overlay.lock();
+        let overlay = self.begin(&mut slot)?;
+        overlay
+            .write(&self.handles.files()?.main, &self.location.folder(), offset, data)
+            .map_err(|e| self.location.io_error("writing to the overlay", "database", e))
+    }
+
+    /// Keeps an application's truncation of the database file in the overlay. Does nothing if the
+    /// file has that size already, because VACUUM truncates once more after its commit point.
+    pub fn truncate(&self, len: u64) -> Result<(), StoreError> {
+        let mut slot = self.overlay.lock();
+        if slot.is_none() && self.handles.database_len()? == len {
+            return Ok(());
+        }
+        let overlay = self.begin(&mut slot)?;
+        overlay
+            .truncate(&self.handles.files()?.main, &self.location.folder(), len)
+            .map_err(|e| self.location.io_error("truncating the overlay", "database", e))
+    }
+
+    /// Size of the database file as its writer sees it, in bytes.
+    pub fn size(&self) -> Result<u64, StoreError> {
+        match &*self.overlay.lock() {
+            Some(overlay) => Ok(overlay.size()),
+            None => self.handles.database_len(),
+        }
+    }
+
+    /// Reads the database file as its writer sees it. Returns fewer bytes than the buffer has only
+    /// at the end. Nobody else reads while there is an overlay, because the writer holds the
+    /// database exclusively.
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, StoreError> {
+        let slot = self.overlay.lock();
+        if let Some(overlay) = &*slot {
+            overlay.read(&self.handles.files()?.main, offset, buffer)
+        } else {
+            drop(slot);
+            read_full(&self.handles.files()?.main, offset, buffer)
+        }
+        .map_err(|e| self.location.io_error("reading", "database", e))
+    }
+
+    /// Whether a writer has uncommitted changes.
+    pub fn has_changes(&self) -> bool {
+        self.overlay.lock().is_some()
+    }
+
+    /// Increments the change counter for a transaction with a rollback journal. With `locking_mode=EXCLUSIVE`, SQLite
+    /// increments it only once while it holds the lock, so programs on other nodes would keep stale pages.
+    ///
+    /// # Errors
+    /// The overlay cannot be read or written.
+    pub fn move_counter(&self) -> Result<(), StoreError> {
+        let mut committed = [0; 4];
+        self.handles.read_database(CHANGE_COUNTER, &mut committed)?;
+        let next = u32::from_be_bytes(committed).wrapping_add(1).to_be_bytes();
+        self.write(CHANGE_COUNTER, &next)?;
+        self.write(VALID_FOR, &next)
+    }
+
+    /// Keeps the file in WAL mode when a transaction with a rollback journal is about to commit the first page, so that
+    /// the mode of other nodes does not change. Returns whether this node leaves WAL mode, or stays out of it.
+    ///
+    /// # Errors
+    /// The overlay cannot be read or written.
+    pub fn keep_versions(&self) -> Result<bool, StoreError> {
+        let mut written = [0; 2];
+        let mut committed = [0; 2];
+        self.read(VERSIONS, &mut written)?;
+        self.handles.read_database(VERSIONS, &mut committed)?;
+        let leaves = written != committed;
+        if leaves {
+            self.write(VERSIONS, &committed)?;
+        }
+        Ok(leaves)
+    }
+
+    /// Writes the overlay into the database file after this entry has committed the transaction.
+    /// Readers see it when the writer releases its lock.
+    ///
+    /// # Errors
+    /// The cluster has committed the transaction, so the caller must stop the process rather than serve a file
+    /// without it (Rule 7). The next start replays it from the log.
+    pub fn commit(&self, preview: &Preview, entry: EntryId) -> Result<(), StoreError> {
+        {
+            let state = self.history.state();
+            self.history.check_published(&state)?;
+            self.history.check_base(&state, preview.base)?;
+        }
+        let files = self.handles.files()?;
+        let main = &files.main;
+        let mut slot = self.overlay.lock();
+        if let Some(overlay) = slot.as_mut() {
+            let end = u64::from(preview.pages) * u64::from(preview.page_size);
+            overlay
+                .truncate(main, &self.location.folder(), end)
+                .map_err(|e| self.location.io_error("truncating the overlay", "database", e))?;
+            self.file_writer().write_down(overlay)?;
+        }
+        // The kernel's cache has these bytes already, because the application wrote them through
+        // it.
+        self.history.adopt_in_place(preview, entry, None)?;
+        *slot = None;
+        Ok(())
+    }
+
+    /// Discards the overlay when the transaction was refused, was rolled back, or its writer died.
+    /// The caller then removes the journal, and releases the lock last.
+    pub fn discard(&self) {
+        let overlay = self.overlay.lock().take();
+        if let Some(overlay) = overlay {
+            self.file_writer().invalidate(&overlay);
+        }
+    }
+
+    /// The overlay in `slot`. The first change of a transaction creates it.
+    fn begin<'a>(&self, slot: &'a mut Option<Overlay>) -> Result<&'a mut Overlay, StoreError> {
+        if slot.is_none() {
+            *slot = Some(Overlay::new(self.handles.database_len()?));
+        }
+        slot.as_mut().ok_or_else(|| self.location.busy("its overlay is in use"))
+    }
+
+    /// Waits until no local COMMIT is half written, and keeps the next one waiting until the guard is dropped.
+    pub(crate) fn pause(&self) -> impl Sized {
+        self.overlay.lock()
+    }
+
+    fn file_writer(&self) -> FileWriter<'_> {
+        FileWriter::new(&self.handles, &self.ports, &self.history)
+    }
+}

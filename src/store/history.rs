@@ -1,0 +1,449 @@
+//! How far a database has come, and the checksums of its pages.
+
+use std::mem;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::changed_pages::PageWatch;
+use super::checksum_file::ChecksumFile;
+use super::checksums::{Changes, ChecksumTable, Preview};
+use super::error::StoreError;
+use super::file_handles::FileHandles;
+use super::files::open_files::OpenFiles;
+use super::files::restart_file::RestartValue;
+use super::files::shm::View;
+use super::live_wal::LiveWal;
+use super::location::Location;
+use super::old_pages::OldPages;
+use super::progress::{AppliedState, save_applied};
+use super::record::Record;
+use super::state::{HistoryPoint, State};
+use super::waiting::DiskMutex;
+use litefs_py_base::{Checksum, EntryId, Incarnation, Position, Txid};
+use litefs_py_logic::ltx::{Header, page_checksum};
+use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
+
+/// The committed and the visible position of one database, with the checksum of every page.
+///
+/// Only this type changes the [`State`]. Other parts can read it under its lock.
+pub struct History {
+    location: Arc<Location>,
+    handles: Arc<FileHandles>,
+    state: DiskMutex<State>,
+}
+
+impl History {
+    pub(crate) fn new(handles: Arc<FileHandles>, state: State) -> Self {
+        Self { location: Arc::clone(handles.location()), handles, state: DiskMutex::new(state) }
+    }
+
+    /// Locks the state for reading.
+    pub(crate) fn state(&self) -> impl Deref<Target = State> {
+        self.state.lock()
+    }
+
+    /// Like [`Self::state`], but first notices a transaction that its writer has made visible.
+    pub(crate) fn fresh_state(&self) -> impl Deref<Target = State> {
+        let mut state = self.state.lock();
+        self.see_published(&mut state);
+        state
+    }
+
+    /// Like [`Self::state`], for a reader that holds no lock on the database. From now on, transactions save the pages
+    /// that they overwrite in the returned [`OldPages`], until it is dropped.
+    pub(crate) fn state_with_old_pages(&self) -> (impl Deref<Target = State>, Arc<OldPages>) {
+        let mut state = self.state.lock();
+        let old = Arc::new(OldPages::new(state.table.page_size(), state.head.pages));
+        state.watches.add_reader(&old);
+        (state, old)
+    }
+
+    /// Notices a transaction that its writer has made visible.
+    pub(crate) fn refresh(&self) {
+        self.see_published(&mut self.state.lock());
+    }
+
+    /// `None` until the first commit.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.state.lock().incarnation
+    }
+
+    /// The position of the last transaction that a new reader sees (Rule 18). Whoever waits for it then finds the
+    /// transaction's rows.
+    pub fn position(&self) -> Position {
+        let mut state = self.state.lock();
+        self.see_published(&mut state);
+        state.visible.position
+    }
+
+    /// The position of the last committed transaction, on which the next one builds. It is ahead of
+    /// [`Self::position`] while a local writer has not made its transaction visible yet.
+    pub fn head(&self) -> Position {
+        self.state.lock().head.position
+    }
+
+    /// The log entry of the last committed transaction.
+    pub fn applied(&self) -> EntryId {
+        self.state.lock().head.entry
+    }
+
+    /// The page size in bytes, or 0 while the database is empty.
+    pub fn page_size(&self) -> u32 {
+        self.state.lock().table.page_size()
+    }
+
+    /// Size of the database after the last committed transaction, in pages.
+    pub fn pages(&self) -> u32 {
+        self.state.lock().table.pages()
+    }
+
+    /// The record on disk, which says up to which transaction the database is durable.
+    pub fn record(&self) -> Record {
+        self.state.lock().record.clone()
+    }
+
+    /// Whether the checksums were loaded from the checksum file at the start, instead of being computed from the pages.
+    pub fn has_checksums_from_file(&self) -> bool {
+        self.state.lock().checksums_from_file
+    }
+
+    /// The checksum that a page must have. `None`: there is no such page.
+    pub(crate) fn checksum_of(&self, pgno: u32) -> Option<Checksum> {
+        let state = self.state.lock();
+        (pgno <= state.table.pages()).then(|| state.table.get(pgno))
+    }
+
+    /// Whether the database has this page of a snapshot already. Always false for page 1, because a
+    /// transaction needs at least one page.
+    pub(crate) fn has_page(&self, page_size: u32, pgno: u32, page: &[u8]) -> bool {
+        let sum = page_checksum(pgno, page);
+        let state = self.state.lock();
+        pgno != 1
+            && state.table.page_size() == page_size
+            && pgno <= state.table.pages()
+            && state.table.get(pgno) == sum
+    }
+
+    /// Starts to track which pages change.
+    pub fn watch_pages(&self) -> PageWatch {
+        self.state.lock().watches.begin()
+    }
+
+    /// Checks a transaction's header before anything is written.
+    pub(crate) fn check_header(&self, header: &Header, whole: bool) -> Result<(), StoreError> {
+        let state = self.state.lock();
+        self.check_published(&state)?;
+        if header.is_deletion() {
+            return Err(self
+                .location
+                .invalid("this LTX file deletes the database; call Store::delete instead"));
+        }
+        if !whole {
+            return self.check_base(&state, header.base());
+        }
+        if header.is_snapshot() {
+            Ok(())
+        } else {
+            let found = header.min_txid.0;
+            Err(self.location.invalid(format!("a snapshot begins at transaction 1, not {found}")))
+        }
+    }
+
+    pub(crate) fn check_published(&self, state: &State) -> Result<(), StoreError> {
+        if state.is_published() {
+            Ok(())
+        } else {
+            let name = self.location.name().clone();
+            let entry = state.head.entry;
+            Err(StoreError::Unpublished { name, entry })
+        }
+    }
+
+    pub(crate) fn check_base(&self, state: &State, found: Position) -> Result<(), StoreError> {
+        let expected = state.head.position;
+        if found == expected {
+            Ok(())
+        } else {
+            Err(self.location.diverged(
+                "the position that a transaction builds on",
+                expected,
+                found,
+            ))
+        }
+    }
+
+    /// Computes the position that a transaction with these pages leads to. Changes nothing.
+    pub fn preview(&self, changes: &Changes) -> Preview {
+        let state = self.state.lock();
+        let txid = Txid(state.head.position.txid.0.saturating_add(1));
+        state.table.preview(changes, state.head.position, txid)
+    }
+
+    /// Like `preview`, for pages that came with this header. They must lead to the checksum that they had on the node
+    /// that sent them (one-history). `what` names the position in the error.
+    pub(crate) fn verify(
+        &self,
+        changes: &Changes,
+        header: &Header,
+        checksum: Checksum,
+        what: &'static str,
+    ) -> Result<Preview, StoreError> {
+        let preview = self.state.lock().table.preview(changes, header.base(), header.max_txid);
+        let expected = Position { txid: header.max_txid, checksum };
+        if preview.position != expected {
+            return Err(self.location.diverged(what, expected, preview.position));
+        }
+        Ok(preview)
+    }
+
+    /// Records that this entry has committed a local writer's transaction in WAL mode. Its last
+    /// frame is `tip`.
+    ///
+    /// The transaction becomes visible when its writer, or [`Self::publish_if_needed`], updates
+    /// the wal-index (Rule 2: a commit is never lost with its writer). Before that,
+    /// no other transaction can be adopted.
+    pub fn adopt(&self, preview: &Preview, entry: EntryId, tip: WalTip) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        self.see_published(&mut state);
+        self.check_published(&state)?;
+        self.check_base(&state, preview.base)?;
+        state.adopt_sums(&|| self.location.folder(), preview);
+        state.take_incarnation(entry);
+        state.head = HistoryPoint {
+            entry,
+            position: preview.position,
+            pages: preview.pages,
+            tip: Some(tip),
+        };
+        self.write_progress(&state, false);
+        Ok(())
+    }
+
+    /// Advances the position, after the pages were written to the file. A record that is written in
+    /// between still names the old position.
+    pub(crate) fn adopt_in_place(
+        &self,
+        preview: &Preview,
+        entry: EntryId,
+        snapshot_of: Option<Incarnation>,
+    ) -> Result<(), StoreError> {
+        let view = self.wal().view()?;
+        let mut state = self.state.lock();
+        self.wal().tell_size(&view, preview.page_size, preview.pages)?;
+        self.advance(&mut state, preview, entry, snapshot_of, None);
+        Ok(())
+    }
+
+    /// Advances the position, after the daemon has appended frames up to `tip`. Writes the header of the wal-index that
+    /// follows `live`, which makes them visible.
+    pub(crate) fn adopt_appended(
+        &self,
+        preview: &Preview,
+        entry: EntryId,
+        snapshot_of: Option<Incarnation>,
+        view: &View,
+        live: &IndexHeader,
+        tip: WalTip,
+    ) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        let next = IndexHeader::of_tip(&tip, live.change.wrapping_add(1));
+        wal_index::write_header(view, &next).map_err(|e| self.location.index_error(e))?;
+        self.advance(&mut state, preview, entry, snapshot_of, Some(tip));
+        Ok(())
+    }
+
+    /// Makes a transaction the last committed and the last visible one. `snapshot_of` is set if it is a snapshot.
+    fn advance(
+        &self,
+        state: &mut State,
+        preview: &Preview,
+        entry: EntryId,
+        snapshot_of: Option<Incarnation>,
+        tip: Option<WalTip>,
+    ) {
+        state.adopt_sums(&|| self.location.folder(), preview);
+        match snapshot_of {
+            Some(incarnation) => state.incarnation = Some(incarnation),
+            None => state.take_incarnation(entry),
+        }
+        state.head = HistoryPoint { entry, position: preview.position, pages: preview.pages, tip };
+        state.visible = state.head;
+        self.write_progress(state, false);
+    }
+
+    /// Updates the checksums for pages that were written to the file at a start. The position stays.
+    pub(crate) fn adopt_sums(&self, changes: &Changes, header: &Header) -> Preview {
+        let mut state = self.state.lock();
+        let preview = state.table.preview(changes, header.base(), header.max_txid);
+        state.adopt_sums(&|| self.location.folder(), &preview);
+        preview
+    }
+
+    /// Advances the position to a replayed transaction, whose checksums were adopted already.
+    pub(crate) fn adopt_replayed(&self, entry: EntryId, position: Position, pages: u32) {
+        let mut state = self.state.lock();
+        state.take_incarnation(entry);
+        state.head = HistoryPoint { entry, position, pages, tip: None };
+        state.visible = state.head;
+    }
+
+    /// Takes note of the record that is on disk now, and returns the previous one.
+    pub(crate) fn adopt_record(&self, record: Record) -> Record {
+        mem::replace(&mut self.state.lock().record, record)
+    }
+
+    /// Makes the last commit of a local writer visible if the writer has not done it itself. The daemon calls this when
+    /// byte 120 is released, by an unlock or by the writer's death, before it grants the lock again. Otherwise the next
+    /// writer would overwrite the committed frames (Rule 2).
+    ///
+    /// Repairs a header that the writer left half-written, so that no application rebuilds the wal-index (Rule 3). A
+    /// full disk cannot stop this, because `Database::reserve` has reserved the space (Rule 7).
+    pub fn publish_if_needed(&self) -> Result<(), StoreError> {
+        self.wal().repair_header()?;
+        let view = self.wal().header_view()?;
+        let live = self.wal().live_header(&view)?;
+        let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+        if info.backfill > live.max_frame {
+            // The writer died while it restarted the WAL: after it wrote the header, before it
+            // reset the rest.
+            self.wal().restart(&view, &live, live.salts)?;
+        }
+        let Some(tip) = self.unpublished()? else { return Ok(()) };
+        let same_life = live.salts == tip.salts;
+        if !(same_life && live.max_frame >= tip.frame) {
+            // If the salts differ, the writer restarted the WAL and died before it updated the
+            // wal-index.
+            let first = if same_life { live.max_frame.saturating_add(1) } else { 1 };
+            if !same_life && live.max_frame != 0 {
+                return Err(self
+                    .location
+                    .invalid("its WAL was restarted, but its wal-index was not"));
+            }
+            let view = self.wal().grow_index(tip.frame)?;
+            for frame in first..=tip.frame {
+                let page = self.wal().frame_page(&tip, frame)?;
+                wal_index::append(&view, frame, &[page])
+                    .map_err(|e| self.location.index_error(e))?;
+            }
+            let next = IndexHeader::of_tip(&tip, live.change.wrapping_add(1));
+            wal_index::write_header(&view, &next).map_err(|e| self.location.index_error(e))?;
+        }
+        let mut state = self.state.lock();
+        state.visible = state.head;
+        self.write_progress(&state, false);
+        Ok(())
+    }
+
+    /// Notices that an application has made its transaction visible. It does that in the wal-index, without telling the
+    /// daemon.
+    fn see_published(&self, state: &mut State) {
+        let Some(tip) = state.head.tip.filter(|_| !state.is_published()) else { return };
+        let live = self.wal().header_view().and_then(|view| self.wal().live_header(&view));
+        if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {
+            state.visible = state.head;
+            self.write_progress(state, false);
+        }
+    }
+
+    /// The last frame of a committed transaction that is not visible yet.
+    fn unpublished(&self) -> Result<Option<WalTip>, StoreError> {
+        let state = self.state.lock();
+        if state.is_published() {
+            return Ok(None);
+        }
+        state
+            .head
+            .tip
+            .map(Some)
+            .ok_or_else(|| self.location.invalid("an unpublished commit has no frames"))
+    }
+
+    /// Ends recovery after the log was replayed: compares the checksum of the bytes with the
+    /// position, so that a damaged file is never served (Rule 13).
+    ///
+    /// # Errors
+    /// `Diverged`: set the database aside, and fetch a snapshot.
+    pub fn finish_recovery(&self) -> Result<Position, StoreError> {
+        let mut state = self.state.lock();
+        let expected = state.head.position;
+        if state.checksums_from_file && state.table.total() != expected.checksum {
+            // The power failed while the checksum file was being written.
+            tracing::info!(database = %self.location.name(), "the checksum file is incomplete; reading all pages");
+            let page_size = state.table.page_size();
+            let pages = state.table.pages();
+            state.table = ChecksumTable::scan(&self.handles.files()?.main, page_size, pages)
+                .map_err(|e| self.location.io_error("computing the checksums", "database", e))?;
+            state.sums = ChecksumFile::Missing;
+            state.checksums_from_file = false;
+        }
+        let found = Position { checksum: state.table.total(), ..expected };
+        if found != expected || state.table.pages() != state.head.pages {
+            return Err(self.location.diverged("the checksum of its file", expected, found));
+        }
+        if self.handles.is_open() {
+            // Replaying the log may have changed the size since the files were opened.
+            self.wal().tell_size(&self.wal().view()?, state.table.page_size(), state.head.pages)?;
+        }
+        state.recovering = false;
+        drop(state);
+        Ok(expected)
+    }
+
+    /// Ends recovery without a comparison, because a verified snapshot has replaced the content.
+    pub(crate) fn skip_recovery(&self) {
+        self.state.lock().recovering = false;
+    }
+
+    /// Closes the files if nobody uses them and the WAL is empty, and saves the progress for the next daemon.
+    pub(crate) fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
+        let mut state = self.state.lock();
+        if !state.is_published() {
+            return Ok(None);
+        }
+        self.handles.close_if_unused(|| {
+            // The database file holds every transaction.
+            state.head.tip = None;
+            state.visible.tip = None;
+            save_applied(&self.location.folder(), &state)?;
+            if matches!(state.sums, ChecksumFile::Open(_)) {
+                state.sums = ChecksumFile::Closed;
+            }
+            Ok(())
+        })
+    }
+
+    /// Saves the progress for the next daemon.
+    pub(crate) fn save_progress(&self) {
+        self.write_progress(&self.state.lock(), false);
+    }
+
+    /// Opens the files and saves the progress, so that the next daemon can resume. Call this before the database is
+    /// used or changed.
+    ///
+    /// # Errors
+    /// The files cannot be opened.
+    pub fn begin_use(&self) -> Result<(), StoreError> {
+        self.handles.files()?;
+        self.save_progress();
+        Ok(())
+    }
+
+    /// Saves that a committed transaction is about to be written into the database file. If the process is killed
+    /// during that write, the file has only some of the pages. The next daemon then writes all of them from the log.
+    pub(crate) fn save_pending_file_write(&self) {
+        self.write_progress(&self.state.lock(), true);
+    }
+
+    fn write_progress(&self, state: &State, file_changes: bool) {
+        match postcard::to_allocvec(&(AppliedState::of(state), file_changes)) {
+            Ok(progress) => self.handles.save_for_restart(RestartValue::Progress, &progress),
+            Err(error) => {
+                tracing::error!(database = %self.location.name(), %error, "could not save the database's progress for the next daemon");
+            }
+        }
+    }
+
+    fn wal(&self) -> LiveWal<'_> {
+        LiveWal::new(&self.handles)
+    }
+}

@@ -1,0 +1,303 @@
+//! Reads and changes the wal-index that applications share with the daemon, and restarts the WAL.
+
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use super::error::{StoreError, io_at};
+use super::file_handles::FileHandles;
+use super::files::shm::View;
+use super::location::Location;
+use super::ports::{APPLIER_LOCK_OWNER, Ports};
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::sqlite::index_header::READ_MARK_NOT_USED;
+use litefs_py_logic::sqlite::locks::{READ0, READERS};
+use litefs_py_logic::sqlite::wal_index::{self, regions_for};
+use litefs_py_logic::sqlite::{
+    FrameHeader, IndexError, IndexHeader, IndexMemory, Salts, WalTip, wal,
+};
+
+/// How long to wait for a writer that is between the two copies of the wal-index header.
+const HEADER_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Access to the WAL and the wal-index of one database. Applications change both without telling the daemon, so nothing
+/// of them is remembered.
+pub struct LiveWal<'a> {
+    location: &'a Location,
+    handles: &'a FileHandles,
+}
+
+impl<'a> LiveWal<'a> {
+    pub(crate) fn new(handles: &'a FileHandles) -> Self {
+        Self { location: handles.location(), handles }
+    }
+
+    /// A view of the whole wal-index.
+    pub(crate) fn view(&self) -> Result<View, StoreError> {
+        let files = self.handles.files()?;
+        let shm = &files.shm;
+        shm.view().map_err(io_at("mapping the wal-index", shm.path()))
+    }
+
+    /// A view that has the header and the read marks, but perhaps no later region. It needs no system call.
+    pub(crate) fn header_view(&self) -> Result<View, StoreError> {
+        let files = self.handles.files()?;
+        let shm = &files.shm;
+        shm.grow(1).map_err(io_at("mapping the wal-index", shm.path()))
+    }
+
+    /// Makes the wal-index long enough for this frame.
+    pub(crate) fn grow_index(&self, frame: u32) -> Result<View, StoreError> {
+        let files = self.handles.files()?;
+        let shm = &files.shm;
+        shm.grow(regions_for(frame)).map_err(io_at("reserving space for the wal-index", shm.path()))
+    }
+
+    /// The header of the wal-index as applications see it now.
+    pub(crate) fn live_header(&self, view: &View) -> Result<IndexHeader, StoreError> {
+        wal_index::read_header(view).map_err(|e| self.location.index_error(e))
+    }
+
+    /// Reads the live header without holding byte 120. A writer may be between its two copies, so
+    /// wait for it a moment. If the writer died there, the daemon repairs the header when byte 120
+    /// is released.
+    pub(crate) fn settled_header(&self, view: &View) -> Result<IndexHeader, StoreError> {
+        let deadline = Instant::now() + HEADER_TIMEOUT;
+        loop {
+            match wal_index::read_header(view) {
+                Err(IndexError::HeaderCopiesDiffer | IndexError::HeaderChecksum) => {}
+                read => return read.map_err(|e| self.location.index_error(e)),
+            }
+            if Instant::now() >= deadline {
+                return Err(self
+                    .location
+                    .busy("a writer is between the two headers of the wal-index"));
+            }
+            std::thread::yield_now();
+        }
+    }
+
+    /// The end of the WAL, as the live wal-index has it. A remembered end would be wrong after an application has
+    /// restarted the WAL (Rule 4). `None`: the WAL has no committed frame,
+    /// and the next writer begins it with a new header. The caller holds byte 120.
+    pub fn tip(&self) -> Result<Option<WalTip>, StoreError> {
+        let view = self.header_view()?;
+        Ok(wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?.tip())
+    }
+
+    /// The number of committed frames in the WAL, and how many of them are in the database file.
+    pub fn backfill(&self) -> Result<(u32, u32), StoreError> {
+        if !self.handles.is_open() {
+            return Ok((0, 0));
+        }
+        let view = self.header_view()?;
+        let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+        let frames = wal_index::read_header(&view).map_or(0, |header| header.max_frame);
+        Ok((frames, info.backfill.min(frames)))
+    }
+
+    fn is_backfilled(&self, view: &View, live: &IndexHeader) -> Result<bool, StoreError> {
+        let info = wal_index::checkpoint_info(view).map_err(|e| self.location.index_error(e))?;
+        Ok(info.backfill == live.max_frame)
+    }
+
+    /// Whether the WAL has a frame of this page that is not in the database file yet.
+    pub(crate) fn has_frame(&self, pgno: u32) -> Result<bool, StoreError> {
+        let view = self.view()?;
+        let live = self.live_header(&view)?;
+        let info =
+            wal_index::checkpoint_info(&view).map_err(|error| self.location.index_error(error))?;
+        let first = info.backfill.saturating_add(1);
+        let found = wal_index::lookup(&view, live.max_frame, pgno, first);
+        found.map(|frame| frame.is_some()).map_err(|error| self.location.index_error(error))
+    }
+
+    /// The number of the page in a committed frame.
+    pub(crate) fn frame_page(&self, tip: &WalTip, frame: u32) -> Result<u32, StoreError> {
+        let mut bytes = [0; wal::FRAME_HEADER_SIZE];
+        self.handles
+            .files()?
+            .wal
+            .read_exact_at(&mut bytes, wal::frame_offset(tip.page_size, frame))
+            .map_err(|e| self.location.io_error("reading a committed frame", "wal", e))?;
+        let header = FrameHeader::parse(&bytes);
+        // A large transaction is spilled with empty salts, and its writer may die before it fills
+        // them in.
+        let unsalted = header.salts == Salts::default();
+        if (header.salts != tip.salts && !unsalted) || header.page == 0 {
+            return Err(self
+                .location
+                .invalid(format!("frame {frame} of its WAL was not committed")));
+        }
+        Ok(header.page)
+    }
+
+    /// The pages of these frames, ascending, each once.
+    pub(crate) fn pages_in_frames(
+        &self,
+        view: &View,
+        first: u32,
+        last: u32,
+    ) -> Result<Vec<u32>, StoreError> {
+        let mut pages = (first..=last)
+            .map(|frame| {
+                wal_index::frame_page(view, frame).map_err(|e| self.location.index_error(e))
+            })
+            .collect::<Result<Vec<_>, _>>()?;
+        pages.sort_unstable();
+        pages.dedup();
+        Ok(pages)
+    }
+
+    /// Repairs a header of the wal-index that has one damaged copy (Rule 3), so that no application rebuilds the
+    /// wal-index from frames that were never committed. The caller holds byte 120.
+    pub fn repair_header(&self) -> Result<(), StoreError> {
+        wal_index::repair_header(&self.header_view()?)
+            .map(drop)
+            .map_err(|e| self.location.index_error(e))
+    }
+
+    /// Sets an unused read mark to the live end of the WAL, if no mark is there yet
+    /// (`walTryBeginRead`).
+    ///
+    /// `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is
+    /// granted such a lock meanwhile, and holds byte 120 or is just releasing it.
+    ///
+    /// # Errors
+    /// The wal-index cannot be read. Readers then set a mark themselves.
+    pub fn offer_read_mark(&self, is_free: impl Fn(usize) -> bool) -> Result<(), StoreError> {
+        let view = self.header_view()?;
+        let end = self.live_header(&view)?.max_frame;
+        let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+        // Mark 0 means the database file alone. That is enough if the file has all frames.
+        let named = info.read_marks.iter().skip(1).any(|mark| *mark == end);
+        if named || info.backfill == end {
+            return Ok(());
+        }
+        match (1..READERS).find(|mark| is_free(*mark)) {
+            Some(mark) => {
+                wal_index::set_read_mark(&view, mark, end).map_err(|e| self.location.index_error(e))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Writes the size of the database into the wal-index of an empty WAL.
+    pub(crate) fn tell_size(
+        &self,
+        view: &View,
+        page_size: u32,
+        pages: u32,
+    ) -> Result<(), StoreError> {
+        let live = self.live_header(view)?;
+        if live.max_frame != 0 {
+            return Ok(());
+        }
+        let next = IndexHeader { change: live.change.wrapping_add(1), page_size, pages, ..live };
+        wal_index::write_header(view, &next).map_err(|e| self.location.index_error(e))
+    }
+
+    /// Empties the WAL before the file is changed in place. Otherwise readers would see the WAL's
+    /// frames instead of the new pages.
+    pub(crate) fn empty(&self, ports: &Ports) -> Result<(), StoreError> {
+        let view = self.view()?;
+        let live = self.live_header(&view)?;
+        if live.max_frame == 0 || self.try_restart(&view, &live, ports)? {
+            Ok(())
+        } else {
+            Err(self
+                .location
+                .busy("its WAL holds frames that are not in the file, or that readers need"))
+        }
+    }
+
+    /// Restarts the WAL if all of it is in the database file and no reader uses it, as SQLite's
+    /// writers do (`walRestartLog`). Returns whether it did. The caller holds byte 120.
+    pub(crate) fn try_restart(
+        &self,
+        view: &View,
+        live: &IndexHeader,
+        ports: &Ports,
+    ) -> Result<bool, StoreError> {
+        if !self.is_backfilled(view, live)? {
+            return Ok(false);
+        }
+        let locks = ports.locks();
+        let lock = |range, kind| locks.lock(APPLIER_LOCK_OWNER, LockFile::Shm, range, kind);
+        let file_readers = ByteRange { start: READ0, end: READ0 };
+        let wal_readers = ByteRange { start: READ0 + 1, end: READ0 + READERS as u64 - 1 };
+        // This lock marks a reader that uses the database file alone. It keeps checkpoints from
+        // starting.
+        if !lock(file_readers, LockKind::Shared) {
+            return Ok(false);
+        }
+        let free = lock(wal_readers, LockKind::Exclusive);
+        let restarted = if free && self.is_backfilled(view, live)? {
+            self.restart(view, live, next_salts(live.salts)).map(|()| true)
+        } else {
+            Ok(false)
+        };
+        if free {
+            lock(wal_readers, LockKind::Unlock);
+        }
+        lock(file_readers, LockKind::Unlock);
+        restarted
+    }
+
+    /// Writes the wal-index of an empty WAL, as `walRestartHdr` does. The caller holds byte 120 and
+    /// the locks of all WAL readers.
+    pub(crate) fn restart(
+        &self,
+        view: &View,
+        live: &IndexHeader,
+        salts: Salts,
+    ) -> Result<(), StoreError> {
+        let work = || {
+            wal_index::write_header(view, &IndexHeader { max_frame: 0, salts, ..*live })?;
+            wal_index::set_backfill(view, 0)?;
+            wal_index::set_backfill_attempted(view, 0)?;
+            wal_index::set_read_mark(view, 1, 0)?;
+            (2..READERS).try_for_each(|r| wal_index::set_read_mark(view, r, READ_MARK_NOT_USED))
+        };
+        let done = work();
+        view.barrier();
+        done.map_err(|e| self.location.index_error(e))
+    }
+
+    /// Empties the WAL file if all of its frames are in the database file. Only the wal-index knows
+    /// that, and a database that is set aside has none. Nobody uses the database any more.
+    pub(crate) fn trim(&self) -> Result<(), StoreError> {
+        let Ok(files) = self.handles.files_if_open() else { return Ok(()) };
+        let view = self.view()?;
+        let live = self.live_header(&view)?;
+        if live.max_frame == 0 || self.is_backfilled(&view, &live)? {
+            files.truncate_wal(0).map_err(|e| self.location.io_error("truncating", "wal", e))?;
+        }
+        Ok(())
+    }
+
+    /// Reserves disk space for `frames` more frames, and for their entries in the wal-index.
+    pub(crate) fn reserve(&self, page_size: u32, frames: u32) -> Result<(), StoreError> {
+        let files = self.handles.files()?;
+        let tip = self.tip()?.map_or(0, |tip| tip.frame);
+        let last = tip.saturating_add(frames);
+        files
+            .shm
+            .grow(regions_for(last))
+            .map_err(io_at("reserving space for the wal-index", files.shm.path()))?;
+        let from = wal::frame_offset(page_size, tip.saturating_add(1));
+        let len = u64::from(frames) * wal::frame_size(page_size);
+        files
+            .reserve_wal(from, len)
+            .map_err(|e| self.location.io_error("reserving space", "wal", e))
+    }
+}
+
+/// The first salt is incremented, the second is random (`walRestartHdr`).
+pub fn next_salts(salts: Salts) -> Salts {
+    let (count, _) = salts.0.split_at(4);
+    let count = count.iter().fold(0_u32, |count, byte| (count << 8) | u32::from(*byte));
+    let mut next = [0; 8];
+    next[..4].copy_from_slice(&count.wrapping_add(1).to_be_bytes());
+    next[4..].copy_from_slice(&rand::random::<[u8; 4]>());
+    Salts(next)
+}

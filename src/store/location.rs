@@ -1,0 +1,77 @@
+//! The name and the directory of one database, and the errors that report them.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use super::checksums::ChangeError;
+use super::error::StoreError;
+use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::ltx::LtxError;
+use litefs_py_logic::sqlite::IndexError;
+
+/// Where the files of a database are, and what its errors call it. The directory changes when the database is deleted or
+/// set aside.
+pub struct Location {
+    name: DatabaseName,
+    folder: Mutex<PathBuf>,
+}
+
+impl Location {
+    pub fn new(name: DatabaseName, folder: &Path) -> Self {
+        Self { name, folder: Mutex::new(folder.to_owned()) }
+    }
+
+    pub fn name(&self) -> &DatabaseName {
+        &self.name
+    }
+
+    /// The directory of its files.
+    pub fn folder(&self) -> PathBuf {
+        self.folder.lock().clone()
+    }
+
+    /// Call this after the directory was renamed.
+    pub fn moved_to(&self, folder: PathBuf) {
+        *self.folder.lock() = folder;
+    }
+
+    /// The pinned file that belongs to the record of this log index.
+    pub fn pinned_path(&self, index: u64) -> PathBuf {
+        self.folder().join(format!("pinned-{index}.ltx"))
+    }
+
+    /// Like [`Self::pinned_path`], for a snapshot that came as a file of pages.
+    pub fn pinned_pages_path(&self, index: u64) -> PathBuf {
+        self.folder().join(format!("pinned-{index}.pages"))
+    }
+
+    pub fn diverged(&self, what: &'static str, expected: Position, found: Position) -> StoreError {
+        StoreError::Diverged { name: self.name.clone(), what, expected, found }
+    }
+
+    pub fn io_error(&self, what: &'static str, file: &str, source: io::Error) -> StoreError {
+        StoreError::Io { what, path: self.folder().join(file), source }
+    }
+
+    pub fn index_error(&self, source: IndexError) -> StoreError {
+        StoreError::Index { name: self.name.clone(), source }
+    }
+
+    pub fn ltx_error(&self, source: LtxError) -> StoreError {
+        StoreError::Ltx { name: self.name.clone(), source }
+    }
+
+    pub fn change_error(&self, e: ChangeError) -> StoreError {
+        self.invalid(format!("a transaction has an invalid page: {e}"))
+    }
+
+    pub fn busy(&self, what: &'static str) -> StoreError {
+        StoreError::Busy { name: self.name.clone(), what }
+    }
+
+    pub fn invalid(&self, reason: impl Into<String>) -> StoreError {
+        StoreError::Invalid { name: self.name.clone(), reason: reason.into() }
+    }
+}

@@ -1,0 +1,110 @@
+//! What a database needs from the crates above: the lock table, the kernel's cache and the log's committed mark.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::RwLock;
+
+use super::error::StoreError;
+use super::location::Location;
+use litefs_py_base::EntryId;
+use litefs_py_base::durable::sync_error;
+use litefs_py_base::ports::{
+    ByteRange, CommittedMark, DaemonLocks, KernelCache, LockFile, LockKind, NoKernelCache, NoMark,
+};
+
+/// The lock owner ([`DaemonLocks`]) under which this crate takes read locks to restart a WAL. The
+/// caller holds byte 120 under another owner.
+pub const APPLIER_LOCK_OWNER: u64 = 1;
+
+/// Lock owners from this number on belong to this crate. Each checkpoint and each snapshot gets its
+/// own.
+const FIRST_LOCK_OWNER: u64 = 1 << 32;
+
+/// The ports of one database. Until they are set, every lock is granted, and nobody is told anything.
+pub struct Ports {
+    location: Arc<Location>,
+    mount: RwLock<MountPorts>,
+    mark: RwLock<Arc<dyn CommittedMark>>,
+}
+
+struct MountPorts {
+    locks: Arc<dyn DaemonLocks>,
+    cache: Arc<dyn KernelCache>,
+}
+
+impl Ports {
+    pub(crate) fn new(location: Arc<Location>) -> Self {
+        let mount = MountPorts { locks: Arc::new(NoLocks), cache: Arc::new(NoKernelCache) };
+        Self { location, mount: RwLock::new(mount), mark: RwLock::new(Arc::new(NoMark)) }
+    }
+
+    /// Sets the lock table and the kernel cache to use from now on.
+    pub fn connect(&self, locks: Arc<dyn DaemonLocks>, cache: Arc<dyn KernelCache>) {
+        *self.mount.write() = MountPorts { locks, cache };
+    }
+
+    /// Sets the log whose committed mark is synced before the database file is changed.
+    pub fn use_mark(&self, mark: Arc<dyn CommittedMark>) {
+        *self.mark.write() = mark;
+    }
+
+    /// Syncs the committed mark of the log, so that the database file never has a transaction that the next start
+    /// would not replay (Rule 10). Blocks.
+    pub fn sync_mark(&self) -> Result<(), StoreError> {
+        let mark = self.mark.read().clone();
+        mark.sync().map_err(|e| {
+            self.location.io_error("syncing the log's committed mark", "", sync_error(e))
+        })
+    }
+
+    /// Like [`Self::sync_mark`], but does nothing if the mark covers this entry already. That saves
+    /// a sync per entry while the log is replayed.
+    pub(crate) fn sync_mark_up_to(&self, entry: EntryId) -> Result<(), StoreError> {
+        let mark = self.mark.read().clone();
+        if mark.covers(entry.index) { Ok(()) } else { self.sync_mark() }
+    }
+
+    pub(crate) fn locks(&self) -> Arc<dyn DaemonLocks> {
+        self.mount.read().locks.clone()
+    }
+
+    pub(crate) fn cache(&self) -> Arc<dyn KernelCache> {
+        self.mount.read().cache.clone()
+    }
+}
+
+/// Grants every lock. It is used while the log is replayed, before any application can open the
+/// database.
+struct NoLocks;
+
+impl DaemonLocks for NoLocks {
+    fn lock(&self, _: u64, _: LockFile, _: ByteRange, _: LockKind) -> bool {
+        true
+    }
+
+    fn is_locked_exclusively(&self, _: LockFile, _: ByteRange) -> bool {
+        false
+    }
+}
+
+/// A new lock owner for this crate.
+pub fn new_lock_owner() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(FIRST_LOCK_OWNER);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// A lock in the daemon's lock table. Dropping it releases the lock.
+pub struct HeldLock {
+    pub locks: Arc<dyn DaemonLocks>,
+    /// The lock's owner.
+    pub owner: u64,
+    pub file: LockFile,
+    pub range: ByteRange,
+}
+
+impl Drop for HeldLock {
+    fn drop(&mut self) {
+        self.locks.lock(self.owner, self.file, self.range, LockKind::Unlock);
+    }
+}

@@ -1,0 +1,60 @@
+//! The rollback journal that a local writer keeps beside the database file.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::error::{StoreError, io_at};
+use super::files::bytes::remove_if_there;
+use super::location::Location;
+
+/// The journal of one database, which is open for as long as it exists. The daemon never plays it back.
+pub struct RollbackJournal {
+    location: Arc<Location>,
+    file: Mutex<Option<Arc<File>>>,
+}
+
+impl RollbackJournal {
+    pub(crate) fn new(location: Arc<Location>) -> Self {
+        Self { location, file: Mutex::new(None) }
+    }
+
+    /// Opens the journal that a writer had under the previous daemon, if there is one.
+    pub(crate) fn reopen(&self) {
+        let path = self.location.folder().join("journal");
+        let journal = File::options().read(true).write(true).open(path);
+        *self.file.lock() = journal.ok().map(Arc::new);
+    }
+
+    /// The rollback journal. `create` makes it if it does not exist.
+    pub fn file(&self, create: bool) -> Result<Option<Arc<File>>, StoreError> {
+        let mut journal = self.file.lock();
+        if journal.is_none() && create {
+            let path = self.location.folder().join("journal");
+            let file = File::options()
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .open(&path)
+                .map_err(io_at("making the journal", &path))?;
+            *journal = Some(Arc::new(file));
+        }
+        Ok(journal.clone())
+    }
+
+    /// Removes the rollback journal, if there is one.
+    pub fn remove(&self) -> Result<(), StoreError> {
+        let mut journal = self.file.lock();
+        let path = self.location.folder().join("journal");
+        remove_if_there(&path).map_err(io_at("removing the journal", &path))?;
+        *journal = None;
+        Ok(())
+    }
+
+    /// Closes the rollback journal of a database that was deleted.
+    pub(crate) fn close(&self) {
+        *self.file.lock() = None;
+    }
+}
