@@ -4,28 +4,22 @@
 //! The kernel looks at the backlog only when a slot is answered, and not when one is registered
 //! (`fuse_uring_do_register`). So after registering slots, this thread has requests made on its core, until an answered
 //! slot stays available (Rule 130).
-//!
-//! `unsafe` is needed to submit commands.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 
-use io_uring::squeue::Entry128;
+use io_uring::opcode;
 use io_uring::types::Fd;
-use io_uring::{EnterFlags, IoUring, cqueue, opcode};
 
 use super::buffers::Slot;
-use super::{Mailbox, Rings};
+use super::rings::{Mailbox, Rings};
+use super::uring::Uring;
 
 /// `FUSE_IO_URING_CMD_REGISTER` and `FUSE_IO_URING_CMD_COMMIT_AND_FETCH`.
 const REGISTER: u32 = 1;
 const COMMIT: u32 = 2;
-
-const SUBMISSIONS: u32 = 32;
-const COMPLETIONS: u32 = 128;
 
 /// A queue begins with this many slots, and doubles them whenever none is available.
 const SLOTS_MIN: usize = 4;
@@ -33,52 +27,6 @@ const SLOTS_MIN: usize = 4;
 /// The completions that are not those of slots.
 const WOKEN: u64 = u64::MAX;
 const ANCHOR: u64 = u64::MAX - 1;
-
-/// It has to outlive its thread, because the kernel loses the requests that arrive while a ring is being closed.
-pub(crate) struct Uring {
-    ring: IoUring<Entry128, cqueue::Entry>,
-    /// Rule 129: a ring that is only polled, and never ready. A poll of a ring makes the kernel cancel all commands of an
-    /// exiting thread at once (`io_req_track_inflight`, `io_uring_cancel_generic`). Otherwise the slots stay available for
-    /// some milliseconds, and their requests are neither delivered nor failed (`fuse_uring_send_in_task`).
-    anchor: IoUring,
-}
-
-impl Uring {
-    pub fn new() -> io::Result<Self> {
-        let mut builder = IoUring::builder();
-        builder.setup_single_issuer().setup_defer_taskrun().setup_submit_all();
-        Ok(Self {
-            ring: builder.setup_cqsize(COMPLETIONS).build(SUBMISSIONS)?,
-            anchor: IoUring::new(1)?,
-        })
-    }
-
-    fn push(&mut self, entry: &Entry128) -> io::Result<()> {
-        // SAFETY: an entry refers only to descriptors and to slots, and the connection keeps both.
-        while unsafe { self.ring.submission().push(entry) }.is_err() {
-            self.ring.submit()?;
-        }
-        Ok(())
-    }
-
-    fn poll(&mut self, file: RawFd, tag: u64) -> io::Result<()> {
-        let poll = opcode::PollAdd::new(Fd(file), libc::POLLIN.cast_unsigned().into());
-        self.push(&poll.build().user_data(tag).into())
-    }
-
-    /// Submits what was pushed, and waits until there are so many completions.
-    fn enter(&mut self, completions: u32) -> io::Result<()> {
-        let count = self.ring.submission().len() as u32;
-        let mut flags = EnterFlags::GETEVENTS;
-        // Otherwise `top` shows an idle node as waiting for its disk on all cores. Linux 6.14 lacks the flag.
-        flags.set(EnterFlags::NO_IOWAIT, self.ring.params().is_feature_no_iowait());
-        // SAFETY: there is no argument.
-        match unsafe { self.ring.submitter().enter::<()>(count, completions, flags.bits(), None) } {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
-            _ => Ok(()),
-        }
-    }
-}
 
 pub(crate) struct Queue<'a> {
     rings: &'a Rings,

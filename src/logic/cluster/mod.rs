@@ -25,6 +25,7 @@ pub mod fuzzing;
 #[cfg(test)]
 mod invariants;
 mod lease;
+mod refused;
 mod registry;
 mod state;
 mod verdicts;
@@ -33,9 +34,10 @@ mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
 pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
-pub use command::{Command, Commit, Payload, Refusal, Refused, Verdict};
+pub use command::{Command, Commit, Payload, Refusal, Verdict};
 pub use fingerprint::{Digests, Fingerprint, Positions};
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};
+pub use refused::Refused;
 pub(crate) use registry::Registry;
 pub use registry::{Change, Node, Part, Resize, TokenState};
 pub use state::{DatabaseState, Effect, State};

@@ -1,0 +1,60 @@
+//! The `io_uring` of one queue.
+//!
+//! `unsafe` is needed to submit commands.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::RawFd;
+
+use io_uring::squeue::Entry128;
+use io_uring::types::Fd;
+use io_uring::{EnterFlags, IoUring, cqueue, opcode};
+
+const SUBMISSIONS: u32 = 32;
+const COMPLETIONS: u32 = 128;
+
+/// It has to outlive its thread, because the kernel loses the requests that arrive while a ring is being closed.
+pub(crate) struct Uring {
+    pub(super) ring: IoUring<Entry128, cqueue::Entry>,
+    /// Rule 129: a ring that is only polled, and never ready. A poll of a ring makes the kernel cancel all commands of an
+    /// exiting thread at once (`io_req_track_inflight`, `io_uring_cancel_generic`). Otherwise the slots stay available for
+    /// some milliseconds, and their requests are neither delivered nor failed (`fuse_uring_send_in_task`).
+    pub(super) anchor: IoUring,
+}
+
+impl Uring {
+    pub fn new() -> io::Result<Self> {
+        let mut builder = IoUring::builder();
+        builder.setup_single_issuer().setup_defer_taskrun().setup_submit_all();
+        Ok(Self {
+            ring: builder.setup_cqsize(COMPLETIONS).build(SUBMISSIONS)?,
+            anchor: IoUring::new(1)?,
+        })
+    }
+
+    pub(super) fn push(&mut self, entry: &Entry128) -> io::Result<()> {
+        // SAFETY: an entry refers only to descriptors and to slots, and the connection keeps both.
+        while unsafe { self.ring.submission().push(entry) }.is_err() {
+            self.ring.submit()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn poll(&mut self, file: RawFd, tag: u64) -> io::Result<()> {
+        let poll = opcode::PollAdd::new(Fd(file), libc::POLLIN.cast_unsigned().into());
+        self.push(&poll.build().user_data(tag).into())
+    }
+
+    /// Submits what was pushed, and waits until there are so many completions.
+    pub(super) fn enter(&mut self, completions: u32) -> io::Result<()> {
+        let count = self.ring.submission().len() as u32;
+        let mut flags = EnterFlags::GETEVENTS;
+        // Otherwise `top` shows an idle node as waiting for its disk on all cores. Linux 6.14 lacks the flag.
+        flags.set(EnterFlags::NO_IOWAIT, self.ring.params().is_feature_no_iowait());
+        // SAFETY: there is no argument.
+        match unsafe { self.ring.submitter().enter::<()>(count, completions, flags.bits(), None) } {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
