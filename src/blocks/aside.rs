@@ -45,9 +45,8 @@ impl BlockStore {
             Err(error) => return Err(error),
         }
         let folder = self.durable_folder_of(block)?;
-        fs::rename(&from, &to)
-            .and_then(|()| durable::sync_folder(&folder))
-            .map_err(failed(&from))?;
+        fs::rename(&from, &to).map_err(failed(&from))?;
+        durable::sync_folder(&folder).map_err(failed(&from))?;
         self.scrub(block).map(|()| true)
     }
 }

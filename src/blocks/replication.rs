@@ -38,9 +38,9 @@ struct Offer {
 }
 
 impl Blocks {
-    /// Rule 63: returns when a quorum has synced the block. The other nodes get it too, unless they are slow. Failed
-    /// attempts are repeated for `retry_time`, and the call ends as soon as `is_hopeless` says so. `voters` may change
-    /// meanwhile, when this node borrows a witness's vote.
+    /// Rule 63: returns when a quorum has synced the block, so that a published file does not depend on one disk. The
+    /// other nodes get it too, unless they are slow. Failed attempts are repeated for `retry_time`, and the call ends
+    /// as soon as `is_hopeless` says so. `voters` may change meanwhile, when this node borrows a witness's vote.
     pub async fn replicate(
         self: &Arc<Self>,
         (block, content, is_new): (Block, Content, bool),

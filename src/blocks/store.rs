@@ -261,7 +261,8 @@ impl BlockStore {
             aligned[before.len()..end].copy_from_slice(chunk);
             aligned[end..padded_end].fill(0);
             file.write_all_at(&aligned[..padded_end], offset)?;
-            (offset, before) = (offset + end as u64, &[]);
+            offset += end as u64;
+            before = &[];
         }
         let mut buffers = self.buffers.lock();
         if buffers.len() < BUFFERS_MAX {

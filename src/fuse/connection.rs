@@ -134,7 +134,8 @@ impl Connection {
         self.call(&Call::Stat(path.into()))
     }
 
-    /// Rule 75: the helper makes each call that may wait for the mount. If it cannot, serving goes first.
+    /// Rule 75: the helper makes each call that may wait for the mount, so that a killed daemon never waits for its own
+    /// answer. If it cannot, serving goes first.
     pub(super) fn call(&self, call: &Call) -> io::Result<()> {
         let helped = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
         helped.unwrap_or_else(|| call.make(&self.devices)).map_err(|error| self.explain(error))

@@ -132,7 +132,8 @@ impl<F: Filesystem> Worker<F> {
             .run(handle, || self.prod(core, path, &is_prodding))
     }
 
-    /// Causes a request on a core, unless one is on its way. The helper makes it (Rule 75).
+    /// Causes a request on a core, unless one is on its way. The helper makes it, so that a killed daemon never waits
+    /// for its own answer (Rule 75).
     fn prod(&self, core: usize, path: &Path, is_prodding: &Arc<AtomicBool>) {
         if is_prodding.swap(true, Ordering::SeqCst) {
             return;

@@ -68,7 +68,8 @@ pub struct Sizes {
 /// - The database file holds only committed pages. Uncommitted ones are in the overlay, or in the WAL beyond its end.
 /// - The visible position is the committed one, or one local transaction behind it. No other transaction is accepted
 ///   until that one is visible.
-/// - Outside of recovery, the checksums of the pages add up to the checksum of the committed position.
+/// - The checksums of the pages add up to that of the committed position, except while the log has yet to complete what
+///   a crash left in the file.
 /// - The database file and the pinned file together hold everything that the record names, durably.
 /// - The caller holds byte 120 of the shm when it appends to the WAL, and the database exclusively when it applies a
 ///   transaction to the database file.
@@ -253,8 +254,8 @@ impl Database {
         )
     }
 
-    /// The number of its slot. No other database gets it while the daemon runs, so a handle of a deleted database
-    /// never reaches its successor (Rule 17).
+    /// The number of its slot. No other database gets it while the daemon runs, so the kernel never shows the pages of
+    /// a deleted database as those of a new one (Rule 17).
     pub fn slot(&self) -> u64 {
         self.id
     }
@@ -317,9 +318,9 @@ impl Database {
         self.choice.journal_mode()
     }
 
-    /// Appends a transaction to the WAL of a database in WAL mode. New readers see it before its position is
-    /// reported (Rule 18). The caller holds byte 120, so that no local writer appends at the same time (Rule 1).
-    /// `may_restart` allows restarting the WAL if all of it is in the database file.
+    /// Appends a transaction to the WAL of a database in WAL mode. New readers see it when this returns, so no read
+    /// after a barrier is stale (Rule 18). The caller holds byte 120, so that no local writer appends at the same time
+    /// (Rule 1). `may_restart` allows restarting the WAL if all of it is in the database file.
     ///
     /// Needs about 40 bytes of memory for each page of the transaction.
     ///
@@ -390,9 +391,9 @@ impl Database {
     /// the daemon is writing now.
     ///
     /// Applications of a mount that has ended still map the wal-index, and the kernel still caches their pages. One
-    /// that could not release its read lock begins its next transaction without a request to the daemon (`unixShmLock`).
-    /// After a checkpoint it would mistake old pages for new ones, because the cache of an ended mount cannot be dropped
-    /// (Rule 16). So the daemon closes their wal-index, and continues with a copy.
+    /// that could not release its read lock begins its next transaction without a request to the daemon
+    /// (`unixShmLock`). After a checkpoint it would mistake old pages for new ones, because the cache of an ended mount
+    /// cannot be dropped (Rule 16). So the daemon closes their wal-index, and continues with a copy.
     ///
     /// # Errors
     /// `Busy` means that the daemon is writing, so try again. After an I/O error the old wal-index stays in use.

@@ -14,8 +14,8 @@ const EBADMSG: i32 = 74;
 
 /// What failed, on which database or file, and what to do.
 ///
-/// If the cluster has already committed the transaction, the caller must stop the process (Rule 7).
-/// The next start recovers.
+/// If the cluster has already committed the transaction, the caller must stop the process rather than go on without it
+/// (Rule 7). The next start recovers.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("{what} failed on {}: {source}", path.display())]

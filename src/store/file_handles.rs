@@ -135,11 +135,13 @@ impl FileHandles {
     /// The header of the database file. `None` while the file is empty.
     pub fn header(&self) -> Result<Option<DatabaseHeader>, StoreError> {
         let mut bytes = [0; header::SIZE];
-        match self.read_database(0, &mut bytes)? {
-            0 => Ok(None),
-            n => DatabaseHeader::parse(bytes.get(..n).unwrap_or_default()).map(Some).map_err(
-                |source| StoreError::Header { name: self.location.name().clone(), source },
-            ),
+        let read = self.read_database(0, &mut bytes)?;
+        if read == 0 {
+            return Ok(None);
+        }
+        match DatabaseHeader::parse(bytes.get(..read).unwrap_or_default()) {
+            Ok(header) => Ok(Some(header)),
+            Err(source) => Err(StoreError::Header { name: self.location.name().clone(), source }),
         }
     }
 
@@ -200,7 +202,8 @@ impl FileHandles {
         }
         let path = self.location.folder().join("database");
         let view = open.shm.view().map_err(io_at("mapping the wal-index", open.shm.path()))?;
-        if wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?.max_frame != 0 {
+        let live = wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?;
+        if live.max_frame != 0 {
             return Ok(None);
         }
         drop(view);
@@ -232,5 +235,57 @@ impl FileHandles {
             files.open.take()
         };
         drop(open);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::{Fixture, PAGE_BYTES};
+
+    #[test]
+    fn closed_files_are_described_without_opening_them() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let handles = fixture.database.handles();
+        let first = handles.close_if_unused(|| Ok(())).unwrap().unwrap();
+        assert_eq!(handles.database_len().unwrap(), 2 * PAGE_BYTES as u64);
+        assert_eq!(handles.mode_in_file().unwrap(), JournalMode::Wal);
+        assert!(!handles.is_open());
+        assert_ne!(handles.files().unwrap().shm.path(), first.shm.path());
+    }
+
+    #[test]
+    fn files_stay_open_while_they_are_used_or_the_wal_has_frames() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        let used = fixture.database.files().unwrap();
+        assert!(fixture.database.handles().close_if_unused(|| Ok(())).unwrap().is_none());
+        drop(used);
+        fixture.append();
+        assert!(fixture.database.handles().close_if_unused(|| Ok(())).unwrap().is_none());
+    }
+
+    #[test]
+    fn files_stay_open_if_the_last_step_before_closing_fails() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let handles = fixture.database.handles();
+        assert!(handles.close_if_unused(|| Err(handles.location.busy("not now"))).is_err());
+        assert!(handles.is_open());
+    }
+
+    #[test]
+    fn files_that_were_let_go_are_not_opened_again() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        fixture.database.handles().let_go();
+        assert!(matches!(fixture.database.files(), Err(StoreError::Invalid { .. })));
+    }
+
+    #[test]
+    fn a_replaced_index_has_the_same_frames() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.append();
+        let tip = fixture.database.wal().tip().unwrap();
+        let old = fixture.database.handles().replace_index().unwrap().unwrap();
+        assert_ne!(fixture.database.files().unwrap().shm.path(), old.shm.path());
+        assert_eq!(fixture.database.wal().tip().unwrap(), tip);
     }
 }

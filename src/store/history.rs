@@ -68,8 +68,8 @@ impl History {
         self.state.lock().incarnation
     }
 
-    /// The position of the last transaction that a new reader sees (Rule 18). Whoever waits for it then finds the
-    /// transaction's rows.
+    /// The position of the last transaction that a new reader sees, so that a read after a barrier is never stale (Rule
+    /// 18).
     pub fn position(&self) -> Position {
         let mut state = self.state.lock();
         self.see_published(&mut state);
@@ -134,9 +134,8 @@ impl History {
         let state = self.state.lock();
         self.check_published(&state)?;
         if header.is_deletion() {
-            return Err(self
-                .location
-                .invalid("this LTX file deletes the database; call Store::delete instead"));
+            let reason = "this LTX file deletes the database; call Store::delete instead";
+            return Err(self.location.invalid(reason));
         }
         if !whole {
             return self.check_base(&state, header.base());
@@ -179,8 +178,8 @@ impl History {
         state.table.preview(changes, state.head.position, txid)
     }
 
-    /// Like `preview`, for pages that came with this header. They must lead to the checksum that they had on the node
-    /// that sent them (one-history). `what` names the position in the error.
+    /// Like [`Self::preview`], for pages that came with this header. They must lead to the checksum that they had on
+    /// the node that sent them (one-history). `what` names the position in the error.
     pub(crate) fn verify(
         &self,
         changes: &Changes,
@@ -199,9 +198,8 @@ impl History {
     /// Records that this entry has committed a local writer's transaction in WAL mode. Its last
     /// frame is `tip`.
     ///
-    /// The transaction becomes visible when its writer, or [`Self::publish_if_needed`], updates
-    /// the wal-index (Rule 2: a commit is never lost with its writer). Before that,
-    /// no other transaction can be adopted.
+    /// The transaction becomes visible when its writer, or [`Self::publish_if_needed`], updates the wal-index. Doing it
+    /// here would make SQLite add the same frames twice (Rule 2). Until then, no other transaction can be adopted.
     pub fn adopt(&self, preview: &Preview, entry: EntryId, tip: WalTip) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         self.see_published(&mut state);
@@ -296,8 +294,8 @@ impl History {
     /// byte 120 is released, by an unlock or by the writer's death, before it grants the lock again. Otherwise the next
     /// writer would overwrite the committed frames (Rule 2).
     ///
-    /// Repairs a header that the writer left half-written, so that no application rebuilds the wal-index (Rule 3). A
-    /// full disk cannot stop this, because `Database::reserve` has reserved the space (Rule 7).
+    /// Repairs a header that the writer left half-written, with which no reader could start (Rule 3). A full disk
+    /// cannot stop this, because `Database::reserve` has reserved the space (Rule 7).
     pub fn publish_if_needed(&self) -> Result<(), StoreError> {
         self.wal().repair_header()?;
         let view = self.wal().header_view()?;
@@ -315,9 +313,8 @@ impl History {
             // wal-index.
             let first = if same_life { live.max_frame.saturating_add(1) } else { 1 };
             if !same_life && live.max_frame != 0 {
-                return Err(self
-                    .location
-                    .invalid("its WAL was restarted, but its wal-index was not"));
+                let reason = "its WAL was restarted, but its wal-index was not";
+                return Err(self.location.invalid(reason));
             }
             let view = self.wal().grow_index(tip.frame)?;
             for frame in first..=tip.frame {
@@ -351,11 +348,10 @@ impl History {
         if state.is_published() {
             return Ok(None);
         }
-        state
-            .head
-            .tip
-            .map(Some)
-            .ok_or_else(|| self.location.invalid("an unpublished commit has no frames"))
+        match state.head.tip {
+            Some(tip) => Ok(Some(tip)),
+            None => Err(self.location.invalid("an unpublished commit has no frames")),
+        }
     }
 
     /// Ends recovery after the log was replayed: compares the checksum of the bytes with the
@@ -445,5 +441,60 @@ impl History {
 
     fn wal(&self) -> LiveWal<'_> {
         LiveWal::new(&self.handles)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::entry;
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+    use litefs_py_logic::sqlite::WalHeader;
+
+    /// The end of a transaction whose writer has not updated the wal-index yet.
+    fn unpublished_tip(history: &History) -> WalTip {
+        let salts = history.wal().live_header(&history.wal().view().unwrap()).unwrap().salts;
+        let header = WalHeader { big_endian: false, page_size: 4096, sequence: 0, salts };
+        WalTip { frame: 2, pages: 2, ..header.tip() }
+    }
+
+    #[test]
+    fn an_adopted_transaction_is_visible_when_its_writer_has_published_it() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        let before = fixture.database.position();
+        let next = fixture.insert();
+        let history = fixture.database.history();
+        let tip = unpublished_tip(history);
+        history.adopt(&fixture.preview(), next.entry, tip).unwrap();
+        assert_eq!(history.head(), next.position);
+        assert_eq!(history.position(), before);
+        assert!(history.close_files().unwrap().is_none());
+        let second = history.adopt(&fixture.preview(), entry(3), tip);
+        assert!(matches!(second, Err(StoreError::Unpublished { .. })));
+
+        let view = history.wal().view().unwrap();
+        wal_index::write_header(&view, &IndexHeader::of_tip(&tip, 1)).unwrap();
+        assert_eq!(history.position(), next.position);
+    }
+
+    #[test]
+    fn a_transaction_on_an_earlier_position_is_refused() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        let stale = fixture.preview();
+        let next = fixture.append();
+        let history = fixture.database.history();
+        let adopted = history.adopt(&stale, entry(3), unpublished_tip(history));
+        assert!(matches!(adopted, Err(StoreError::Diverged { .. })));
+        assert_eq!(history.head(), next.position);
+    }
+
+    #[test]
+    fn recovery_fails_if_the_pages_do_not_match_the_replayed_position() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        let next = fixture.insert();
+        let history = fixture.database.history();
+        history.adopt_replayed(next.entry, next.position, 2);
+        assert!(matches!(history.finish_recovery(), Err(StoreError::Diverged { .. })));
     }
 }

@@ -2,8 +2,7 @@
 //!
 //! Bytes 18 and 19 of a database file say whether it is in WAL mode (SQLite file format, 1.3.3). They are the same on
 //! all nodes. A program that leaves WAL mode does so only on its own node. That node remembers the choice, and shows
-//! programs a modified header with a change counter of its own (Rule 22). So it cannot take WAL mode away from the
-//! readers on other nodes.
+//! programs a modified header with a change counter of its own, so that they keep no stale pages (Rule 22).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -143,5 +142,49 @@ impl JournalChoice {
         if self.is_wal_left() {
             ports.cache().invalidate(0, 1);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::Fixture;
+
+    #[test]
+    fn the_choice_of_this_node_goes_before_the_file() {
+        let fixture = Fixture::new(JournalMode::Rollback);
+        let choice = fixture.database.journal_choice();
+        assert_eq!(choice.journal_mode().unwrap(), JournalMode::Rollback);
+        choice.show_wal(true);
+        assert_eq!(choice.journal_mode().unwrap(), JournalMode::Wal);
+        choice.rest_wal(true);
+        assert_eq!(choice.journal_mode().unwrap(), JournalMode::Rollback);
+    }
+
+    #[test]
+    fn only_a_kept_choice_outlives_the_daemon() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let choice = fixture.database.journal_choice();
+        let next_start = || JournalChoice::new(choice.handles.clone(), choice.history.clone());
+        choice.leave_wal(true);
+        assert!(!next_start().is_wal_left());
+        choice.keep().unwrap();
+        assert!(next_start().is_wal_left());
+    }
+
+    #[test]
+    fn programs_that_left_wal_mode_see_a_counter_of_transactions() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.database.journal_choice().leave_wal(true);
+        let shown_counter = |fixture: &Fixture| {
+            let mut bytes = fixture.file();
+            fixture.database.journal_choice().show_header(0, &mut bytes).unwrap();
+            assert_eq!(bytes[18..20], [1, 1]);
+            u32::from_be_bytes(bytes[24..28].try_into().unwrap())
+        };
+        assert_eq!(shown_counter(&fixture), SCATTER + 1);
+        let next = fixture.insert();
+        fixture.database.apply_in_place(&next.ltx[..], next.entry).unwrap();
+        assert_eq!(shown_counter(&fixture), SCATTER + 2);
     }
 }

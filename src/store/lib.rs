@@ -43,8 +43,9 @@
 //!   database that made way for an incomplete snapshot is taken back ([`Store::take_back`]).
 //! - no-lost-ack: [`Checkpoints::make_durable`] syncs before the log is purged (Rules 10 to 12).
 //!
-//! This crate enforces Rules 2, 3, 4, 8, 9, 11, 12, 13, 16 and 18. The caller enforces Rule 1, which says who may hold
-//! byte 120 or the database exclusively.
+//! This crate enforces Rules 2, 3, 4 and 18 (a dead writer or a restarted WAL hides no commit), Rules 8, 9, 11 and 12
+//! (a crash neither loses nor undoes one), and Rules 13 and 16 (nobody reads a damaged or stale page). The caller
+//! enforces Rule 1, which says who may hold byte 120 or the database exclusively.
 //!
 //! All methods block for as long as the disk does.
 

@@ -68,17 +68,16 @@ impl<'a> LiveWal<'a> {
                 read => return read.map_err(|e| self.location.index_error(e)),
             }
             if Instant::now() >= deadline {
-                return Err(self
-                    .location
-                    .busy("a writer is between the two headers of the wal-index"));
+                let reason = "a writer is between the two headers of the wal-index";
+                return Err(self.location.busy(reason));
             }
             std::thread::yield_now();
         }
     }
 
     /// The end of the WAL, as the live wal-index has it. A remembered end would be wrong after an application has
-    /// restarted the WAL (Rule 4). `None`: the WAL has no committed frame,
-    /// and the next writer begins it with a new header. The caller holds byte 120.
+    /// restarted the WAL (Rule 4). `None`: the WAL has no committed frame, and the next writer begins it with a new
+    /// header. The caller holds byte 120.
     pub fn tip(&self) -> Result<Option<WalTip>, StoreError> {
         let view = self.header_view()?;
         Ok(wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?.tip())
@@ -148,8 +147,8 @@ impl<'a> LiveWal<'a> {
         Ok(pages)
     }
 
-    /// Repairs a header of the wal-index that has one damaged copy (Rule 3), so that no application rebuilds the
-    /// wal-index from frames that were never committed. The caller holds byte 120.
+    /// Repairs a header of the wal-index that has one damaged copy. No reader could start with it (Rule 3). The caller
+    /// holds byte 120.
     pub fn repair_header(&self) -> Result<(), StoreError> {
         wal_index::repair_header(&self.header_view()?)
             .map(drop)
@@ -204,9 +203,8 @@ impl<'a> LiveWal<'a> {
         if live.max_frame == 0 || self.try_restart(&view, &live, ports)? {
             Ok(())
         } else {
-            Err(self
-                .location
-                .busy("its WAL holds frames that are not in the file, or that readers need"))
+            let reason = "its WAL holds frames that are not in the file, or that readers need";
+            Err(self.location.busy(reason))
         }
     }
 
@@ -300,4 +298,45 @@ pub fn next_salts(salts: Salts) -> Salts {
     next[..4].copy_from_slice(&count.wrapping_add(1).to_be_bytes());
     next[4..].copy_from_slice(&rand::random::<[u8; 4]>());
     Salts(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CheckpointMode;
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn frames_are_found_until_they_are_in_the_file() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        assert_eq!(fixture.database.wal().tip().unwrap(), None);
+        fixture.append();
+        fixture.append();
+        let wal = fixture.database.wal();
+        assert_eq!(wal.pages_in_frames(&wal.view().unwrap(), 1, 4).unwrap(), [1, 2]);
+        assert!(wal.has_frame(2).unwrap());
+        fixture.database.checkpoints().run(CheckpointMode::Passive).unwrap();
+        assert_eq!(wal.backfill().unwrap(), (4, 4));
+        assert!(!wal.has_frame(2).unwrap());
+    }
+
+    #[test]
+    fn the_wal_is_emptied_only_when_nobody_needs_its_frames() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.append();
+        let empty = || fixture.database.wal().empty(fixture.database.ports());
+        assert!(matches!(empty(), Err(StoreError::Busy { .. })));
+        fixture.database.checkpoints().run(CheckpointMode::Passive).unwrap();
+        assert!(fixture.lock(LockFile::Shm, READ0 + 1, LockKind::Shared));
+        assert!(matches!(empty(), Err(StoreError::Busy { .. })));
+        fixture.lock(LockFile::Shm, READ0 + 1, LockKind::Unlock);
+        empty().unwrap();
+        assert_eq!(fixture.database.wal().tip().unwrap(), None);
+    }
+
+    #[test]
+    fn the_first_salt_counts_the_restarts() {
+        assert_eq!(next_salts(Salts([0, 0, 1, 255, 9, 9, 9, 9])).0[..4], [0, 0, 2, 0]);
+    }
 }

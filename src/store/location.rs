@@ -75,3 +75,20 @@ impl Location {
         StoreError::Invalid { name: self.name.clone(), reason: reason.into() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_the_present_directory() {
+        let location = Location::new(DatabaseName::new("app.db").unwrap(), Path::new("/dbs/1"));
+        location.moved_to("/aside/app".into());
+        let error = location.io_error("reading", "wal", io::ErrorKind::NotFound.into());
+        assert!(
+            matches!(error, StoreError::Io { path, .. } if path == Path::new("/aside/app/wal"))
+        );
+        assert_eq!(location.pinned_path(7), Path::new("/aside/app/pinned-7.ltx"));
+        assert_eq!(location.busy("it is locked").to_string(), "app.db: it is locked; try again");
+    }
+}

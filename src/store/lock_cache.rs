@@ -45,10 +45,10 @@ impl<'a> LockCacheFiles<'a> {
     /// Creates a lock cache. Also returns its file, which the caller passes to the kernel.
     pub fn create(&self, handle: u64, owner: u64) -> Result<(LockCache, File), StoreError> {
         let path = self.path(handle, owner);
-        let open = |shm: Shm| {
-            Ok((LockCache { handle, owner, view: shm.view()? }, shm.file().try_clone()?))
-        };
-        Shm::create(&path).and_then(open).map_err(io_at("making", &path))
+        let shm = Shm::create(&path).map_err(io_at("making", &path))?;
+        let view = shm.view().map_err(io_at("making", &path))?;
+        let file = shm.file().try_clone().map_err(io_at("making", &path))?;
+        Ok((LockCache { handle, owner, view }, file))
     }
 
     /// Opens the lock caches that the previous daemon left.
@@ -77,5 +77,27 @@ impl<'a> LockCacheFiles<'a> {
         cache.view.store(0, READERS, 1);
         let path = self.path(cache.handle, cache.owner);
         remove_if_there(&path).map_err(io_at("removing", &path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use super::*;
+    use litefs_py_base::DatabaseName;
+
+    #[test]
+    fn the_next_daemon_finds_a_lock_cache_until_it_is_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let location = Location::new(DatabaseName::new("app.db").unwrap(), directory.path());
+        let files = LockCacheFiles::new(&location);
+        let (cache, _file) = files.create(3, 9).unwrap();
+        cache.word(1).unwrap().store(42, Ordering::SeqCst);
+        let found = files.inherited().unwrap().pop().unwrap();
+        assert_eq!((found.handle, found.owner), (3, 9));
+        assert_eq!(found.word(1).unwrap().load(Ordering::SeqCst), 42);
+        files.remove(&cache).unwrap();
+        assert!(files.inherited().unwrap().is_empty());
     }
 }

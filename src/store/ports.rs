@@ -108,3 +108,45 @@ impl Drop for HeldLock {
         self.locks.lock(self.owner, self.file, self.range, LockKind::Unlock);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::path::Path;
+
+    use super::*;
+    use crate::tests::entry;
+    use litefs_py_base::DatabaseName;
+
+    /// Covers the entries up to 5, and cannot be synced.
+    struct StuckMark;
+
+    impl CommittedMark for StuckMark {
+        fn sync(&self) -> io::Result<()> {
+            Err(rustix::io::Errno::IO.into())
+        }
+
+        fn covers(&self, index: u64) -> bool {
+            index <= 5
+        }
+    }
+
+    fn ports() -> Ports {
+        let location = Location::new(DatabaseName::new("app.db").unwrap(), Path::new("/dbs/1"));
+        let ports = Ports::new(Arc::new(location));
+        ports.use_mark(Arc::new(StuckMark));
+        ports
+    }
+
+    #[test]
+    fn the_mark_is_synced_only_for_entries_that_it_does_not_cover() {
+        ports().sync_mark_up_to(entry(5)).unwrap();
+        ports().sync_mark_up_to(entry(6)).unwrap_err();
+    }
+
+    #[test]
+    fn a_failed_sync_of_the_mark_is_no_damage_of_the_database() {
+        let error = ports().sync_mark().unwrap_err();
+        assert!(!error.is_damage());
+    }
+}

@@ -16,9 +16,9 @@ const VERSION: u32 = 1;
 /// Bytes of the magic number, the version, and the CRC-32C of the rest.
 const HEAD: usize = 16;
 
-/// The durable state of one database (Rule 11). The database file, together with the pinned file if
-/// there is one, has every transaction up to `applied`. It may have parts of later ones, which the
-/// log will replay.
+/// The durable state of one database, which keeps the log from dropping entries that the file lacks (Rule 11). The
+/// database file, together with the pinned file if there is one, has every transaction up to `applied`. It may have
+/// parts of later ones, which the log will replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub name: DatabaseName,

@@ -75,3 +75,29 @@ impl RestartState {
         LiveWal::new(&self.handles)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn users_and_the_proposal_are_saved_in_the_restart_file() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        fixture.database.restart_state().save_users(b"users");
+        fixture.database.restart_state().save_proposal(b"proposal");
+        let file = &fixture.database.files().unwrap().restart;
+        assert_eq!(file.read(RestartValue::Users).unwrap(), b"users");
+        assert_eq!(file.read(RestartValue::Proposal).unwrap(), b"proposal");
+    }
+
+    #[test]
+    fn what_was_inherited_is_taken_once() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let restart = fixture.database.restart_state();
+        restart.inherit(Inherited { users: vec![7], proposal: None });
+        assert_eq!(restart.take_inherited().unwrap().users, [7]);
+        assert!(restart.take_inherited().is_none());
+    }
+}

@@ -58,3 +58,26 @@ impl RollbackJournal {
         *self.file.lock() = None;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+    use litefs_py_base::DatabaseName;
+
+    #[test]
+    fn a_journal_lasts_until_it_is_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let location = Location::new(DatabaseName::new("app.db").unwrap(), directory.path());
+        let journal = RollbackJournal::new(Arc::new(location));
+        assert!(journal.file(false).unwrap().is_none());
+        journal.file(true).unwrap().unwrap().write_all_at(b"pages", 0).unwrap();
+        journal.close();
+        journal.reopen();
+        assert_eq!(journal.file(true).unwrap().unwrap().metadata().unwrap().len(), 5);
+        journal.remove().unwrap();
+        journal.reopen();
+        assert!(journal.file(false).unwrap().is_none());
+    }
+}

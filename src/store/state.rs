@@ -34,7 +34,8 @@ pub struct State {
     pub incarnation: Option<Incarnation>,
     /// The last committed transaction.
     pub head: HistoryPoint,
-    /// The last transaction that new readers see (Rule 18).
+    /// The last transaction that new readers see. Only this one counts as applied, so that no read after a barrier is
+    /// stale (Rule 18).
     pub visible: HistoryPoint,
     /// The record on disk.
     pub record: Record,

@@ -27,10 +27,10 @@ type Running = Weak<Vec<Device>>;
 /// # Errors
 /// No daemon has started this process, or the requests of a dead daemon cannot be refused.
 pub fn run() -> io::Result<()> {
-    let seconds = std::env::var(TIMEOUT_VARIABLE).ok().and_then(|text| text.parse().ok());
-    let (Some(mount), Some(seconds)) = (std::env::var_os(MOUNT_VARIABLE), seconds) else {
-        return Err(io::Error::other("only a node starts this command"));
-    };
+    let not_by_a_node = || io::Error::other("only a node starts this command");
+    let mount = std::env::var_os(MOUNT_VARIABLE).ok_or_else(not_by_a_node)?;
+    let seconds = std::env::var(TIMEOUT_VARIABLE).map_err(|_| not_by_a_node())?;
+    let seconds = seconds.parse().map_err(|_| not_by_a_node())?;
     // With a name of its own, it survives `killall litefs-py`.
     let _ = rustix::thread::set_name(c"mount-helper");
     let mut running: Vec<Running> = Vec::new();

@@ -261,7 +261,7 @@ mod tests {
         slot.put(COMMIT_ID_AT, &id.to_ne_bytes());
     }
 
-    /// Rule 128.
+    /// Rule 128: the kernel resends no request of a ring, so a lost one would hang forever.
     #[test]
     fn the_next_daemon_finds_each_request_or_its_answer() {
         let first = Buffers::create(1 << 20).unwrap();

@@ -100,7 +100,8 @@ impl<'a> Queue<'a> {
         }
     }
 
-    /// Rule 128.
+    /// Takes over the slots of the previous daemon. Rule 128: the kernel resends none of their requests, so the callers
+    /// would hang forever.
     fn resume(&mut self, handle: &impl Fn(usize, &[u8])) -> io::Result<()> {
         for mut slot in self.rings.buffers.take_inherited(self.core) {
             let number = slot.number;

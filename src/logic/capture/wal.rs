@@ -75,8 +75,8 @@ pub struct WalCapture {
 }
 
 impl WalCapture {
-    /// Begins a capture when byte 120 is taken. `tip` is the end of the WAL according to the wal-index (Rule 4). If it
-    /// is `None` or frame 0, the writer begins with a new header.
+    /// Begins a capture when byte 120 is taken. `tip` is the end of the WAL according to the wal-index, which alone
+    /// shows whether the WAL was restarted (Rule 4). If it is `None` or frame 0, the writer begins with a new header.
     pub fn begin(tip: Option<WalTip>) -> Self {
         Self {
             page_size: tip.map(|tip| tip.page_size).filter(|size| *size != 0),
@@ -292,7 +292,8 @@ impl WalCapture {
         }
     }
 
-    /// Rule 20: beyond the commit frame, only that frame may come again.
+    /// Rule 20: beyond the commit frame, only that frame may come again, because the log would not know the base of a
+    /// second transaction.
     fn write_padding(
         &mut self,
         view: &View,

@@ -33,7 +33,8 @@ pub struct Batch {
 }
 
 impl Applications {
-    /// Rule 133: whether this node still has the grant under which it made records in this directory.
+    /// Rule 133: whether this node still has the grant under which it made records in this directory. Otherwise they
+    /// could replace newer work.
     pub fn has_grant(&self, node: NodeId, directory: &str, epoch: u64) -> bool {
         let grant = self.owner_of(directory.as_bytes()).and_then(|(_, owner)| owner.grant);
         grant.is_some_and(|grant| grant.node == node && grant.epoch == epoch)
@@ -48,7 +49,8 @@ pub struct LoggedBatch {
     pub batch: Batch,
 }
 
-/// The accepted batches in the order of the log. They are a part of the state, so every snapshot has them (Rule 135).
+/// The accepted batches in the order of the log. They are a part of the state, so every snapshot has them, and a purge
+/// of the log loses none (Rule 135).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Batches(VecDeque<Arc<LoggedBatch>>);
 

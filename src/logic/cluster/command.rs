@@ -11,7 +11,8 @@ use litefs_py_base::{DatabaseName, Incarnation, Position, TransactionId};
 pub enum Payload {
     /// A small file is stored inside the entry.
     Inline(Bytes),
-    /// A large file is staged on every voter, and named by its SHA-256 (Rule 19).
+    /// A large file is staged on every voter, and named by its SHA-256. It stays as long as the entry does, so that a
+    /// node that catches up finds the pages (Rule 19).
     Staged { sha256: [u8; 32], len: u64 },
 }
 
@@ -44,7 +45,7 @@ pub enum Command {
         incarnation: Incarnation,
     },
     /// Settles a transaction whose proposer has timed out. Unless the transaction is in the log before this entry, it
-    /// is refused from here on (Rule 6).
+    /// is refused from here on, so it cannot be committed after its writer was told that it failed (Rule 6).
     Abandon {
         id: TransactionId,
     },
@@ -60,7 +61,8 @@ pub enum Command {
         id: TransactionId,
         batch: Batch,
     },
-    /// Rule 134: a transaction and the changes of files before it, which are accepted or refused together.
+    /// Rule 134: a transaction and the changes of files before it, which are accepted or refused together, so that no
+    /// row survives without its file.
     RecordsAndCommit {
         batch: Batch,
         commit: Commit,
@@ -114,7 +116,8 @@ impl Command {
     }
 }
 
-/// The outcome of a transaction. The state holds the latest verdicts of every node, also in snapshots (Rule 5).
+/// The outcome of a transaction. The state holds the latest verdicts of every node, also in snapshots, so that a
+/// repeated proposal is not applied twice (Rule 5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Verdict {
     /// The entry at `index` made the transaction part of this incarnation's history.

@@ -10,9 +10,9 @@
 //! - [`WriteLocks`]: which node may write to which database. Only the leader has this table. Each new leader rebuilds
 //!   it, and none of it is in the log.
 //!
-//! This module enforces one-history (a transaction is accepted only on its base), Rule 5 (identity and verdicts),
-//! Rule 14, and the cluster's half of Rule 15 (when a write lock is granted and recalled). The promise no-lost-ack
-//! depends on a verdict never changing.
+//! This module enforces one-history (a transaction is accepted only on its base), Rule 5 (no transaction is applied
+//! twice), Rule 14 (no two nodes hold one lock), and the cluster's half of Rule 15 (when a write lock is granted and
+//! recalled). The promise no-lost-ack depends on a verdict never changing.
 
 pub mod applications;
 mod authority;

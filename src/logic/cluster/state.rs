@@ -57,6 +57,20 @@ impl Effect {
 
 /// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, the
 /// applications, the witness and the records that the tree may not have yet.
+///
+/// # Life cycle
+///
+/// A cluster begins with the default state, or with [`Self::founded`] if it was converted. Each committed entry then
+/// goes, in the order of the log, to one of [`Self::apply`], [`Self::change`] and [`Self::pass`]. [`Self::encode`]
+/// stores the state in a snapshot or beside the log, and [`Self::decode`] continues from there.
+///
+/// # Invariants
+///
+/// - It depends on nothing but the entries, so all nodes have the same state at the same entry.
+/// - A transaction is accepted only on the present incarnation and position of its database, and raises the TXID by one.
+/// - A transaction is decided once. Its verdict never changes, until it is forgotten and any repetition is refused.
+/// - A database or a batch in an application's directory is accepted only from the node that has the grant.
+/// - No database and no batch names an entry after [`Self::applied`], and the batches are in the order of the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
@@ -98,7 +112,8 @@ impl State {
     }
 
     /// The verdict that an entry for this transaction would get now, or `None` if no entry has decided it yet. The
-    /// proposing node learns the outcome only from here (Rule 6).
+    /// proposing node learns the outcome only from here, because a later leader may still commit what an earlier one
+    /// gave up (Rule 6).
     #[must_use]
     pub fn verdict(&self, id: TransactionId) -> Option<Verdict> {
         self.verdicts.get(&id.node).and_then(|verdicts| verdicts.get(id))
@@ -212,7 +227,9 @@ impl State {
             }
             Command::Abandon { .. } => Err(Refusal::Abandoned),
         };
-        if let (Ok(_), Some(batch)) = (judged, command.batch()) {
+        if judged.is_ok()
+            && let Some(batch) = command.batch()
+        {
             self.batches.add(entry.index, id.node, batch);
         }
         let effect = match judged {
@@ -287,9 +304,9 @@ impl State {
     }
 }
 
-/// Whether the TXID follows that of the base (Rule 5), and the size is possible for an SQLite database. The page size
-/// must be a power of two from 512 to 65536 (SQLite file format 1.3.2). There must be at least one page, because a
-/// commit size of 0 is a deletion (LTX spec).
+/// Whether the TXID follows that of the base (Rule 5: no position repeats), and the size is possible for an SQLite
+/// database. The page size must be a power of two from 512 to 65536 (SQLite file format 1.3.2). There must be at least
+/// one page, because a commit size of 0 is a deletion (LTX spec).
 fn could_be_sqlites(commit: &Commit) -> bool {
     commit.base.txid.0.checked_add(1).map(Txid) == Some(commit.new.txid)
         && commit.page_size.is_power_of_two()

@@ -32,8 +32,9 @@ use serde::{Deserialize, Serialize};
 
 use litefs_py_base::{Boot, DatabaseName, NodeId};
 
-/// How long a lock is not recalled from a node that had to wait for it (Rule 15). This is a little more than twice the
-/// 100 ms that SQLite's busy handler sleeps at most between two attempts.
+/// How long a lock is not recalled from a node that had to wait for it, so that it does not move on while SQLite sleeps
+/// between two retries (Rule 15). This is a little more than twice the 100 ms that SQLite's busy handler sleeps at most
+/// between two attempts.
 pub const RESERVATION: Duration = Duration::from_millis(250);
 
 /// How long a node keeps its locks during a planned restart of its daemon. The application's connections outlive the
@@ -165,7 +166,7 @@ impl Lock {
             return;
         }
         if let Some(Waiter { node, ticket, waited }) = self.queue.pop_front() {
-            // Rule 15.
+            // Rule 15: the lock must not move on while SQLite sleeps between two retries.
             let reserved_until = if waited { now.saturating_add(RESERVATION) } else { now };
             self.holder = Some(Hold::new(node, ticket, reserved_until));
             actions.push(Action::Grant { database: database.clone(), node, ticket });
@@ -231,7 +232,7 @@ impl WriteLocks {
         self.term
     }
 
-    /// Rule 14: whether anything may be granted yet.
+    /// Rule 14: whether anything may be granted yet. Before that, a node could hold a lock of an earlier leader.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.first_entry_applied && self.unheard.is_empty()
@@ -401,7 +402,8 @@ impl WriteLocks {
             });
             if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
                 // An earlier recall may have been lost in the restart.
-                (hold.free_at, hold.recalled) = (None, false);
+                hold.free_at = None;
+                hold.recalled = false;
             }
         }
         let is_held = |(database, ticket): &&(DatabaseName, Ticket)| {

@@ -125,7 +125,8 @@ pub enum Event {
         incarnation: Incarnation,
         index: u64,
     },
-    /// A snapshot shows that the entry `index` has changed the database, and the files lack it (Rules 1 and 102).
+    /// A snapshot shows that the entry `index` has changed the database, and the files lack it. So a local writer is
+    /// doomed, and cannot keep the snapshot waiting (Rules 1 and 102).
     FellBehind {
         index: u64,
     },
@@ -167,7 +168,8 @@ pub enum Effect {
     BeginWrite {
         id: RequestId,
     },
-    /// The writer is done. Rule 2: what it committed is visible before the next effect.
+    /// The writer is done. Rule 2: what it committed is visible before the next effect, so the next writer does not
+    /// overwrite it.
     EndWrite {
         pid: u32,
         committed: bool,

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::request::{HEIR, Handle, LockOwner, LockRequest, Owner};
 use litefs_py_base::ports::LockFile;
 
-/// The phase of the transaction under a hold. Rule 20: a hold has at most one transaction at a time.
+/// The phase of the transaction under a hold. Rule 20: a hold has at most one transaction at a time, so the log always
+/// knows its base.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Phase {
     Writing,
@@ -17,7 +18,8 @@ pub enum Phase {
     Committed {
         index: u64,
     },
-    /// Nothing of it will be accepted: its writes are answered EIO (Rule 1).
+    /// Nothing of it will be accepted: its writes are answered EIO, so that it cannot overwrite another node's commit
+    /// (Rule 1).
     Doomed,
     /// Its COMMIT was answered EIO, and the log has not decided yet.
     OutcomeOpen,

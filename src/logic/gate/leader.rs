@@ -107,7 +107,8 @@ impl Gate {
         }
     }
 
-    /// Tells a new leader whether this node holds the lock (Rule 14). The lock then belongs to the new term.
+    /// Tells a new leader whether this node holds the lock, so that it is not granted twice (Rule 14). The lock then
+    /// belongs to the new term.
     pub fn held_from(&mut self, term: u64) -> Option<Ticket> {
         match &mut self.cluster {
             ClusterLock::Held(held) if held.term <= term => {

@@ -2,8 +2,9 @@
 //!
 //! Most locks are granted or refused at once. A request that conflicts with one of the daemon's own locks waits,
 //! because the daemon holds them only briefly. The write lock needs the cluster's lock as well. Rule 15: the local lock
-//! comes first, then the cluster's. The kernel's request waits for `lock_wait` at most. Then it is answered EAGAIN,
-//! while the leader keeps the node's place, and SQLite's busy timeout does the waiting (bounded-answer).
+//! comes first, then the cluster's, so that the node does not take the latter for a program that cannot write. The
+//! kernel's request waits for `lock_wait` at most. Then it is answered EAGAIN, while the leader keeps the node's place,
+//! and SQLite's busy timeout does the waiting (bounded-answer).
 
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ impl Gate {
                 step.answer(id, Answer::Taken);
             }
             Err(LockOwner::App(_)) => step.answer(id, Answer::Busy),
-            // The daemon keeps the wal-index (Rule 3).
+            // The daemon keeps the wal-index, so no application may rebuild it (Rule 3).
             Err(LockOwner::Daemon(_)) if request.is_for_shm(locks::DMS) => {
                 step.answer(id, Answer::Busy);
             }
@@ -256,8 +257,9 @@ impl Gate {
         }
     }
 
-    /// The daemon checkpoints for an application that wants to, with a SQLite that has no WAL-reset bug and
-    /// with Rule 10 kept. Then the application finds nothing to do.
+    /// The daemon checkpoints for an application that wants to, with a SQLite that has no WAL-reset bug and after
+    /// syncing the log's mark, so that the file does not get ahead of the log (Rule 10). Then the application finds
+    /// nothing to do.
     fn ask_to_checkpoint(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         // A writer in the same process also prevents it, because all threads of a process are one owner.
         if self.locks.in_the_way(request).is_some() || self.hold.is_some() {

@@ -25,7 +25,8 @@ pub enum Life {
     },
     /// Applications may open it.
     Serving,
-    /// The files were damaged, and are not fetched yet (Rule 13). `bytes` is their former size.
+    /// The files were damaged, and are not fetched yet. Nobody is served a damaged page meanwhile (Rule 13). `bytes` is
+    /// their former size.
     Lost {
         bytes: u64,
     },
@@ -74,13 +75,35 @@ pub enum SnapshotLock {
     Gone,
 }
 
+/// Decides who may use one database on this node next: a local application, or the daemon with the transactions of
+/// other nodes.
+///
 /// Other modules only read the `pub` fields.
+///
+/// # Life cycle
+///
+/// 1. A new gate is [`Life::Replaying`]. Entries pass through its queue, and no application may open the database.
+/// 2. [`Self::serve`] makes it [`Life::Serving`], and so does [`Self::resume`] with the locks of the previous daemon.
+///    From then on, holds of local writers alternate with the application of queued entries.
+/// 3. [`Self::lose`] makes it [`Life::Lost`] if the files are damaged. An installed snapshot leads back to the replay.
+/// 4. [`Life::Deleted`] is the end. Applications keep their open files, but none gets the write lock again.
+///
+/// # Invariants
+///
+/// - There is at most one hold, and at most one request that waits for the cluster's lock.
+/// - An application gets a hold only while the node has the cluster's lock in the present term, nothing is queued, and
+///   the files have every entry from before that lock was granted.
+/// - The daemon begins to apply an entry only while there is no hold. An entry that arrives earlier dooms a writer that
+///   has not reached its commit point.
+/// - A hold whose transaction is undecided outlives its application. The daemon keeps it until the log has decided.
+/// - The queue is in the order of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gate {
     pub life: Life,
     /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
-    /// The last entry of this database that a new reader sees (Rule 18).
+    /// The last entry of this database that a new reader sees. Only that counts as applied, so that no read after a
+    /// barrier is stale (Rule 18).
     pub visible: u64,
     pub hold: Option<Hold>,
     pub cluster: ClusterLock,
@@ -103,7 +126,7 @@ pub struct Gate {
     pub(super) converting: bool,
     /// The last transaction was made on this node, so this node switches the database to WAL mode.
     pub(super) wrote_here: bool,
-    /// The daemon has its own locks of the WAL (Rule 3).
+    /// The daemon has its own locks of the WAL, so no application is the last one and removes the wal-index (Rule 3).
     pub(super) keeps_wal: bool,
 }
 
@@ -169,8 +192,8 @@ impl Gate {
             && !self.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Whether a new reader sees everything up to the entry of this index (Rule 18). A lost database is
-    /// shown to nobody until it is whole.
+    /// Whether a new reader sees everything up to the entry of this index, so that a barrier may return (Rule 18). A
+    /// lost database is shown to nobody until it is whole.
     pub fn shows(&self, index: u64) -> bool {
         if matches!(self.life, Life::Deleted | Life::Lost { .. }) {
             return true;

@@ -130,7 +130,7 @@ fn what_a_killed_writer_left_is_removed_first() {
     assert_eq!(gate.hold, None);
 }
 
-/// Rule 1.
+/// Rule 1: a writer with a stale cache must not overwrite another node's commit.
 #[test]
 fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it() {
     let mut gate = written(Mode::Wal);
@@ -146,7 +146,7 @@ fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it(
     assert!(gate.shows(2) && gate.visible == 2);
 }
 
-/// Rule 15.
+/// Rule 15: two busy nodes must not take the lock from each other before either has written.
 #[test]
 fn a_recalled_lock_goes_back_after_its_reservation() {
     let mut gate = written(Mode::Wal);

@@ -86,7 +86,8 @@ impl Gate {
             false
         };
         if hold.has_journal() && !committed && step.at.has_leftovers {
-            // Rule 8: killed, refused or rolled back half-way.
+            // Rule 8: killed, refused or rolled back half-way. Its journal must go before a reader can play it back
+            // over a later commit.
             hold.owner = HEIR;
             hold.phase = Phase::OutcomeOpen;
             step.effects.push(Effect::RemoveChanges);

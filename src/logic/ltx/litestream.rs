@@ -60,10 +60,9 @@ impl<W: Write> LitestreamEncoder<W> {
         self.order.next(pgno)?;
         let offset = self.sink.offset();
         self.frames.get_mut().clear();
-        let packed = self.frames.write_all(page).map_err(|error| error.to_string());
-        let packed =
-            packed.and_then(|()| self.frames.try_finish().map_err(|error| error.to_string()));
-        packed.map_err(|reason| LtxError::Block { pgno, offset, reason })?;
+        let failed = |reason: String| LtxError::Block { pgno, offset, reason };
+        self.frames.write_all(page).map_err(|error| failed(error.to_string()))?;
+        self.frames.try_finish().map_err(|error| failed(error.to_string()))?;
         let mut head = [0; PAGE_HEADER];
         head[..4].copy_from_slice(&pgno.to_be_bytes());
         self.sink.put(&head, "a page")?;

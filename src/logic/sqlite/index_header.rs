@@ -65,8 +65,9 @@ impl IndexHeader {
         }
     }
 
-    /// The end of the WAL. It is the append position if it was read under byte 120 (Rule 4). It is `None` if the WAL
-    /// has no committed frame, and the next writer then begins with a new header.
+    /// The end of the WAL. It is the append position if it was read under byte 120, because nobody can restart the WAL
+    /// then (Rule 4). It is `None` if the WAL has no committed frame, and the next writer then begins with a new
+    /// header.
     pub fn tip(&self) -> Option<WalTip> {
         (self.max_frame != 0).then_some(WalTip {
             page_size: self.page_size,
@@ -197,8 +198,9 @@ pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), 
     Ok(())
 }
 
-/// Makes the two copies equal after their writer died between them (Rule 3). The second copy is written first, so it
-/// wins if it is complete. Returns the copy that was used, or `None` if they were equal. The caller holds byte 120.
+/// Makes the two copies equal after their writer died between them, so that readers can start again (Rule 3). The
+/// second copy is written first, so it wins if it is complete. Returns the copy that was used, or `None` if they were
+/// equal. The caller holds byte 120.
 ///
 /// # Errors
 /// Neither copy is complete, so the wal-index has to be rebuilt.

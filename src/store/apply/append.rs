@@ -76,14 +76,12 @@ impl<'a> Appender<'a> {
         let header = source.header();
         self.history.check_header(&header, snapshot_of.is_some())?;
         if self.history.state().recovering {
-            return Err(self
-                .location
-                .invalid("the log is being replayed: apply the transaction in place"));
+            let reason = "the log is being replayed: apply the transaction in place";
+            return Err(self.location.invalid(reason));
         }
         if self.choice.journal_mode()? != JournalMode::Wal {
-            return Err(self
-                .location
-                .invalid("it is not in WAL mode: apply the transaction in place"));
+            let reason = "it is not in WAL mode: apply the transaction in place";
+            return Err(self.location.invalid(reason));
         }
         if header.page_size != self.history.page_size() {
             return Err(self.location.invalid("in WAL mode a page size cannot change"));
@@ -182,5 +180,29 @@ impl<'a> Appender<'a> {
             .frame(pgno, &page, commit)
             .map_err(|e| self.location.io_error("appending frames", "wal", e))?;
         Ok(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::Fixture;
+
+    #[test]
+    fn an_appended_transaction_is_visible_and_leaves_the_file_alone() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        let before = fixture.file();
+        let next = fixture.append();
+        assert_eq!(fixture.database.position(), next.position);
+        assert_eq!(fixture.database.wal().backfill().unwrap(), (2, 0));
+        assert!(fixture.file() == before);
+    }
+
+    #[test]
+    fn nothing_is_appended_in_rollback_mode() {
+        let mut fixture = Fixture::new(JournalMode::Rollback);
+        let next = fixture.insert();
+        let appended = fixture.database.append(&next.ltx[..], next.entry, false);
+        assert!(matches!(appended, Err(StoreError::Invalid { .. })));
     }
 }

@@ -154,3 +154,29 @@ impl<'a> ExclusiveUse<'a> {
             .map_err(|e| self.location.io_error("truncating", "database", e))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn the_end_of_the_wal_copies_its_frames_into_the_file() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.append();
+        assert!(fixture.database.exclusive_use().end_wal().unwrap());
+        assert!(fixture.file() == fixture.image());
+        assert_eq!(fixture.database.handles().wal_len().unwrap(), 0);
+        assert!(!fixture.database.exclusive_use().end_wal().unwrap());
+    }
+
+    #[test]
+    fn frames_beyond_the_index_are_cut_off() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.append();
+        let committed = fixture.database.handles().wal_len().unwrap();
+        fixture.database.files().unwrap().truncate_wal(committed + 5000).unwrap();
+        fixture.database.exclusive_use().match_wal_to_index().unwrap();
+        assert_eq!(fixture.database.handles().wal_len().unwrap(), committed);
+    }
+}

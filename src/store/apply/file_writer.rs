@@ -182,3 +182,27 @@ impl<'a> FileWriter<'a> {
 pub fn offset_of(header: &Header, pgno: u32) -> u64 {
     u64::from(pgno.saturating_sub(1)) * u64::from(header.page_size)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn a_reader_without_a_lock_keeps_the_pages_that_are_overwritten() {
+        let fixture = Fixture::new(JournalMode::Rollback);
+        let (point, _) = fixture.database.readers().begin_unlocked_read().unwrap();
+        let mut overlay = Overlay::new(8192);
+        let files = fixture.database.files().unwrap();
+        overlay.write(&files.main, &fixture.database.folder(), 4096, &[7; 8192]).unwrap();
+        let writer = fixture.database.file_writer();
+        writer.write_down(&overlay).unwrap();
+        writer.tell_end().unwrap();
+        assert!(fixture.file()[4096..] == [7; 8192]);
+        assert_eq!(*fixture.mount.size.lock(), 3 * 4096);
+        let mut page = Vec::new();
+        point.locations.read_page(2, &mut page).unwrap();
+        assert!(page == fixture.image()[4096..]);
+    }
+}

@@ -116,3 +116,21 @@ impl<'a> InPlaceApplier<'a> {
         Ok(position)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn only_a_complete_transaction_reaches_the_file_and_the_kernel() {
+        let mut fixture = Fixture::new(JournalMode::Rollback);
+        let before = fixture.file();
+        let next = fixture.insert();
+        fixture.database.apply_in_place(&next.ltx[..next.ltx.len() - 1], next.entry).unwrap_err();
+        assert!(fixture.file() == before && fixture.mount.invalidated.lock().is_empty());
+        fixture.database.apply_in_place(&next.ltx[..], next.entry).unwrap();
+        assert!(fixture.file() == fixture.image());
+        assert_eq!(*fixture.mount.invalidated.lock(), [(0, 8192)]);
+    }
+}

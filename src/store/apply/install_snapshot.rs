@@ -178,3 +178,33 @@ impl<'a> SnapshotInstaller<'a> {
         installed
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::entry;
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn the_record_names_an_installed_snapshot() {
+        let mut source = Fixture::new(JournalMode::Wal);
+        let next = source.append();
+        let snapshot = source.database.readers().snapshot(0, 0).unwrap();
+        let fixture = Fixture::new(JournalMode::Wal);
+        let installer = fixture.database.snapshot_installer();
+        let position = installer.install_in_place(snapshot, entry(9), Incarnation(1)).unwrap();
+        assert_eq!(position, next.position);
+        assert!(fixture.file() == source.image());
+        assert_eq!(fixture.database.record().pinned, Some(9));
+    }
+
+    #[test]
+    fn a_damaged_snapshot_leaves_nothing_behind() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let installer = fixture.database.snapshot_installer();
+        installer.append_snapshot(&b"no LTX"[..], entry(9), Incarnation(1)).unwrap_err();
+        assert!(!installer.location.pinned_path(9).exists());
+        assert_eq!(fixture.database.record().pinned, None);
+    }
+}

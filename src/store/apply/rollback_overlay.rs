@@ -1,8 +1,8 @@
 //! The writes of local transactions in rollback-journal mode.
 //!
-//! SQLite writes into the database file before it commits. These writes are kept in an [`Overlay`]
-//! beside the file until the transaction is committed by the cluster (Rule 8), so that the file never
-//! needs a rollback. The writer itself reads through the overlay.
+//! SQLite writes into the database file before it commits. These writes are kept in an [`Overlay`] beside the file
+//! until the transaction is committed by the cluster, so that no journal is ever played back over a later commit (Rule
+//! 8). The writer itself reads through the overlay.
 
 use std::sync::Arc;
 
@@ -125,8 +125,8 @@ impl RollbackOverlay {
     /// Readers see it when the writer releases its lock.
     ///
     /// # Errors
-    /// The cluster has committed the transaction, so the caller must stop the process rather than serve a file
-    /// without it (Rule 7). The next start replays it from the log.
+    /// The cluster has committed the transaction, so the caller must stop the process rather than serve a file without
+    /// it (Rule 7). The next start replays it from the log.
     pub fn commit(&self, preview: &Preview, entry: EntryId) -> Result<(), StoreError> {
         {
             let state = self.history.state();
@@ -174,5 +174,48 @@ impl RollbackOverlay {
 
     fn file_writer(&self) -> FileWriter<'_> {
         FileWriter::new(&self.handles, &self.ports, &self.history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
+
+    #[test]
+    fn only_the_writer_sees_its_changes_until_they_are_committed() {
+        let mut fixture = Fixture::new(JournalMode::Rollback);
+        let before = fixture.file();
+        let next = fixture.insert();
+        let overlay = fixture.database.overlay();
+        overlay.write(0, &fixture.image()).unwrap();
+        let mut seen = vec![0; before.len()];
+        overlay.read(0, &mut seen).unwrap();
+        assert!(seen == fixture.image() && fixture.file() == before);
+        overlay.commit(&fixture.preview(), next.entry).unwrap();
+        assert!(fixture.file() == seen && !overlay.has_changes());
+        assert_eq!(fixture.database.position(), next.position);
+    }
+
+    #[test]
+    fn discarded_changes_leave_the_cache_of_the_kernel() {
+        let fixture = Fixture::new(JournalMode::Rollback);
+        let overlay = fixture.database.overlay();
+        overlay.write(4096, &[1; 4096]).unwrap();
+        overlay.discard();
+        assert!(!overlay.has_changes());
+        assert_eq!(*fixture.mount.invalidated.lock(), [(4096, 4096)]);
+    }
+
+    #[test]
+    fn a_writer_that_leaves_wal_mode_does_not_change_the_mode_in_the_file() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let overlay = fixture.database.overlay();
+        assert!(!overlay.keep_versions().unwrap());
+        overlay.write(18, &[1, 1]).unwrap();
+        assert!(overlay.keep_versions().unwrap());
+        let mut versions = [0; 2];
+        overlay.read(18, &mut versions).unwrap();
+        assert_eq!(versions, [2, 2]);
     }
 }

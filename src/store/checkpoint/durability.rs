@@ -115,9 +115,8 @@ impl Checkpoints {
     }
 
     /// Makes all transactions of entries up to `up_to` durable in this database, so that the log can be purged up to
-    /// there without losing them at a power failure (Rule 11). It runs
-    /// a checkpoint, syncs the file and its directory, and then writes the record. Often that
-    /// covers later entries, too; [`History::record`] tells.
+    /// there without losing them at a power failure (Rule 11). It runs a checkpoint, syncs the file and its directory,
+    /// and then writes the record. Often that covers later entries, too; [`History::record`] tells.
     ///
     /// A reader can keep frames from being copied into the database file. Their pages are then
     /// written to a separate "pinned" file that the record names, if they are at most `pinned_cap`
@@ -245,9 +244,8 @@ impl Checkpoints {
         let first = info.backfill.saturating_add(1);
         let frames = u64::from(tip.frame.saturating_sub(info.backfill));
         if frames * u64::from(page_size) > cap {
-            return Err(self
-                .location
-                .busy("a reader needs more of the WAL than may be written to a pinned file"));
+            let reason = "a reader needs more of the WAL than may be written to a pinned file";
+            return Err(self.location.busy(reason));
         }
         let mut pages = self.wal().pages_in_frames(&view, first, tip.frame)?;
         pages.retain(|pgno| *pgno <= point.pages && *pgno != lock_page(page_size));
@@ -302,5 +300,41 @@ impl Checkpoints {
 
     fn wal(&self) -> LiveWal<'_> {
         LiveWal::new(&self.handles)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::Fixture;
+    use litefs_py_base::ports::{LockFile, LockKind};
+    use litefs_py_logic::sqlite::locks::READ0;
+
+    #[test]
+    fn a_durable_transaction_is_in_the_file_and_in_the_record() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        let next = fixture.append();
+        fixture.database.checkpoints().make_durable(next.entry, 0).unwrap();
+        assert!(fixture.file() == fixture.image());
+        let record = Record::read(&fixture.database.folder().join("record")).unwrap().unwrap();
+        assert_eq!(
+            (record.applied, record.position, record.pinned),
+            (next.entry, next.position, None)
+        );
+    }
+
+    #[test]
+    fn pages_that_a_reader_keeps_out_of_the_file_are_pinned_until_it_ends() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        assert!(fixture.lock(LockFile::Shm, READ0, LockKind::Shared));
+        let next = fixture.append();
+        let checkpoints = fixture.database.checkpoints();
+        let pinned = checkpoints.location.pinned_path(next.entry.index);
+        assert!(matches!(checkpoints.make_durable(next.entry, 0), Err(StoreError::Busy { .. })));
+        checkpoints.make_durable(next.entry, 1 << 20).unwrap();
+        assert!(pinned.exists());
+        fixture.lock(LockFile::Shm, READ0, LockKind::Unlock);
+        checkpoints.make_durable(next.entry, 0).unwrap();
+        assert!(!pinned.exists() && fixture.database.record().pinned.is_none());
     }
 }

@@ -12,13 +12,12 @@
 //! 2. `xFileControl` with `SQLITE_FCNTL_CKPT_DONE`,
 //! 3. `xTruncate`, if all of the WAL was copied.
 //!
-//! Then it stores `nBackfill`, and readers begin to take pages from the file. Steps 2 and 3 drop
-//! the changed pages from the kernel's cache, which is before that (Rule 16). SQLite holds the lock
-//! READ0 exclusively meanwhile. A reader that finds it locked uses a read mark instead, and does
-//! not wait.
+//! Then it stores `nBackfill`, and readers begin to take pages from the file. Steps 2 and 3 drop the changed pages from
+//! the kernel's cache, which is before that, so no reader gets a stale page (Rule 16). SQLite holds the lock READ0
+//! exclusively meanwhile. A reader that finds it locked uses a read mark instead, and does not wait.
 //!
-//! `xSync` does nothing. `Checkpoints::make_durable` syncs the file (Rules 11 and 12). Until then
-//! the log has every page.
+//! `xSync` does nothing. `Checkpoints::make_durable` syncs the file before the log is purged, whatever the pragmas say
+//! (Rules 11 and 12). Until then the log has every page.
 //!
 //! `unsafe`: SQLite calls these functions through pointers, with memory that it has allocated.
 #![allow(unsafe_code)]
@@ -76,7 +75,7 @@ struct CheckpointProgress {
     written: Vec<(u64, u64)>,
     /// The written page nearest to the end of the file, with its offset.
     highest: Option<(u64, Vec<u8>)>,
-    /// The log's committed mark was synced for this checkpoint (Rule 10).
+    /// The log's committed mark was synced for this checkpoint, so the file cannot get ahead of the log (Rule 10).
     marked: bool,
     /// The connection has started to read. From now on it does not wait for locks.
     begun: bool,
@@ -288,8 +287,8 @@ impl Target {
         if progress.gave_up { ffi::SQLITE_IOERR_SHMLOCK } else { ffi::SQLITE_BUSY }
     }
 
-    /// Tells the kernel the new size of the file, and then drops the written pages from its cache
-    /// (Rule 16). In this order, whoever reads a new page knows the new size already.
+    /// Tells the kernel the new size of the file, and then drops the written pages from its cache, so that no reader
+    /// gets a stale one (Rule 16). In this order, whoever reads a new page knows the new size already.
     fn tell_written(&self) {
         let (written, highest) = {
             let mut progress = self.progress.lock();
@@ -424,8 +423,8 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_IOERR_WRITE;
     }
     let offset = u64::try_from(offset).unwrap_or(0);
-    // Rule 10. This must happen here and not before the checkpoint, because more transactions may
-    // be committed before SQLite reads the wal-index.
+    // Rule 10: the file must not get ahead of what the log replays. The sync must happen here and not before the
+    // checkpoint, because more transactions may be committed before SQLite reads the wal-index.
     if !target.progress.lock().marked {
         if target.ports.sync_mark().is_err() {
             return ffi::SQLITE_IOERR_WRITE;

@@ -47,9 +47,10 @@ impl CommittedFrames {
         let mut frame = [0; FRAME_HEADER_SIZE];
         let mut page = vec![0; header.page_size as usize];
         loop {
-            let whole = fill(&mut reader, &mut frame)
-                .and_then(|head| Ok(head && fill(&mut reader, &mut page)?));
-            if !whole.map_err(SqliteFileError::io("read", path))? {
+            let reading = |error| SqliteFileError::io("read", path)(error);
+            if !fill(&mut reader, &mut frame).map_err(reading)?
+                || !fill(&mut reader, &mut page).map_err(reading)?
+            {
                 break;
             }
             let frame = FrameHeader::parse(&frame);

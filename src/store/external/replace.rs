@@ -32,10 +32,13 @@ pub fn replace<T, E>(
 #[must_use]
 pub fn opens_as_database(path: &Path) -> bool {
     let count = "SELECT count(*) FROM sqlite_schema";
-    read_schema(path).is_ok()
-        && Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)
-            .and_then(|connection| connection.query_row(count, [], |_| Ok(())))
-            .is_ok()
+    if read_schema(path).is_err() {
+        return false;
+    }
+    match Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE) {
+        Ok(connection) => connection.query_row(count, [], |_| Ok(())).is_ok(),
+        Err(_) => false,
+    }
 }
 
 fn try_replace<T, E>(

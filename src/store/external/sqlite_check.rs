@@ -40,9 +40,12 @@ pub fn find_corruption(path: &Path) -> Option<String> {
 /// The file is encrypted, or so damaged that SQLite can run no statement on it.
 pub fn read_schema(path: &Path) -> Result<(), SqliteFileError> {
     let count = "SELECT count(*) FROM sqlite_schema";
-    open_immutable(path)
-        .and_then(|connection| connection.query_row(count, [], |_| Ok(())))
-        .map_err(|error| SqliteFileError::Damaged { path: path.to_owned(), why: error.to_string() })
+    let damaged = |error: rusqlite::Error| SqliteFileError::Damaged {
+        path: path.to_owned(),
+        why: error.to_string(),
+    };
+    let connection = open_immutable(path).map_err(damaged)?;
+    connection.query_row(count, [], |_| Ok(())).map_err(damaged)
 }
 
 fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {

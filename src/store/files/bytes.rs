@@ -60,8 +60,8 @@ fn large_content(path: &Path) -> Option<File> {
     if is_large { File::open(path).ok() } else { None }
 }
 
-/// Reserves disk space without changing the size of the file (Rule 7). Does nothing on file systems
-/// that cannot reserve space.
+/// Reserves disk space without changing the size of the file, so that a full disk cannot refuse what the cluster has
+/// committed (Rule 7). Does nothing on file systems that cannot reserve space.
 pub fn reserve_space(file: &File, offset: u64, len: u64) -> io::Result<()> {
     if len == 0 || file.metadata()?.len() >= offset.saturating_add(len) {
         return Ok(());

@@ -93,7 +93,8 @@ impl OpenFiles {
         self.wal.set_len(len)
     }
 
-    /// Reserves disk space for `len` bytes after the last frame, which ends at `offset` (Rule 7).
+    /// Reserves disk space for `len` bytes after the last frame, which ends at `offset`, so that a full disk cannot
+    /// refuse a committed transaction (Rule 7).
     pub(crate) fn reserve_wal(&self, offset: u64, len: u64) -> std::io::Result<()> {
         let end = offset.saturating_add(len);
         if end <= self.wal_reserved_bytes.load(Ordering::Acquire) {
@@ -146,9 +147,9 @@ pub fn journal_mode(main: &File) -> std::io::Result<JournalMode> {
     Ok(if bytes == [2, 2] { JournalMode::Wal } else { JournalMode::Rollback })
 }
 
-/// Writes the wal-index of an empty WAL. Only the daemon does this, before anybody else has it open (Rule 3). `len` is
-/// the size of the database file in bytes. Without the number of pages, SQLite would ask for the size of the file in
-/// each transaction (`pagerPagecount`).
+/// Writes the wal-index of an empty WAL. Only the daemon does this, before anybody else has it open, so that no
+/// application has to recover it (Rule 3). `len` is the size of the database file in bytes. Without the number of
+/// pages, SQLite would ask for the size of the file in each transaction (`pagerPagecount`).
 fn init(view: &View, page_size: u32, len: u64) -> Result<(), std::io::Error> {
     let header = IndexHeader {
         change: rand::random(),

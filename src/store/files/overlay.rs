@@ -1,4 +1,5 @@
-//! Uncommitted writes, kept beside a file that does not change (Rule 8).
+//! Uncommitted writes, kept beside a file that does not change, so that a dead writer leaves nothing in it to roll back
+//! (Rule 8).
 //!
 //! Changed blocks are kept in memory, or in a temporary file if there are many. Reads take a block
 //! from there, or from the file if the block has not changed.

@@ -78,8 +78,8 @@ fn regions_a_page(page_size: usize) -> usize {
 }
 
 impl Shm {
-    /// Creates the file, as short as SQLite allows. It must not exist: every mount uses new ones
-    /// (Rule 3).
+    /// Creates the file, as short as SQLite allows. It must not exist: every mount uses new ones, because applications
+    /// may still map the old ones (Rule 3).
     pub fn create(path: &Path) -> io::Result<Self> {
         Self::create_for(path, rustix::param::page_size())
     }

@@ -22,7 +22,8 @@ pub struct WalWriter<'a> {
 }
 
 impl<'a> WalWriter<'a> {
-    /// Continues after the last committed frame (Rule 4).
+    /// Continues after the last committed frame. `tip` comes from the live wal-index, so that a restart of the WAL is
+    /// not missed (Rule 4).
     pub fn after(file: &'a File, tip: WalTip) -> Self {
         let offset = wal::frame_offset(tip.page_size, tip.frame.saturating_add(1));
         let first = tip.frame.saturating_add(1);

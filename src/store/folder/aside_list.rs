@@ -86,7 +86,7 @@ impl AsideDatabase {
         // In a data directory, the WAL still has the name that the daemon uses.
         let names = ["database-wal", "wal"].map(|name| self.folder.join(name));
         let wal = names.iter().find(|wal| wal.exists()).unwrap_or(&names[0]);
-        // A journal never belongs to the database (Rule 8).
+        // A journal never belongs to the database: playing it back would undo committed pages (Rule 8).
         let journal = self.folder.join("none");
         match SqliteFile::open_parts(&path, wal, &journal) {
             Ok(file) => Ok((file.bytes(), Box::new(file.into_reader()))),
@@ -139,12 +139,12 @@ fn database_in(folder: &Path) -> Result<AsideDatabase, StoreError> {
 
 /// When it was set aside: the time in the directory's name, or else that of its last change.
 fn since(id: &str, folder: &Path) -> u64 {
-    let numbers = id.rsplit('-').map_while(|part| part.parse::<u64>().ok());
-    numbers.into_iter().find(|seconds| *seconds >= EARLIEST_TIME).unwrap_or_else(|| {
-        let changed = fs::metadata(folder).and_then(|found| found.modified()).ok();
-        let since = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok());
-        since.map_or(0, |since| since.as_secs())
-    })
+    let mut numbers = id.rsplit('-').map_while(|part| part.parse::<u64>().ok());
+    if let Some(seconds) = numbers.find(|seconds| *seconds >= EARLIEST_TIME) {
+        return seconds;
+    }
+    let Ok(changed) = fs::metadata(folder).and_then(|found| found.modified()) else { return 0 };
+    changed.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 fn bytes_below(folder: &Path) -> Result<u64, StoreError> {

@@ -1,7 +1,7 @@
 //! Reads the databases of a node when it starts.
 //!
-//! Local WALs, wal-indexes and journals are discarded, even hot ones (Rule 9). The database files
-//! and the log have everything that is committed.
+//! Local WALs, wal-indexes and journals are discarded, even hot ones, because old frames could hide newer pages after a
+//! power loss (Rule 9). The database files and the log have everything that is committed.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -123,8 +123,8 @@ fn remove_unnamed(folder: &Path, named: Option<u64>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Removes the files that must not survive a fresh start (Rule 9). Returns the highest generation of the shm files that
-/// were there, or 0.
+/// Removes the files that must not survive a fresh start, because they could hide newer pages (Rule 9). Returns the
+/// highest generation of the shm files that were there, or 0.
 fn discard(folder: &Path) -> Result<u64, StoreError> {
     durable::overwrite_in_place(folder);
     let mut generation = 0;

@@ -64,7 +64,8 @@ impl Store {
             let is_it = record.name == *name && record.incarnation == Some(incarnation);
             let index = record.applied.index;
             if is_it && index >= last && aside.folder.join(GAVE_WAY).exists() {
-                (last, found) = (index, Some(aside.folder));
+                last = index;
+                found = Some(aside.folder);
             }
         }
         let Some(aside) = found else { return Ok(None) };
@@ -118,8 +119,8 @@ impl Store {
         };
         // On a full disk this fails. The files are set aside all the same.
         let _ = fs::write(folder.join(WHY), why);
-        // Keep the WAL under the name that SQLite expects. A journal never belongs to the database
-        // (Rule 8).
+        // Keep the WAL under the name that SQLite expects. A journal never belongs to the database: playing it back
+        // would undo committed pages (Rule 8).
         let wal = folder.join("wal");
         if wal.exists() {
             fs::rename(&wal, folder.join("database-wal")).map_err(io_at("setting aside", &wal))?;

@@ -48,8 +48,8 @@ impl StoppedDatabase {
         SqliteFile::open_parts(&self.path(), &self.folder.join("wal"), &self.folder.join("none"))
     }
 
-    /// Opens the database and compares it with its record. Ignores the WAL and the journal (Rule
-    /// 9).
+    /// Opens the database and compares it with its record. Ignores the WAL and the journal, which could hide newer
+    /// pages (Rule 9).
     ///
     /// # Errors
     /// The database differs from its record, because the node was killed; or it cannot be read.

@@ -38,7 +38,8 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// A number for a new slot. No number is used twice while the mount lives (Rule 17).
+    /// A number for a new slot. No number is used twice while the mount lives, or the kernel would show the pages of a
+    /// deleted database as those of a new one (Rule 17).
     pub fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.last.write(self.next - 1);

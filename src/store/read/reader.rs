@@ -283,3 +283,36 @@ impl<'a> Readers<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+    use crate::tests::fixture::Fixture;
+
+    #[test]
+    fn a_reader_keeps_its_position_while_transactions_are_appended() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.append();
+        let expected = fixture.image();
+        let mut image = fixture.database.readers().image().unwrap();
+        fixture.append();
+        let mut bytes = Vec::new();
+        image.read_to_end(&mut bytes).unwrap();
+        assert!(bytes == expected);
+    }
+
+    #[test]
+    fn a_reader_and_a_journal_writer_exclude_each_other() {
+        let fixture = Fixture::new(JournalMode::Rollback);
+        let readers = fixture.database.readers();
+        let lock_to_write = || fixture.lock(LockFile::Database, SHARED_FIRST, LockKind::Exclusive);
+        let snapshot = readers.snapshot(0, 0).unwrap();
+        assert!(!lock_to_write());
+        drop(snapshot);
+        assert!(lock_to_write());
+        assert!(matches!(readers.snapshot(0, 0), Err(StoreError::Busy { .. })));
+        assert!(readers.snapshot_beside_writers().is_ok());
+    }
+}

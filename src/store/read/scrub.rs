@@ -201,3 +201,30 @@ impl<'a> Scrubber<'a> {
         Ok(HeldLock { locks, owner, file: LockFile::Shm, range })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixture::Fixture;
+
+    #[test]
+    fn a_corrupted_page_is_found_and_repaired_only_with_the_right_bytes() {
+        let fixture = Fixture::new(JournalMode::Wal);
+        let scrubber = fixture.database.scrubber();
+        let sound = scrubber.sound_page(2).unwrap().unwrap();
+        fixture.corrupt_page_2();
+        assert_eq!(scrubber.suspect(0, &fixture.file()), Some(2));
+        assert_eq!(scrubber.scrub(&|| {}).unwrap().rotten, [2]);
+        assert!(!scrubber.repair_page(2, &[0; 4096]).unwrap());
+        assert!(scrubber.repair_page(2, &sound).unwrap());
+        assert!(!scrubber.is_corrupt(2).unwrap());
+        assert_eq!(*fixture.mount.invalidated.lock(), [(4096, 4096)]);
+    }
+
+    #[test]
+    fn an_old_page_in_the_file_is_not_suspect_while_the_wal_has_a_newer_one() {
+        let mut fixture = Fixture::new(JournalMode::Wal);
+        fixture.append();
+        assert_eq!(fixture.database.scrubber().suspect(0, &fixture.file()), None);
+    }
+}

@@ -3,6 +3,7 @@
 
 mod apply;
 mod checkpoint;
+pub mod fixture;
 mod kernel_locks;
 mod open_files;
 mod publish;
@@ -47,7 +48,7 @@ impl CommittedMark for FailingMark {
     }
 }
 
-fn entry(index: u64) -> EntryId {
+pub fn entry(index: u64) -> EntryId {
     EntryId { term: 1, index }
 }
 

@@ -16,8 +16,8 @@ use super::ties::{Partners, Ties};
 use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
 use litefs_py_base::{NodeId, TransactionId};
 
-/// Rule 58: a grant expires this long after its holder has stopped trusting it. The margin covers clocks that run at
-/// different speeds, and the time that it takes to kill the instance.
+/// Rule 58: a grant expires this long after its holder has stopped trusting it, so that two instances never run at
+/// once. The margin covers clocks that run at different speeds, and the time that it takes to kill the instance.
 pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
 
 /// A guard that has been silent for longer is passed over. Guards report twice a second.
@@ -38,7 +38,8 @@ const STRANDED_DELAY: Duration = Duration::from_secs(10);
 
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 
-/// Rule 54: a node's statement that it has fenced all handles in the application's directory.
+/// Rule 54: a node's statement that it has fenced all handles in the application's directory, so that no earlier
+/// instance writes again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fenced {
     /// The application's `index` at the time when the node fenced them.
@@ -129,7 +130,8 @@ fn change(name: &str, application: &Application, step: Step) -> ApplicationChang
     ApplicationChange::Step { name: name.to_owned(), base: application.index, step }
 }
 
-/// Rule 61: the first failure moves the application at once. Each further one doubles the pause, up to 8 s.
+/// Rule 61: the first failure moves the application at once, so that a broken machine does not keep it down. Each
+/// further one doubles the pause, up to 8 s.
 fn backoff(application: &Application) -> Duration {
     match application.failure_count() {
         0 | 1 => Duration::ZERO,
@@ -468,7 +470,7 @@ impl Scheduler {
         let last_failed = application.last_failure.as_ref().map(|(node, _)| *node);
         let partners = self.ties.partners(all, name);
         let group = || partners.0.iter().map(|(_, partner)| *partner).chain([application]);
-        // Rule 121.
+        // Rule 121: tied applications must not end up on machines where they cannot reach each other.
         let home = partners.oldest_grant().filter(|_| application.grant.is_none());
         let suits_partners = |node: &NodeId| match home {
             Some(home) => home.node == *node,
@@ -481,7 +483,7 @@ impl Scheduler {
             (
                 unable.count(),
                 self.has_fault(name, *node),
-                // Rule 118.
+                // Rule 118: a drained machine comes late, but is better than an application that is down.
                 all.drained().contains(node),
                 group().all(|one| one.planned_move.is_none_or(|planned| planned.to != *node)),
                 failures,

@@ -13,7 +13,8 @@ use litefs_py_base::applications::{
 };
 use litefs_py_base::{NodeId, TransactionId};
 
-/// Rule 61: an application counts as failed after this many failures for each machine that has tried it.
+/// Rule 61: an application counts as failed after this many failures for each machine that has tried it, so that it
+/// does not circle unreported.
 pub(super) const FAILURES_MAX: u32 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -214,7 +215,7 @@ impl Application {
         self.failures.get(&node).copied().unwrap_or(0)
     }
 
-    /// Rule 62: whether this node may get the grant.
+    /// Rule 62: whether this node may get the grant. An older version of the application must not run on migrated data.
     fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
         let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
         match (&guard.version, &self.version) {
@@ -278,7 +279,9 @@ impl Application {
                 self.goal = Goal::Stop;
             }
             Step::Start { reset_version } => {
-                (self.goal, self.failures, self.last_failure) = (Goal::Run, BTreeMap::new(), None);
+                self.goal = Goal::Run;
+                self.failures = BTreeMap::new();
+                self.last_failure = None;
                 self.version.take_if(|_| *reset_version);
             }
             Step::GiveUp => self.goal = Goal::GiveUp,
@@ -320,7 +323,8 @@ impl Applications {
         self.owner_of(path).is_none_or(|(_, application)| application.may_write(node))
     }
 
-    /// Rule 53: whether this transaction may change the database at `path`.
+    /// Rule 53: whether this transaction may change the database at `path`. An instance that has lost its grant must
+    /// not commit what it has computed from old data.
     pub fn admits(&self, id: TransactionId, path: &[u8]) -> bool {
         self.owner_of(path).is_none_or(|(_, application)| {
             let first = application.first_transactions.get(&id.node).copied().flatten();

@@ -147,7 +147,7 @@ impl Leader {
     }
 }
 
-/// Rule 53.
+/// Rule 53: a machine that wakes up must not commit what it has computed from old data.
 #[test]
 fn only_the_holder_changes_the_databases_in_the_directory() {
     let mut leader = Leader::new();
@@ -175,7 +175,7 @@ fn a_transaction_of_an_earlier_epoch_is_refused_on_the_same_node() {
     assert!(leader.writes(1, "web/app.db"));
 }
 
-/// Rule 56.
+/// Rule 56: an orphan of an earlier instance must not write under a new grant.
 #[test]
 fn a_node_whose_instance_may_exist_neither_writes_nor_gets_a_grant() {
     let mut leader = Leader::new();
@@ -190,7 +190,7 @@ fn a_node_whose_instance_may_exist_neither_writes_nor_gets_a_grant() {
     assert!(leader.writes(1, "web/app.db"));
 }
 
-/// Rule 58.
+/// Rule 58: two instances must not run at once, so the holder stops before its grant moves.
 #[test]
 fn a_grant_expires_a_margin_after_its_last_renewal() {
     let mut leader = Leader::new();
@@ -203,7 +203,7 @@ fn a_grant_expires_a_margin_after_its_last_renewal() {
     assert!(leader.hear(idle(2)).is_some());
 }
 
-/// Rule 58.
+/// Rule 58: the old leader may have renewed the grant just before the election.
 #[test]
 fn a_new_leader_counts_from_its_own_start() {
     let mut leader = Leader::new();
@@ -216,7 +216,7 @@ fn a_new_leader_counts_from_its_own_start() {
     assert_eq!(leader.web().holder(), None);
 }
 
-/// Rule 58.
+/// Rule 58: a renewal must not promise time that the next holder gets too.
 #[test]
 fn a_grant_is_not_renewed_while_its_expiry_is_being_committed() {
     let mut leader = Leader::new();
@@ -260,7 +260,7 @@ fn fail_for(leader: &mut Leader, nodes: &[u64], seconds: u32) -> Vec<(u64, u32)>
     starts
 }
 
-/// Rule 61.
+/// Rule 61: an application must not stay down after the cause of its failures has gone.
 #[test]
 fn failures_move_the_application_with_growing_pauses_and_never_end_it() {
     let mut leader = Leader::new();
@@ -280,7 +280,7 @@ fn failures_move_the_application_with_growing_pauses_and_never_end_it() {
     assert_eq!(leader.web().state(), ApplicationState::Running);
 }
 
-/// Rule 61.
+/// Rule 61: an application must not stay down while an untried machine could run it.
 #[test]
 fn a_machine_that_joins_is_tried_at_once_and_then_takes_turns() {
     let mut leader = Leader::new();
@@ -307,7 +307,7 @@ fn an_application_leaves_a_machine_without_a_link_only_for_a_better_one() {
     leaves_only_for_a_better_machine(|is_cut_off, report| Report { is_cut_off, ..report });
 }
 
-/// Rule 78.
+/// Rule 78: an application neither stays on a hung disk, nor circles through slow machines.
 #[test]
 fn an_application_leaves_a_faulty_disk_only_for_a_better_one() {
     leaves_only_for_a_better_machine(|has_disk_fault, report| Report { has_disk_fault, ..report });
@@ -358,7 +358,7 @@ fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
     assert!(leader.hear(idle(2)).is_some());
 }
 
-/// Rule 62.
+/// Rule 62: a failover must not run old code on a migrated schema.
 #[test]
 fn an_older_version_does_not_follow_a_newer_one() {
     let with = |node, version: &str| Report {
@@ -475,7 +475,7 @@ fn a_drained_node_is_the_last_resort() {
     }
 }
 
-/// Rule 118.
+/// Rule 118: an application must not be down beside a sound machine that is only drained.
 #[test]
 fn only_a_fault_moves_an_application_to_a_drained_node() {
     let (mut leader, epoch) = beside_a_drained_node(2);

@@ -1,4 +1,4 @@
-//! Rule 121: applications that are tied to each other run on one machine.
+//! Rule 121: applications that are tied to each other run on one machine, so that a failover does not separate them.
 //!
 //! The guards report their ties, and only the scheduler's memory has them. A tie holds in both directions, and through
 //! other applications.

@@ -21,7 +21,8 @@ impl Marks {
         })
     }
 
-    /// Returns whether the record with this number takes effect now (Rule 132).
+    /// Returns whether the record with this number takes effect now. One that a batch repeats must not do so twice
+    /// (Rule 132).
     pub fn raise(&mut self, node: NodeId, directory: &str, number: i64) -> bool {
         let is_higher = number > self.of(node, directory);
         if is_higher {

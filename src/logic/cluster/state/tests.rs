@@ -89,7 +89,7 @@ fn a_database_is_created_grows_and_is_deleted() {
     assert_eq!(state.applied(), entry(11));
 }
 
-/// Rule 36.
+/// Rule 36: the copy that replaces a database must not lack an answered COMMIT.
 #[test]
 fn a_conditional_delete_is_refused_if_the_database_has_changed() {
     let mut state = with_a_database();

@@ -226,7 +226,8 @@ impl World {
     fn restart(&mut self, node: usize, ms: u64) {
         let me = &mut self.nodes[node];
         let was_heard = std::mem::replace(&mut me.heard, true);
-        (me.boot, me.number) = (me.boot + 1, 0);
+        me.boot += 1;
+        me.number = 0;
         me.inbox.clear();
         for local in &mut me.local {
             match local {

@@ -55,7 +55,7 @@ fn a_free_lock_is_granted_and_recalled_for_the_next_in_order() {
     assert_eq!(status.databases[0].waiting, [NodeId(1)]);
 }
 
-/// Rule 15.
+/// Rule 15: the lock must not move on while SQLite sleeps between two retries.
 #[test]
 fn a_node_that_waited_keeps_its_lock_for_the_reservation() {
     let mut locks = open();
@@ -72,7 +72,7 @@ fn a_node_that_waited_keeps_its_lock_for_the_reservation() {
     assert_eq!(locks.status().databases, [], "nothing is kept of an unused lock");
 }
 
-/// Rule 14.
+/// Rule 14: a new leader must not grant a lock that another node still holds.
 #[test]
 fn nothing_is_granted_before_all_were_heard_and_the_first_entry_was_applied() {
     let nodes = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
