@@ -33,6 +33,7 @@ use super::restart::RestartState;
 use super::rollback_journal::RollbackJournal;
 use super::state::{HistoryPoint, State};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, JournalMode, Position};
+use litefs_py_logic::sqlite::WalTip;
 
 /// Sizes for the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -350,6 +351,13 @@ impl Database {
     pub fn apply_in_place(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
         InPlaceApplier::new(&self.handles, &self.ports, &self.history, &self.choice)
             .apply_in_place(ltx, entry)
+    }
+
+    /// The end of the WAL, as the live wal-index has it. A remembered end would be wrong after an application has
+    /// restarted the WAL (Rule 4). `None`: the WAL has no committed frame, and the next writer begins it with a new
+    /// header. The caller holds byte 120.
+    pub fn wal_tip(&self) -> Result<Option<WalTip>, StoreError> {
+        self.wal().tip()
     }
 
     /// Begins to describe a transaction after which the database has `pages` pages of `page_size`

@@ -71,11 +71,6 @@ impl Database {
         self.handles().use_shm(through_mount)
     }
 
-    #[deprecated(note = "wal().tip")]
-    pub fn wal_tip(&self) -> Result<Option<WalTip>, StoreError> {
-        self.wal().tip()
-    }
-
     #[deprecated(note = "wal().backfill")]
     pub fn backfill(&self) -> Result<(u32, u32), StoreError> {
         self.wal().backfill()

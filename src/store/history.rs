@@ -68,8 +68,8 @@ impl History {
         self.state.lock().incarnation
     }
 
-    /// The position of the last transaction that a new reader sees, so that a read after a barrier is never stale (Rule
-    /// 18).
+    /// The position of the last transaction that a new reader sees, so that a read after a barrier is never stale
+    /// (Rule 18).
     pub fn position(&self) -> Position {
         let mut state = self.state.lock();
         self.see_published(&mut state);

@@ -75,10 +75,8 @@ impl<'a> LiveWal<'a> {
         }
     }
 
-    /// The end of the WAL, as the live wal-index has it. A remembered end would be wrong after an application has
-    /// restarted the WAL (Rule 4). `None`: the WAL has no committed frame, and the next writer begins it with a new
-    /// header. The caller holds byte 120.
-    pub fn tip(&self) -> Result<Option<WalTip>, StoreError> {
+    /// The end of the WAL. `None`: it has no committed frame.
+    pub(crate) fn tip(&self) -> Result<Option<WalTip>, StoreError> {
         let view = self.header_view()?;
         Ok(wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?.tip())
     }
@@ -157,6 +155,10 @@ impl<'a> LiveWal<'a> {
 
     /// Sets an unused read mark to the live end of the WAL, if no mark is there yet
     /// (`walTryBeginRead`).
+    ///
+    /// A read mark tells which frames of the WAL a reader needs. If no mark names the end of the WAL, a reader must
+    /// first set one, under the lock of that mark. That costs two more requests to the daemon for the first read
+    /// transaction after every commit. The daemon knows these locks, so it sets the mark in advance.
     ///
     /// `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is
     /// granted such a lock meanwhile, and holds byte 120 or is just releasing it.

@@ -1,5 +1,5 @@
-//! The verdicts on the latest transactions of one node, which keep a repeated proposal from being applied twice (Rule
-//! 5).
+//! The verdicts on the latest transactions of one node, which keep a repeated proposal from being applied twice
+//! (Rule 5).
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! The writes of local transactions in rollback-journal mode.
 //!
 //! SQLite writes into the database file before it commits. These writes are kept in an [`Overlay`] beside the file
-//! until the transaction is committed by the cluster, so that no journal is ever played back over a later commit (Rule
-//! 8). The writer itself reads through the overlay.
+//! until the transaction is committed by the cluster, so that no journal is ever played back over a later commit
+//! (Rule 8). The writer itself reads through the overlay.
 
 use std::sync::Arc;
 

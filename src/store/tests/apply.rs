@@ -50,7 +50,7 @@ print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
         ));
         node.append(&transaction).unwrap();
         assert_eq!(node.database.position(), transaction.position);
-        let tip = node.database.wal().tip().unwrap().unwrap();
+        let tip = node.database.wal_tip().unwrap().unwrap();
         restarts += u32::from(tip.frame < before);
         before = tip.frame;
         highest = highest.max(tip.frame);
@@ -123,7 +123,7 @@ fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
     let two = origin.run("INSERT INTO t VALUES(2)");
     assert!(matches!(node.append(&two), Err(StoreError::Diverged { .. })));
     node.append(&one).unwrap();
-    let tip = node.database.wal().tip().unwrap();
+    let tip = node.database.wal_tip().unwrap();
 
     // The LTX file is well-formed, but one of its pages differs from the origin's.
     let page = vec![9; 4096];
@@ -135,7 +135,7 @@ fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
     // The LTX file is truncated.
     let cut = Transaction { ltx: two.ltx[..two.ltx.len() - 9].to_vec(), ..wrong };
     assert!(matches!(node.append(&cut), Err(StoreError::Ltx { .. })));
-    assert_eq!(node.database.wal().tip().unwrap(), tip);
+    assert_eq!(node.database.wal_tip().unwrap(), tip);
     assert_eq!(node.database.position(), one.position);
     assert_eq!(client.run("SELECT count(*) FROM t"), "1");
     node.append(&two).unwrap();
@@ -185,12 +185,12 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
     let mut client = node.client();
     for round in 1..=20 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({round})"))).unwrap();
-        let before = node.database.wal().tip().unwrap().unwrap();
+        let before = node.database.wal_tip().unwrap().unwrap();
         assert_eq!(client.run("BEGIN IMMEDIATE"), "");
         assert!(!node.lock(LockKind::Exclusive));
         assert_eq!(client.run(&format!("UPDATE t SET v = v + 1000 WHERE v = {round}")), "");
         assert_eq!(client.run("COMMIT"), "");
-        let after = node.database.wal().tip().unwrap().unwrap();
+        let after = node.database.wal_tip().unwrap().unwrap();
         assert!(after.frame > before.frame || after.salts != before.salts);
         // Describe SQLite's commit as the write path would have captured it.
         let view = node.database.wal().view().unwrap();

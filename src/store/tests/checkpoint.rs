@@ -15,7 +15,7 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
     let mut reader = node.client();
     reader.run("BEGIN");
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "1");
-    let pinned = node.database.wal().tip().unwrap().unwrap().frame;
+    let pinned = node.database.wal_tip().unwrap().unwrap().frame;
     // Everything is backfilled, but the WAL does not restart while the reader uses it.
     assert_eq!(
         node.database.checkpoints().run(CheckpointMode::Passive).unwrap().backfilled,
@@ -25,7 +25,7 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({v})"))).unwrap();
         let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         assert_eq!(done.backfilled, pinned);
-        assert_eq!(node.database.wal().tip().unwrap().unwrap().frame, done.frames);
+        assert_eq!(node.database.wal_tip().unwrap().unwrap().frame, done.frames);
         assert!(done.frames > pinned);
         assert_eq!(reader.run("SELECT sum(v) FROM t"), "1");
     }
@@ -36,7 +36,7 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
     assert_eq!(done.frames, done.backfilled);
     node.check_file(&origin.image);
     node.append(&origin.run("INSERT INTO t VALUES(10)")).unwrap();
-    assert!(node.database.wal().tip().unwrap().unwrap().frame < done.frames);
+    assert!(node.database.wal_tip().unwrap().unwrap().frame < done.frames);
     assert_eq!(reader.run("SELECT sum(v) FROM t"), "55");
 }
 

@@ -19,7 +19,7 @@ fn put_back(node: &Node, words: &[u32], range: std::ops::Range<usize>) {
 fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     let mut client = node.client();
     assert_eq!(client.run(sql), "");
-    let tip = node.database.wal().tip().unwrap().unwrap();
+    let tip = node.database.wal_tip().unwrap().unwrap();
     let view = node.database.wal().view().unwrap();
     let page_size = tip.page_size;
     let frames = Some((view, 1, tip.frame));
@@ -56,12 +56,12 @@ fn a_killed_writers_commit_is_published() {
         // Restore either the whole wal-index, or only its header so that the entries remain.
         let range = if round % 2 == 0 { 0..before.len() } else { 0..24 };
         put_back(&node, &before, range);
-        assert_ne!(node.database.wal().tip().unwrap(), Some(tip));
+        assert_ne!(node.database.wal_tip().unwrap(), Some(tip));
         assert_ne!(node.database.position(), position);
         assert_eq!(node.database.head(), position);
         assert_eq!(reader.run("SELECT max(v) FROM t"), (round - 1).to_string());
         node.database.history().publish_if_needed().unwrap();
-        assert_eq!(node.database.wal().tip().unwrap(), Some(tip));
+        assert_eq!(node.database.wal_tip().unwrap(), Some(tip));
         assert_eq!(node.database.position(), position);
         assert_eq!(reader.run("SELECT max(v) FROM t"), round.to_string());
         assert_eq!(reader.run("PRAGMA integrity_check"), "ok");
@@ -81,7 +81,7 @@ fn a_killed_writers_first_commit_after_a_wal_restart_is_published() {
         assert!(tip.frame <= 2);
         put_back(&node, &before, 0..before.len());
         node.database.history().publish_if_needed().unwrap();
-        assert_eq!(node.database.wal().tip().unwrap(), Some(tip));
+        assert_eq!(node.database.wal_tip().unwrap(), Some(tip));
         assert_eq!(node.client().run("SELECT max(v) FROM t"), value.to_string());
     }
 }
@@ -111,9 +111,9 @@ fn a_half_written_header_is_repaired() {
     let before = words(&node);
     let (tip, position) = commit(&mut node, "INSERT INTO t VALUES(2)");
     put_back(&node, &before, 0..12);
-    assert!(node.database.wal().tip().is_err());
+    assert!(node.database.wal_tip().is_err());
     node.database.history().publish_if_needed().unwrap();
-    assert_eq!(node.database.wal().tip().unwrap(), Some(tip));
+    assert_eq!(node.database.wal_tip().unwrap(), Some(tip));
     assert_eq!(node.database.position(), position);
     assert_eq!(node.client().run("SELECT count(*) FROM t"), "2");
 }

@@ -17,7 +17,7 @@ fn a_reader_finds_its_mark() {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({value})"))).unwrap();
         node.lock_write();
         node.database.wal().offer_read_mark(|_| true).unwrap();
-        let end = node.database.wal().tip().unwrap().unwrap().frame;
+        let end = node.database.wal_tip().unwrap().unwrap().frame;
         node.unlock_write();
         let offered = marks(&node);
         assert!(offered[1..].contains(&end));
@@ -36,7 +36,7 @@ fn a_mark_that_is_used_stays() {
     node.database.wal().offer_read_mark(|_| false).unwrap();
     assert_eq!(marks(&node), before);
     node.database.wal().offer_read_mark(|mark| mark == 3).unwrap();
-    let end = node.database.wal().tip().unwrap().unwrap().frame;
+    let end = node.database.wal_tip().unwrap().unwrap().frame;
     assert_eq!(marks(&node)[3], end);
     // Nothing changes if a mark is already at the end of the WAL, or if the file has all frames.
     let named = marks(&node);

@@ -80,7 +80,7 @@ fn an_open_database_is_resumed_unchanged() {
     let database = recovered.databases.pop().unwrap();
     assert_eq!(database.position(), origin.position);
     assert_eq!(database.applied(), node.database.applied());
-    assert_eq!(database.wal().tip().unwrap(), node.database.wal().tip().unwrap());
+    assert_eq!(database.wal_tip().unwrap(), node.database.wal_tip().unwrap());
     let left = database.restart_state().take_inherited().unwrap();
     assert_eq!(left.users, b"one reader");
     assert_eq!(left.proposal.as_deref(), Some(&b"the sixth"[..]));
