@@ -216,7 +216,7 @@ impl FileHandles {
         Ok(files.open.take().and_then(Arc::into_inner))
     }
 
-    /// Continues with a copy of the wal-index, and returns the files that have the old one. `None`: the files are closed.
+    /// Continues with a copy of the wal-index, and returns the files that have the old one. `None`: they are closed.
     pub(crate) fn replace_index(&self) -> Result<Option<Arc<OpenFiles>>, StoreError> {
         let mut files = self.files.lock();
         let Some(old) = files.open.clone() else { return Ok(None) };

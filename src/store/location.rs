@@ -11,8 +11,8 @@ use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::ltx::LtxError;
 use litefs_py_logic::sqlite::IndexError;
 
-/// Where the files of a database are, and what its errors call it. The directory changes when the database is deleted or
-/// set aside.
+/// Where the files of a database are, and what its errors call it. The directory changes when the database is deleted
+/// or set aside.
 pub struct Location {
     name: DatabaseName,
     folder: Mutex<PathBuf>,

@@ -3,10 +3,10 @@
 //! The mount lives as long as some process holds its descriptors. So when the next daemon starts, applications may have
 //! a database open, its wal-index mapped, and locks on it. The next daemon resumes with the same files
 //! (`folder/resume.rs`), because these applications read the WAL and the wal-index. Other starts discard those, since
-//! they may be torn (Rule 9).
+//! their old frames could hide newer pages (Rule 9).
 //!
 //! The files are exactly as the previous daemon left them, because only a process has ended, not the machine. The
-//! `RestartFile` holds what that daemon knew in memory: the database's `AppliedState`, and the open files and locks
+//! [`RestartFile`] holds what that daemon knew in memory: the database's `AppliedState`, and the open files and locks
 //! of applications. If the files were closed, the progress is in the file `applied`. So the log is not replayed into a
 //! database that already has its entries.
 //!

@@ -69,7 +69,8 @@ impl Effect {
 /// - It depends on nothing but the entries, so all nodes have the same state at the same entry.
 /// - A transaction is accepted only on the present incarnation and position of its database, and raises the TXID by one.
 /// - A transaction is decided once. Its verdict never changes, until it is forgotten and any repetition is refused.
-/// - A database or a batch in an application's directory is accepted only from the node that has the grant.
+/// - While an application has a grant, changes in its directory are accepted only from that node, and only if they
+///   were made in the present epoch.
 /// - No database and no batch names an entry after [`Self::applied`], and the batches are in the order of the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
