@@ -1,4 +1,4 @@
-//! How a cluster recognises its own backup (Rule 26).
+//! How a cluster recognises its own backup, so that no other cluster lets that backup expire (Rule 26).
 //!
 //! A leader generates a random number, stores it on a quorum of the nodes, and only then writes it into the catalog. So
 //! every later leader of this cluster knows the claim that it finds there. Another cluster does not, whatever its name
@@ -99,9 +99,8 @@ impl Claims {
         change(&mut new);
         if new != old {
             let bytes = serde_json::to_vec(&new).map_err(io::Error::from);
-            bytes
-                .and_then(|bytes| durable::write(&path, &bytes))
-                .map_err(io_at("writing", &path))?;
+            let bytes = bytes.map_err(io_at("writing", &path))?;
+            durable::write(&path, &bytes).map_err(io_at("writing", &path))?;
         }
         Ok(new)
     }

@@ -1,4 +1,5 @@
-//! The time that goes into a backup is the one on which a quorum agrees (Rule 27). Restores and retention use it.
+//! The time that goes into a backup is the one on which a quorum agrees (Rule 27). Restores and retention use it, so one
+//! clock that is ahead would otherwise remove all history.
 
 use litefs_py_base::QuorumSet;
 

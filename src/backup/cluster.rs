@@ -32,7 +32,8 @@ impl Version {
 pub struct Committed {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, Version>,
-    /// Rule 135: the next entry has records of files that the tree lacks. The other databases may be further.
+    /// The next entry has records of files that the tree lacks. The other databases may be further, so a restored row could
+    /// name a missing file (Rule 135).
     pub lacks_records: bool,
 }
 

@@ -15,7 +15,7 @@ use super::layout::{
 };
 use super::restore::{Plan, Wanted, download};
 use super::scratch::prepare_folder;
-use super::target::Target;
+use super::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, BlockId};
 use litefs_py_store::{beside, find_corruption};

@@ -1,6 +1,6 @@
 //! Continuous backup of all databases to a directory or to S3, in Litestream's layout, and restores from it.
 //!
-//! The leader reads the pages of a database that have changed, and writes them to the [`target`] as an LTX file
+//! The leader reads the pages of a database that have changed, and writes them to the [`Target`] as an LTX file
 //! ([`upload`]). The files of a database form *lines*. A line is a directory with one whole copy and what followed it,
 //! and one process writes it. The *catalog* in the target says which lines count ([`layout`]). A leader *claims* the
 //! catalog before it writes, and from then on no earlier leader can change it. [`restore`] reads a line, and so does
@@ -17,7 +17,7 @@ mod error;
 mod layout;
 mod restore;
 mod scratch;
-mod target;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -30,5 +30,5 @@ pub use error::BackupError;
 pub use layout::{Catalog, Moment, read_block};
 pub use restore::{JointPlan, Plan, Wanted, download};
 pub use scratch::check_room;
-pub use target::Target;
+pub use storage::Target;
 pub use upload::{Progress, Uploader};

@@ -68,7 +68,7 @@ mod tests {
         ("web".to_owned(), Approval { revision, definition: definition.map(str::to_owned) })
     }
 
-    /// Rule 80.
+    /// Rule 80: an older approval does not bring back a definition that root has replaced.
     #[test]
     fn the_highest_revision_wins_in_any_order() {
         let first = web(1, Some("b"));

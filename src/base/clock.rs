@@ -32,7 +32,8 @@ impl Clock for SystemClock {
 }
 
 /// The time since the machine was started. It also runs while the machine is suspended, and it is the same in all of the
-/// machine's processes, so leases count by it (Rule 37, Rule 57).
+/// machine's processes, so leases count by it. A holder that was paused then knows that its lease is over (Rule 37,
+/// Rule 57).
 #[must_use]
 pub fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()

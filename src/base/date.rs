@@ -1,57 +1,141 @@
-//! Dates and times in UTC, as users read and write them.
+//! Dates and times, as users and other programs read and write them.
 
-use time::{Date, Month, UtcDateTime};
+use jiff::SignedDuration;
+use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::Offset;
 
-const NANOS_PER_MS: i128 = 1_000_000;
+/// Moments are counted from here without `jiff::Timestamp`, which lacks the last day of the year 9999.
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// Formats milliseconds since 1970 as `2026-11-28 22:43:37.123Z`. The result is clamped to the years -9999 to 9999.
+const NANOS_PER_MS: i32 = 1_000_000;
+
+/// What a clock with this offset shows at a moment in milliseconds since 1970. The result is clamped to the years -9999
+/// to 9999, like all times that this module formats.
+#[must_use]
+pub fn clock_at(ms: i64, offset: Offset) -> DateTime {
+    EPOCH.saturating_add(SignedDuration::from_millis(ms.saturating_add(millis_of(offset))))
+}
+
+/// The moment at which a clock in UTC shows this, in milliseconds since 1970.
+#[must_use]
+pub fn unix_ms_of(clock: DateTime) -> i64 {
+    clock.duration_since(EPOCH).as_millis() as i64
+}
+
+/// By how many milliseconds a clock with this offset is ahead of UTC.
+#[must_use]
+pub fn millis_of(offset: Offset) -> i64 {
+    i64::from(offset.seconds()) * 1000
+}
+
+/// Formats milliseconds since 1970 as `2026-11-28 22:43:37.123Z`.
 #[must_use]
 pub fn utc(ms: i64) -> String {
-    let limit = if ms < 0 { UtcDateTime::MIN } else { UtcDateTime::MAX };
-    let at = UtcDateTime::from_unix_timestamp_nanos(i128::from(ms) * NANOS_PER_MS).unwrap_or(limit);
-    let year = at.year();
-    let month = u8::from(at.month());
-    let day = at.day();
-    let (hour, minute, second, ms) = at.as_hms_milli();
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+    utc_separated_by(' ', ms)
+}
+
+/// Formats milliseconds since 1970 as `2026-11-28T22:43:37.123Z`.
+#[must_use]
+pub fn rfc3339(ms: i64) -> String {
+    utc_separated_by('T', ms)
+}
+
+/// Formats milliseconds since 1970 as `20261128T224337Z`, the basic format of ISO 8601.
+#[must_use]
+pub fn iso8601_basic(ms: i64) -> String {
+    let at = clock_at(ms, Offset::UTC);
+    let date = format!("{:04}{:02}{:02}", at.year(), at.month(), at.day());
+    format!("{date}T{:02}{:02}{:02}Z", at.hour(), at.minute(), at.second())
+}
+
+/// Formats seconds since 1970 as `2026-11-28 22:43:37 UTC`.
+#[must_use]
+pub fn utc_seconds(seconds: u64) -> String {
+    let ms = i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX);
+    format!("{} UTC", whole_seconds(clock_at(ms, Offset::UTC), ' '))
+}
+
+/// Formats milliseconds since 1970 as `2026-11-28 23:43:37.123 +01:00`. A whole second has no fraction.
+#[must_use]
+pub fn with_offset(ms: i64, offset: Offset) -> String {
+    let at = clock_at(ms, offset);
+    let fraction = match at.millisecond() {
+        0 => String::new(),
+        ms => format!(".{ms:03}"),
+    };
+    let sign = if offset.is_negative() { '-' } else { '+' };
+    let minutes = offset.seconds().abs() / 60;
+    format!("{}{fraction} {sign}{:02}:{:02}", whole_seconds(at, ' '), minutes / 60, minutes % 60)
+}
+
+fn utc_separated_by(separator: char, ms: i64) -> String {
+    let at = clock_at(ms, Offset::UTC);
+    format!("{}.{:03}Z", whole_seconds(at, separator), at.millisecond())
+}
+
+fn whole_seconds(at: DateTime, separator: char) -> String {
+    let date = format!("{:04}-{:02}-{:02}", at.year(), at.month(), at.day());
+    format!("{date}{separator}{:02}:{:02}:{:02}", at.hour(), at.minute(), at.second())
 }
 
 /// The moment that a text names, in milliseconds since 1970: a date, or a date and a time. It is in UTC unless it ends
 /// in an offset, such as `+02:00`.
+///
+/// jiff's own parser would refuse some of these texts, such as `2026-1-5 9:30`.
 #[must_use]
 pub fn parse_utc(text: &str) -> Option<i64> {
-    let text = text.trim().trim_end_matches(['Z', 'z']);
+    let text = without_z(text);
     let time = text.find(':').unwrap_or(text.len());
     let Some(sign) = text.rfind(['+', '-']).filter(|at| *at > time) else {
-        return parse_without_zone(text);
+        return parse_clock(text).map(unix_ms_of);
     };
-    let (text, zone) = text.split_at(sign);
-    let digits = format!("{:0<4}", zone.get(1..).filter(|rest| rest.len() >= 2)?.replace(':', ""));
-    let hours: i64 =
-        digits.get(..2)?.parse().ok().filter(|hours| *hours < 24 && digits.len() == 4)?;
-    let minutes: i64 = digits.get(2..)?.parse().ok().filter(|minutes| *minutes < 60)?;
-    let offset_ms = (hours * 60 + minutes) * if zone.starts_with('-') { -60_000 } else { 60_000 };
-    Some(parse_without_zone(text.trim_end())? - offset_ms)
+    let (clock, offset) = text.split_at(sign);
+    Some(unix_ms_of(parse_clock(clock.trim_end())?) - millis_of(parse_signed_offset(offset)?))
 }
 
-fn parse_without_zone(text: &str) -> Option<i64> {
+/// Reads an offset such as `+02:00`, `-0530` or `+02`.
+#[must_use]
+pub fn parse_offset(text: &str) -> Option<Offset> {
+    parse_signed_offset(without_z(text))
+}
+
+fn without_z(text: &str) -> &str {
+    text.trim().trim_end_matches(['Z', 'z'])
+}
+
+fn parse_signed_offset(text: &str) -> Option<Offset> {
+    let unsigned = text.strip_prefix(['+', '-']).filter(|rest| rest.len() >= 2)?;
+    let digits = format!("{:0<4}", unsigned.replace(':', ""));
+    if digits.len() != 4 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let (hours, minutes) = digits.split_at(2);
+    let hours = hours.parse::<i32>().ok().filter(|hours| *hours < 24)?;
+    let minutes = minutes.parse::<i32>().ok().filter(|minutes| *minutes < 60)?;
+    let offset = Offset::from_seconds((hours * 60 + minutes) * 60).ok()?;
+    Some(if text.starts_with('-') { -offset } else { offset })
+}
+
+fn parse_clock(text: &str) -> Option<DateTime> {
     let is_part = |c: char| c.is_ascii_digit() || matches!(c, '-' | ':' | '.' | ' ' | 'T' | 't');
     if !text.chars().all(is_part) {
         return None;
     }
     let parts: Vec<&str> = text.split(|c: char| !c.is_ascii_digit()).collect();
     let [year, month, day, time @ ..] = &parts[..] else { return None };
-    let year = year.parse::<i32>().ok().filter(|year| (1970..=9999).contains(year))?;
-    let month = Month::try_from(month.parse::<u8>().ok()?).ok()?;
-    let date = Date::from_calendar_date(year, month, day.parse().ok()?).ok()?;
+    let year = year.parse().ok().filter(|year| *year >= EPOCH.year())?;
+    let date = Date::new(year, month.parse().ok()?, day.parse().ok()?).ok()?;
     // An hour alone could be a zone.
     if time.len() == 1 || time.len() > 4 {
         return None;
     }
-    let number = |at: usize| time.get(at).map_or(Some(0), |part| part.parse::<u8>().ok());
-    let ms = time.get(3).map_or(Some(0), |part| format!("{part:0<3}").get(..3)?.parse().ok())?;
-    let at = date.with_hms_milli(number(0)?, number(1)?, number(2)?, ms).ok()?.as_utc();
-    i64::try_from(at.unix_timestamp_nanos() / NANOS_PER_MS).ok()
+    let number = |at: usize| time.get(at).map_or(Some(0), |part| part.parse().ok());
+    let ms: i32 = match time.get(3) {
+        Some(fraction) => format!("{fraction:0<3}").get(..3)?.parse().ok()?,
+        None => 0,
+    };
+    let time = Time::new(number(0)?, number(1)?, number(2)?, ms * NANOS_PER_MS).ok()?;
+    Some(date.to_datetime(time))
 }
 
 #[cfg(test)]
@@ -71,6 +155,28 @@ mod tests {
     fn times_before_1970_and_out_of_range_are_formatted() {
         assert_eq!(utc(-1), "1969-12-31 23:59:59.999Z");
         assert_eq!(utc(i64::MAX), "9999-12-31 23:59:59.999Z");
+    }
+
+    #[test]
+    fn the_limits_of_the_calendar_are_formatted_and_parsed() {
+        assert_eq!(utc(i64::MIN), "-9999-01-01 00:00:00.000Z");
+        assert_eq!(with_offset(i64::MAX, Offset::constant(1)), "9999-12-31 23:59:59.999 +01:00");
+        assert_eq!(utc_seconds(u64::MAX), "9999-12-31 23:59:59 UTC");
+        assert_eq!(parse_utc("9999-12-31 23:59:59.999"), Some(253_402_300_799_999));
+        assert_eq!(parse_utc("1970-01-01 00:00 +01"), Some(-3_600_000));
+        assert_eq!(parse_utc("1969-12-31"), None);
+        assert_eq!(parse_utc("10000-01-01"), None);
+    }
+
+    #[test]
+    fn each_format_shows_the_same_moment() {
+        let ms = parse_utc("2026-1-5 9:03:07.04").unwrap();
+        let offset = parse_offset("-03:30").unwrap();
+        assert_eq!(rfc3339(ms), "2026-01-05T09:03:07.040Z");
+        assert_eq!(iso8601_basic(ms), "20260105T090307Z");
+        assert_eq!(utc_seconds(ms.cast_unsigned() / 1000), "2026-01-05 09:03:07 UTC");
+        assert_eq!(with_offset(ms, offset), "2026-01-05 05:33:07.040 -03:30");
+        assert_eq!(with_offset(ms - 40, offset), "2026-01-05 05:33:07 -03:30");
     }
 
     #[test]

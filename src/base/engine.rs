@@ -46,7 +46,7 @@ pub trait Engine: Transfers {
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>>;
 
     /// Waits until this node has applied, visibly to a new reader (Rule 18), all that was committed
-    /// before the call.
+    /// before the call. So no read after it is stale.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
 
     /// Hands the leadership over, to the named node or to the one with the most entries. `asked`:

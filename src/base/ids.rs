@@ -72,7 +72,8 @@ impl fmt::Display for Incarnation {
 }
 
 /// Identifies a transaction (Rule 5): the node that proposed it, the run of that node's process,
-/// and a counter. A position does not identify a transaction.
+/// and a counter. A position would not do, because two nodes can make the same one, and
+/// both would report success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TransactionId {
     pub node: NodeId,

@@ -61,6 +61,17 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {
     }
 }
 
+/// The lines of a file like `~/.aws/credentials` that are in the section `default` or before any section, with their ends.
+pub fn default_section(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_default = true;
+    text.split_inclusive(['\r', '\n']).filter(move |line| {
+        if let Some(name) = line.trim().strip_prefix('[') {
+            is_default = name.trim_end_matches(']').trim() == "default";
+        }
+        is_default
+    })
+}
+
 /// Reads the bearer token from a file or a header. Removes white space and quotes around it, which
 /// editors and `.env` files add.
 ///

@@ -1,5 +1,5 @@
 //! Rule 82: the file by which a machine claims its turn to be upgraded. `litefs-py upgrade` writes it into the node's
-//! data directory, and the node reports it to the other members.
+//! data directory, and the node reports it to the other members, so that no two machines reboot together.
 
 use std::fs;
 use std::io;
@@ -9,11 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::durable;
 use crate::engine::UpgradeStage;
+#[allow(deprecated)]
+pub use crate::forwarding::Turn;
 
 const FILE: &str = "upgrade.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct UpgradeClaim {
     pub stage: UpgradeStage,
     /// The applications that had a guard on this machine. The upgrade is over only when they have one again.
     pub applications: Vec<String>,
@@ -21,7 +23,7 @@ pub struct Turn {
     pub was_drained: bool,
 }
 
-impl Turn {
+impl UpgradeClaim {
     pub fn read(data_dir: &Path) -> io::Result<Option<Self>> {
         match fs::read(data_dir.join(FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

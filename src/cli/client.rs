@@ -258,11 +258,11 @@ impl Client {
             };
             Ok(stream)
         };
-        let late = || io::Error::new(io::ErrorKind::TimedOut, "no answer");
-        tokio::time::timeout(CONNECT_TIMEOUT, connecting)
-            .await
-            .unwrap_or_else(|_| Err(late()))
-            .map_err(|error: io::Error| self.unreachable(&error))
+        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) => Err(self.unreachable(&error)),
+            Err(_) => Err(self.unreachable(&io::Error::new(io::ErrorKind::TimedOut, "no answer"))),
+        }
     }
 
     fn unreachable(&self, error: &io::Error) -> Failure {

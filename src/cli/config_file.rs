@@ -86,15 +86,15 @@ pub fn read_file(path: &Path) -> Result<String, Failure> {
 
 pub fn read_bytes(path: &Path) -> Result<Vec<u8>, Failure> {
     use std::io::Read;
+    let failed = |error: std::io::Error| {
+        let exit = match error.kind() {
+            std::io::ErrorKind::PermissionDenied => Exit::NoPermission,
+            _ => Exit::Io,
+        };
+        Failure::new(exit, format!("cannot read {}: {error}", path.display()))
+    };
+    let file = std::fs::File::open(path).map_err(failed)?;
     let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
-        .map_err(|error| {
-            let exit = match error.kind() {
-                std::io::ErrorKind::PermissionDenied => Exit::NoPermission,
-                _ => Exit::Io,
-            };
-            Failure::new(exit, format!("cannot read {}: {error}", path.display()))
-        })?;
+    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(failed)?;
     Ok(bytes)
 }

@@ -24,7 +24,7 @@ use litefs_py_node::{DataFolder, DataFolderError, founding_file};
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug, clap::Args)]
-pub struct Place {
+pub struct NodeSetup {
     /// This node's name: lower-case letters, digits and hyphens.
     #[arg(long)]
     name: String,
@@ -58,7 +58,7 @@ pub struct InitArgs {
     #[arg(long)]
     flat: bool,
     #[command(flatten)]
-    place: Place,
+    setup: NodeSetup,
     #[command(flatten)]
     backup: RestoreArgs,
 }
@@ -71,29 +71,29 @@ pub struct JoinArgs {
     #[arg(long = "server", value_name = "HOST:PORT", required = true, value_delimiter = ',')]
     servers: Vec<String>,
     #[command(flatten)]
-    place: Place,
+    setup: NodeSetup,
 }
 
 /// Sets up a cluster of one node, which others can join.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
-    let ca_key = found(&args.place, &args.cluster, !args.flat, &args.backup)?;
+    let ca_key = found(&args.setup, &args.cluster, !args.flat, &args.backup)?;
     print(&format!(
         "{} is written. Start the node (systemctl start litefs-py, or litefs-py node), then let others \
          in with litefs-py token create.\nThe CA's key is in {}: once the node has run, move it to a \
          safe place and remove the setting mesh.tls.ca_key.\n",
-        args.place.config.display(),
+        args.setup.config.display(),
         ca_key.display(),
     ))
 }
 
 /// Returns the path of the CA's key.
 pub fn found(
-    place: &Place,
+    setup: &NodeSetup,
     cluster: &str,
     has_files: bool,
     backup: &RestoreArgs,
 ) -> Result<PathBuf, Failure> {
-    let mut config = place.begin(cluster, 1, vec![place.member(1)])?;
+    let mut config = setup.begin(cluster, 1, vec![setup.member(1)])?;
     config.bootstrap = true;
     config.mount.files = Some(has_files);
     let data_dir = &config.data_dir;
@@ -103,7 +103,7 @@ pub fn found(
         Failure::new(exit, error.to_string())
     };
     if let Some((cluster, node)) = DataFolder::whose(data_dir).map_err(failed)?
-        && !place.replace
+        && !setup.replace
     {
         let why = format!(
             "{} holds the data of node {node} of the cluster {cluster:?}; nothing was changed. To continue with \
@@ -117,7 +117,7 @@ pub fn found(
     let ca = Ca::create(cluster).map_err(|error| certificate(&error))?;
     let (key_pem, request) = request_certificate().map_err(|error| certificate(&error))?;
     let (chain_pem, _) =
-        ca.sign(&place.name, &request, tls.validity).map_err(|error| certificate(&error))?;
+        ca.sign(&setup.name, &request, tls.validity).map_err(|error| certificate(&error))?;
     let restored = backup.download(&config)?;
     // This comes last, because from here on only the disk can fail.
     let kept = DataFolder::vacate(data_dir).map_err(failed)?;
@@ -127,14 +127,14 @@ pub fn found(
     if let Some(restored) = restored {
         restored.found(&config)?;
     }
-    if Reach::of(&place.address) == Reach::ThisMachine {
+    if Reach::of(&setup.address) == Reach::ThisMachine {
         tell(&format!(
             "{} is reached from this machine alone: nodes on other machines cannot join (litefs-py member \
              address changes it)",
-            place.address
+            setup.address
         ));
     }
-    place.write(
+    setup.write(
         &mut config,
         &[
             (ca_key.clone(), ca.key_pem(), true),
@@ -147,27 +147,31 @@ pub fn found(
     Ok(ca_key)
 }
 
-pub fn join(JoinArgs { token, servers, place }: &JoinArgs) -> Result<(), Failure> {
-    let admission = enter(place, &read_token(token)?, servers)?;
+pub fn join(JoinArgs { token, servers, setup }: &JoinArgs) -> Result<(), Failure> {
+    let admission = enter(setup, &read_token(token)?, servers)?;
     print(&format!(
         "{} joins {} as number {}; {} is written. Start it: systemctl start litefs-py, or litefs-py \
          node.\n",
-        place.name,
+        setup.name,
         admission.cluster,
         admission.node,
-        place.config.display(),
+        setup.config.display(),
     ))
 }
 
 /// Asks the servers to admit this machine, and sets it up.
-pub fn enter(place: &Place, token: &JoinToken, servers: &[String]) -> Result<Admission, Failure> {
+pub fn enter(
+    setup: &NodeSetup,
+    token: &JoinToken,
+    servers: &[String],
+) -> Result<Admission, Failure> {
     // Mistakes on this machine are found before the token is used.
-    place.begin("checked", 1, vec![place.member(1)])?;
+    setup.begin("checked", 1, vec![setup.member(1)])?;
     let here = |address: &str| Reach::of(address) == Reach::ThisMachine;
-    if here(&place.address) && !servers.iter().any(|server| here(server)) {
+    if here(&setup.address) && !servers.iter().any(|server| here(server)) {
         let why = format!(
             "--address: {} is reached from this machine alone; give the address that the other nodes connect to",
-            place.address
+            setup.address
         );
         return Err(Failure::new(Exit::Usage, why));
     }
@@ -175,8 +179,8 @@ pub fn enter(place: &Place, token: &JoinToken, servers: &[String]) -> Result<Adm
     let request = JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret(),
-        name: place.name.clone(),
-        address: place.address.clone(),
+        name: setup.name.clone(),
+        address: setup.address.clone(),
         request_pem,
         unix_ms: unix_ms(),
     };
@@ -186,10 +190,10 @@ pub fn enter(place: &Place, token: &JoinToken, servers: &[String]) -> Result<Adm
         name: member.name.clone(),
         address: member.address.clone(),
     });
-    let mut config = place.begin(&admission.cluster, admission.node.0, members.collect())?;
+    let mut config = setup.begin(&admission.cluster, admission.node.0, members.collect())?;
     config.mount.files = Some(has_files);
     let tls = config.mesh.tls.clone();
-    place.write(
+    setup.write(
         &mut config,
         &[
             (tls.ca.clone(), admission.ca_pem.clone(), false),
@@ -276,7 +280,7 @@ async fn ask_all(
     Err(last)
 }
 
-impl Place {
+impl NodeSetup {
     pub fn with_settings(name: String, address: String, config: PathBuf, settings: Config) -> Self {
         let settings = Some(Box::new(settings));
         Self { name, address, config, data_dir: None, mount: None, replace: false, settings }
@@ -411,9 +415,9 @@ fn set_aside(config: &Config, files: &[(PathBuf, String, bool)]) -> Result<(), F
     for path in old {
         let kept = aside.join(path.file_name().unwrap_or_default());
         // The copy has the same mode, so a key stays private.
-        std::fs::copy(path, &kept)
-            .and_then(|_| std::fs::File::open(&kept)?.sync_all())
-            .map_err(|error| failed(path, &error))?;
+        std::fs::copy(path, &kept).map_err(|error| failed(path, &error))?;
+        let copy = std::fs::File::open(&kept).map_err(|error| failed(path, &error))?;
+        copy.sync_all().map_err(|error| failed(path, &error))?;
     }
     // This file belongs to the old cluster.
     match std::fs::remove_file(&founded) {

@@ -54,7 +54,7 @@ pub fn set_level(level: LogLevel) {
 /// The messages that are written at a level. Up to `info`, most messages of openraft are left out, for the
 /// node itself logs what matters to an operator. openraft logs each of its steps, and warns ten times a second of a
 /// node that is away. It also warns of each proposal whose answer nobody waits for, although here the verdict comes
-/// from the applied log (Rule 6).
+/// from the applied log, so that no writer is told of a failure and then committed (Rule 6).
 fn targets(level: LogLevel) -> Targets {
     let level = match level {
         LogLevel::Error => LevelFilter::ERROR,

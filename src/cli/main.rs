@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod app;
+mod application_control;
 mod arguments;
 mod backup;
 mod barrier;

@@ -1,5 +1,5 @@
 //! `litefs-py native`: the library with which programs read at native speed. Its source is in `src/native/`, and keeps
-//! Rules 40 to 42.
+//! Rules 40 to 42: no child frees its parent's lock, no read outlives the daemon for long, and no COMMIT stays in a buffer.
 
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -90,8 +90,11 @@ fn write(path: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)
     })?;
     let new = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
-    let file = fs::File::options().write(true).create_new(true).mode(0o644).open(&new);
-    file.and_then(|mut file| file.write_all(LIBRARY))
-        .and_then(|()| fs::rename(&new, path))
-        .inspect_err(|_| _ = fs::remove_file(&new))
+    let write_and_rename = || {
+        let mut file = fs::File::options().write(true).create_new(true).mode(0o644).open(&new)?;
+        file.write_all(LIBRARY)?;
+        drop(file);
+        fs::rename(&new, path)
+    };
+    write_and_rename().inspect_err(|_| _ = fs::remove_file(&new))
 }

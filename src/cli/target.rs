@@ -98,8 +98,14 @@ impl Target {
 
     /// The running node's configuration, including changes by `config set`. If no node runs, it is read from the file.
     pub fn settings(&self) -> Result<Config, Failure> {
-        self.running_config()
-            .or_else(|failure| load_config(&block_on(self.file())?.ok_or(failure)?))
+        let failure = match self.running_config() {
+            Ok(config) => return Ok(config),
+            Err(failure) => failure,
+        };
+        match block_on(self.file())? {
+            Some(file) => load_config(&file),
+            None => Err(failure),
+        }
     }
 
     /// The configuration file of the node that is asked, if it runs on this machine.

@@ -8,6 +8,7 @@ use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
 use litefs_py_backup::{JointPlan, Plan};
 use litefs_py_base::DatabaseName;
+use litefs_py_base::SQLITE_MAGIC;
 use litefs_py_base::date::utc;
 use litefs_py_base::patterns::fits;
 use litefs_py_files::{Entry, FileError, TreeCopy};
@@ -15,9 +16,6 @@ use litefs_py_store::beside;
 
 /// The files that SQLite keeps beside a database, and that have a part of its content.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
-
-/// SQLite file format, 1.3.1.
-pub const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// The restore of one database reads its owner and mode from the tree, unless the tree is larger than both this limit
 /// and the database.

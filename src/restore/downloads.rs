@@ -10,12 +10,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::THREADS;
-use super::contents::{Contents, Item, JOURNALS, SQLITE_MAGIC, is_sqlite_file, journal_suffix};
+use super::contents::{Contents, Item, JOURNALS, is_sqlite_file, journal_suffix};
 use super::error::{Damage, Result, cannot};
 use super::progress::Progress;
 use super::source::{Source, unless_damaged};
 use super::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::{Plan, check_room, read_block};
+use litefs_py_base::SQLITE_MAGIC;
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_blocks::{Block, BlockId};
 use litefs_py_files::{Entry, Extent};

@@ -5,7 +5,7 @@ use std::io::Cursor;
 
 use super::history::LineRecord;
 use crate::error::BackupError;
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_blocks::{Block, BlockId, Content, PIECE_BYTES};
 
@@ -125,7 +125,7 @@ impl FirstBlocks {
         }
     }
 
-    /// Rule 69: whether some state of the line may use this block.
+    /// Whether some state of the line may use this block. Rule 69: it then stays, also when an older line expires.
     pub fn may_need(&self, id: BlockId) -> bool {
         id > self.last_number || self.ids.binary_search(&id).is_ok()
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::history::{History, LineRecord};
 use crate::claims::Claim;
 use crate::error::{BackupError, io_at};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, FOLDER};
 use crate::error::{BackupError, io_at};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 
 pub const HOUR_MS: i64 = 3_600_000;

@@ -1,8 +1,8 @@
 //! The names of lines and files, and what the header of a file says.
 
 use crate::error::BackupError;
-use crate::target::Target;
-use litefs_py_base::date::{parse_utc, utc};
+use crate::storage::Target;
+use litefs_py_base::date::{parse_utc, rfc3339};
 use litefs_py_base::{Checksum, Position, Txid};
 use litefs_py_logic::ltx::{Header, LitestreamDecoder};
 
@@ -12,9 +12,10 @@ pub const LEVELS: u8 = 4;
 /// The level of whole copies.
 const WHOLE: u8 = 9;
 
-/// A line is named by the time at which it began. The random number gives each writer its own (Rule 23).
+/// A line is named by the time at which it began. The random number gives each writer its own, so that two histories
+/// never meet in one directory (Rule 23).
 pub fn new_line_name(began_ms: i64) -> String {
-    let time = utc(began_ms).replace(' ', "T").replace(':', "-");
+    let time = rfc3339(began_ms).replace(':', "-");
     format!("{time}-{:08x}", rand::random::<u32>())
 }
 

@@ -15,7 +15,7 @@ use super::plan::Plan;
 use crate::error::{BackupError, io_at};
 use crate::layout::header_of;
 use crate::scratch::check_room;
-use crate::target::{ALL, Reader, Target};
+use crate::storage::{ALL, Reader, Target};
 use litefs_py_logic::ltx::LitestreamDecoder;
 use litefs_py_store::beside;
 
@@ -76,9 +76,8 @@ impl Download<'_> {
         }
         let folder = self.path.parent().filter(|folder| folder.is_dir());
         check_room(folder.unwrap_or(".".as_ref()), self.plan.bytes().saturating_sub(there))?;
-        let bookmark = fs::read(&self.bookmark_path).ok();
-        if let Some(bookmark) =
-            bookmark.and_then(|json| serde_json::from_slice::<Bookmark>(&json).ok())
+        if let Ok(json) = fs::read(&self.bookmark_path)
+            && let Ok(bookmark) = serde_json::from_slice::<Bookmark>(&json)
             && let Some(at) = self.plan.files.iter().position(|file| *file == bookmark.file)
         {
             match self.resume(&bookmark).and_then(|()| self.apply_from(at + 1)) {

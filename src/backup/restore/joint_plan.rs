@@ -1,11 +1,12 @@
-//! Which states a restore of several databases takes: those of one moment (Rule 51).
+//! Which states a restore of several databases takes: those of one moment, so that no restored row names a missing file
+//! (Rule 51).
 
 use std::collections::BTreeMap;
 
 use super::plan::{Plan, Wanted};
 use crate::error::BackupError;
 use crate::layout::{Catalog, Moment};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 
 /// At most this many moments are skipped because the target lacks their states. A leader that was replaced may have

@@ -3,7 +3,7 @@
 
 use crate::error::BackupError;
 use crate::layout::{Catalog, FileName, LEVELS, LineRecord, files_of, header_of, position_after};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 

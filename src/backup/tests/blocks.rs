@@ -59,7 +59,7 @@ impl States {
     }
 }
 
-/// Rule 69.
+/// Rule 69: the expiry of an old line takes no block from a newer one.
 #[test]
 fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
     let world = World::new();
@@ -78,7 +78,8 @@ fn blocks_leave_the_backup_with_the_last_line_that_needs_them() {
     assert!((21..45).contains(&stored), "{stored} of 90 blocks are left");
 }
 
-/// Rules 68 and 69. The leader wakes up when the next leader has sent blocks of its own, and has removed others.
+/// Rules 68 and 69: no stored tree names a missing block.
+/// The leader wakes up when the next leader has sent blocks of its own, and has removed others.
 #[test]
 fn each_stored_tree_has_its_blocks_wherever_a_leader_is_paused() {
     let world = World::new();

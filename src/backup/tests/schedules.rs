@@ -79,7 +79,8 @@ fn inject(world: &World, request: usize, fault: Fault) {
     world.storage.state.lock().fault = Some((request, fault));
 }
 
-/// Rules 25 and 28. The leader wakes up when the next leader has only claimed the catalog, has written a little, or has
+/// Rules 25 and 28: a paused leader neither replaces nor removes what its successor has written.
+/// The leader wakes up when the next leader has only claimed the catalog, has written a little, or has
 /// removed all that it knew.
 #[test]
 fn a_leader_is_paused_at_every_request() {
@@ -118,7 +119,7 @@ fn a_leader_is_paused_at_every_request() {
     }
 }
 
-/// Rule 24: the storage goes away, and the leader dies or goes on.
+/// Rule 24: the catalog lists no incomplete line. The storage goes away, and the leader dies or goes on.
 #[test]
 fn an_outage_begins_at_every_request() {
     for dies in [false, true] {
@@ -156,7 +157,7 @@ fn a_recreated_database_gets_a_new_line() {
     assert_eq!(world.backup().1.databases()[&name("a")].lines.len(), 2);
 }
 
-/// Rule 26. The other cluster has the same name, and more transactions.
+/// Rule 26: no cluster lets another one's backup expire. The other cluster has the same name, and more transactions.
 #[test]
 fn another_cluster_is_refused_until_it_takes_over() {
     let (world, mut first) = begin(8);
@@ -173,7 +174,7 @@ fn another_cluster_is_refused_until_it_takes_over() {
     world.settle(&mut other);
 }
 
-/// Rule 26: a clone, or disks that were rolled back. After `recover` the backup goes on.
+/// Rule 26: a clone, or disks that were rolled back, must not let the real backup expire. After `recover` the backup goes on.
 #[test]
 fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
     let (world, mut original) = begin(8);
@@ -221,7 +222,7 @@ fn a_cluster_still_knows_its_backup_after_hours_of_failed_claims() {
     world.settle(&mut leader);
 }
 
-/// Rule 27.
+/// Rule 27: a leader whose clock is ahead removes no history.
 #[test]
 fn times_are_those_of_the_majority() {
     let (world, mut leader) = begin(8);
@@ -240,7 +241,7 @@ fn times_are_those_of_the_majority() {
     assert_eq!(files(&world), before);
 }
 
-/// Rule 30.
+/// Rule 30: only the pages that differ are sent, whatever was missed.
 #[test]
 fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     let (world, mut leader) = begin(1000);
@@ -274,7 +275,7 @@ fn an_outage_of_hours_and_a_new_leader_cost_no_whole_copy() {
     }
 }
 
-/// Rule 30.
+/// Rule 30: an unchanged database is never sent again.
 #[test]
 fn idle_databases_cost_no_request() {
     let (world, mut leader) = begin(8);
@@ -358,7 +359,7 @@ fn a_database_that_fails_a_drill_is_uploaded_again() {
     assert!(findings().failure.unwrap().starts_with("SQLite finds a damaged"));
 }
 
-/// Rule 51: the leader dies when one of two changed databases has arrived.
+/// Rule 51: a restore mixes no states of different times. The leader dies when one of two changed databases has arrived.
 #[test]
 fn a_restore_of_all_takes_no_part_of_a_round() {
     let (world, mut leader) = begin(8);
@@ -380,7 +381,7 @@ fn a_restore_of_all_takes_no_part_of_a_round() {
     assert_eq!(alone.plans[&name("a")].position, leader.positions()[&name("a")]);
 }
 
-/// Rule 51: the pause has ended before a database was read.
+/// Rule 51: a restore mixes no states of different times. The pause has ended before a database was read.
 #[test]
 fn a_moment_that_a_database_has_overtaken_is_not_restored() {
     let (world, mut leader) = begin(8);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::BackupError;
-use crate::target::{Content, Reader, Storage};
+use crate::storage::{Content, Reader, Storage};
 
 pub type Files = BTreeMap<String, Vec<u8>>;
 type Change = Box<dyn FnOnce(&mut Files) + Send>;

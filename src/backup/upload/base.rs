@@ -9,7 +9,7 @@ use std::io::Cursor;
 use crate::cluster::Version;
 use crate::error::BackupError;
 use crate::layout::{FileName, LineRecord, header_of, position_after};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::{Checksum, DatabaseName};
 use litefs_py_logic::ltx::Header;
 use litefs_py_store::PageSet;
@@ -44,12 +44,14 @@ impl Base {
         line: &LineRecord,
     ) -> Result<Option<Self>, BackupError> {
         let folder = line.folder(database);
-        let header = header_of(target, &FileName::whole(line.whole).path(target, &folder));
-        let (header, bytes) =
-            match header.and_then(|header| Ok((header, target.read_all(&sums_path(&folder))?))) {
-                Err(error) if error.is_damage() => return Ok(None),
-                read => read?,
-            };
+        let read_both = || -> Result<_, BackupError> {
+            let header = header_of(target, &FileName::whole(line.whole).path(target, &folder))?;
+            Ok((header, target.read_all(&sums_path(&folder))?))
+        };
+        let (header, bytes) = match read_both() {
+            Err(error) if error.is_damage() => return Ok(None),
+            read => read?,
+        };
         let sums: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
         let fits =

@@ -21,7 +21,8 @@ const THREADS_MAX: usize = 4;
 /// The blocks that were not sent, because nobody provided them. The other files are backed up without them.
 pub type Skipped = BTreeSet<BlockId>;
 
-/// Rule 68: returns when the target has all of these that are not skipped.
+/// Returns when the target has all of these that are not skipped. Rule 68: their tree is sent afterwards, so that it names
+/// no block that never arrives.
 pub fn send_blocks(route: &Route, blocks: &[&Block]) -> Result<Skipped, BackupError> {
     let next = AtomicUsize::new(0);
     let skipped = Mutex::new(Skipped::new());
@@ -80,7 +81,8 @@ pub fn begin_line(
     Ok(skipped)
 }
 
-/// Rule 69. The catalog is read after the blocks are listed, so that no block of a later writer is among them.
+/// Rule 69: a block stays while any retained tree may need it. The catalog is read after the blocks are listed,
+/// so that no block of a later writer is among them.
 pub fn remove_unneeded(route: &Route, claim: Claim) -> Result<(), BackupError> {
     let target = &route.target;
     let tree = DatabaseName::of_tree();

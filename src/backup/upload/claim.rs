@@ -1,4 +1,5 @@
-//! A leader claims the catalog of a target, or finds that it must leave it alone (Rule 26).
+//! A leader claims the catalog of a target, or finds that it must leave it alone, so that it does not let another cluster's
+//! backup expire (Rule 26).
 //!
 //! It reads the catalog, then asks a quorum whether it still leads, then writes the next revision. In this order, a
 //! leader that is paused at any point never takes the catalog from a later leader (Rule 25).
@@ -12,7 +13,7 @@ use crate::clock::SKEW_MAX_MS;
 use crate::cluster::Committed;
 use crate::error::BackupError;
 use crate::layout::{Catalog, DrillCursor, LineRecord, files_of, header_of, position_after};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
 use litefs_py_logic::ltx::Header;
@@ -86,7 +87,8 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, Backu
     Ok(catalog)
 }
 
-/// The time of the quorum, unless it is earlier than what the backup has (Rule 27).
+/// The time of the quorum, unless it is earlier than what the backup has. A restore by time would then find the wrong
+/// state (Rule 27).
 pub fn check_clock(route: &Route, catalog: &Catalog) -> Result<i64, BackupError> {
     route.cluster.compare_clocks()?;
     let now_ms = route.cluster.now_ms();

@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Image, Version};
 use crate::error::{BackupError, io_at};
 use crate::layout::FileName;
 use crate::scratch::unnamed_file;
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::Checksum;
 use litefs_py_logic::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
 use litefs_py_store::PageSet;

@@ -51,7 +51,7 @@ impl Job {
             Self::Removal { database, before_ms, claim } => {
                 let storage = &route.target.storage;
                 let lines = storage.list(database.as_str(), "")?;
-                // Rule 28: however late this runs, the lines of later leaders have later times.
+                // Rule 28: however late this runs, it removes no line of a later leader, because those have later times.
                 let mut old =
                     lines.iter().filter(|line| began_ms_of(line).is_some_and(|ms| ms < *before_ms));
                 old.try_for_each(|line| storage.remove_folder(&format!("{database}/{line}")))?;

@@ -158,7 +158,8 @@ impl Line {
         Ok(())
     }
 
-    /// Sends what is new. Returns false if the database needs a new line, because it was replaced (Rule 23).
+    /// Sends what is new. Returns false if the database needs a new line, because it was replaced. Two histories in one line
+    /// would be restored as a state that never existed (Rule 23).
     pub fn extend(&mut self, route: &Route, pause: Option<Pause>) -> Result<bool, BackupError> {
         let mut changed = PageSet::default();
         let read_at = since_boot();

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::error::BackupError;
 use crate::layout::{Moment, MomentWriter};
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 
 /// A moment that waits for this long is written without the slow databases, for restores that need only the others.

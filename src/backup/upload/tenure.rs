@@ -145,7 +145,8 @@ impl Tenure {
         Ok(())
     }
 
-    /// Notes where all databases are now. The jobs that get the pause read them there (Rule 51).
+    /// Notes where all databases are now. The jobs that get the pause read them there, so that a restore does not mix
+    /// states of different times (Rule 51).
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
         let extends = self.queue.iter().any(|name| self.lines.contains_key(name));
         let pause = (extends || self.wanted.lacks_records).then(|| self.route.cluster.pause());
@@ -326,7 +327,8 @@ impl Tenure {
             self.block_retries.answered = request;
             self.block_retries.due_ms = now_ms + BLOCK_RETRY_PERIOD_MS;
         }
-        // Rule 24: the catalog names a line only when the target has all of its first state.
+        // Rule 24: the catalog names a line only when the target has all of its first state. Otherwise a leader that dies
+        // would leave a newest line that cannot be restored.
         if let Some(record) = begun {
             self.catalog.change(&database).lines.push(record);
             self.damaged_blocks.retain(|id| !damaged_blocks.contains(id));
@@ -383,7 +385,8 @@ impl Tenure {
             self.catalog.summary.index = self.wanted.index.max(self.catalog.summary.index);
             self.catalog.write(&self.route.target)?;
             self.written_ms = now_ms;
-            // Rule 28: files are removed only after the catalog has dropped them.
+            // Rule 28: files are removed only after the catalog has dropped them, so that a late removal takes nothing
+            // from the next leader's lines.
             self.removals = given_up(&self.catalog);
         } else if self.must_check {
             self.catalog.check_claim(&self.route.target)?;

@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, Pause};
 use crate::drill::Findings;
 use crate::error::{BackupError, io_at};
 use crate::layout::Drill;
-use crate::target::Target;
+use crate::storage::Target;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::panics;
 

@@ -155,7 +155,8 @@ pub enum ShowError {
 
 /// Removes values that are equal in both.
 fn without(value: &mut Value, same: &Value) {
-    let (Some(keys), Some(others)) = (value.as_object_mut(), same.as_object()) else { return };
+    let Some(keys) = value.as_object_mut() else { return };
+    let Some(others) = same.as_object() else { return };
     keys.retain(|key, value| {
         let other = others.get(key);
         if let Some(other) = other {

@@ -40,15 +40,17 @@ fn unescape(field: &[u8]) -> PathBuf {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&first, after)) = rest.split_first() {
-        let octal = (first == b'\\')
-            .then(|| after.get(..3))
-            .flatten()
-            .and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
+        let octal = if first == b'\\' { leading_octal(after) } else { None };
         let (byte, taken) = octal.map_or((first, 0), |byte| (byte, 3));
         bytes.push(byte);
         rest = after.get(taken..).unwrap_or_default();
     }
     PathBuf::from(OsString::from_vec(bytes))
+}
+
+fn leading_octal(bytes: &[u8]) -> Option<u8> {
+    let digits = std::str::from_utf8(bytes.get(..3)?).ok()?;
+    u8::from_str_radix(digits, 8).ok()
 }
 
 #[cfg(test)]

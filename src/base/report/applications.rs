@@ -67,6 +67,17 @@ pub fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
+/// Like [`is_valid_name`]. The error says what is allowed.
+pub fn check_name(name: &str) -> Result<(), &'static str> {
+    if is_valid_name(name) {
+        Ok(())
+    } else {
+        Err(
+            "a name has up to 64 letters, digits, dots, dashes and underscores, and begins with a letter or a digit",
+        )
+    }
+}
+
 /// Checks what a guard wants to put into the log. The error says what is allowed.
 pub fn check_guard(
     name: &str,
@@ -75,11 +86,8 @@ pub fn check_guard(
 ) -> Result<(), &'static str> {
     let directory = &options.directory;
     let texts = [version, options.address.as_deref(), options.preferred.as_deref()];
-    if !is_valid_name(name) {
-        Err(
-            "a name has up to 64 letters, digits, dots, dashes and underscores, and begins with a letter or a digit",
-        )
-    } else if DatabaseName::of_path(format!("{directory}/db")).is_err()
+    check_name(name)?;
+    if DatabaseName::of_path(format!("{directory}/db")).is_err()
         || is_within(directory.as_bytes(), b"lost+found")
     {
         Err("--data cannot be this directory; choose another below the mount")

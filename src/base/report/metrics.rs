@@ -18,7 +18,8 @@ pub struct Metrics {
     pub locks_granted: u64,
     /// Requests for a write lock that were answered "busy".
     pub locks_busy: u64,
-    /// Write locks of applications that lost the cluster's lock (Rule 1).
+    /// Write locks of applications that lost the cluster's lock. Their transactions fail, so that they overwrite no
+    /// other node's commit (Rule 1).
     pub locks_doomed: u64,
     /// How often the leader has changed.
     pub leader_changes: u64,

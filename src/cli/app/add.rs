@@ -5,10 +5,11 @@
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 
+use super::arguments::{Common, Named};
 use super::cluster::{Cluster, STOP_TIMEOUT};
 use super::settings::{self, Given};
 use super::start::{StartFailure, await_start, not_running, report_standbys};
-use super::{Common, Named, neighbours, plan, remove, trial};
+use super::{neighbours, plan, remove, trial};
 use crate::output::{print, show_progress, tell};
 use crate::progress::{Progress, while_showing};
 use crate::run::application_name;
@@ -258,10 +259,12 @@ fn adopt(
         tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
     }
     // A definition is on the mount only together with all its data.
-    let stored = adoption
-        .stop_original()
-        .and_then(|()| adoption.complete_transfer(&mut transfer, &definition, &plan::show_copy))
-        .and_then(|()| cluster.store().write(&definition));
+    let mut stop_and_store = || {
+        adoption.stop_original()?;
+        adoption.complete_transfer(&mut transfer, &definition, &plan::show_copy)?;
+        cluster.store().write(&definition)
+    };
+    let stored = stop_and_store();
     show_progress("");
     let id = stored.inspect_err(|_| resume(&adoption, false))?;
     let approval = cluster.approve(last, Some(&id))?;

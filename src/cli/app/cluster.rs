@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::WAIT;
+use crate::application_control::{WAIT, request};
 use crate::output::show_progress;
 use crate::progress::Progress;
 use crate::target::Target;
@@ -47,7 +47,8 @@ pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<
 }
 
 impl<'a> Cluster<'a> {
-    /// Rule 80: a definition needs root on a member, or the user who runs a `dev` cluster.
+    /// Rule 80: a definition needs root on a member, or the user who runs a `dev` cluster, so that nobody else can run
+    /// code on all machines.
     pub fn open(target: &'a Target, name: &'a str) -> Result<Self, Failure> {
         let refuse = |advice: &str| {
             let why = "only root on the machine of a node can do this, because the application runs as root on all machines";
@@ -107,7 +108,22 @@ impl<'a> Cluster<'a> {
         Ok(self.approvals()?.remove(self.name))
     }
 
-    /// Rule 80: root writes the approval into the node's data directory, and the node passes it on.
+    /// The approval and the definition's id. Fails if the application has no definition.
+    pub fn defined(&self) -> Result<(Approval, String), Failure> {
+        if let Some(approval) = self.approval()?
+            && let Some(id) = approval.definition.clone()
+        {
+            return Ok((approval, id));
+        }
+        let why = format!(
+            "{} was not added with litefs-py app add; litefs-py app list shows the applications",
+            self.name
+        );
+        Err(Failure::new(Exit::NoInput, why))
+    }
+
+    /// Rule 80: root writes the approval into the node's data directory, and the node passes it on. So access to the API
+    /// is not enough to run code as root.
     pub fn approve(
         &self,
         last: Option<&Approval>,
@@ -127,8 +143,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn control(&self, verb: &str, wait: &str) -> Result<ApplicationStatus, Failure> {
-        let path = format!("/applications/{}/{verb}?{wait}", self.name);
-        block_on(async { self.target.client().await?.post(&path, None).await })
+        block_on(request(self.target, self.name, verb, None, wait))
     }
 
     pub fn begin_to_start(&self) -> Result<(), Failure> {
@@ -137,10 +152,8 @@ impl<'a> Cluster<'a> {
 
     /// Moves another application to this machine.
     pub fn move_here(&self, other: &str) -> Result<(), Failure> {
-        let path = format!("/applications/{other}/move?{WAIT}");
         let body = serde_json::json!({ "to": self.config.node.name });
-        let moved: ApplicationStatus =
-            block_on(async { self.target.client().await?.post(&path, Some(&body)).await })?;
+        let moved = block_on(request(self.target, other, "move", Some(&body), WAIT))?;
         if moved.node.as_ref() == Some(&self.config.node.name) {
             return Ok(());
         }

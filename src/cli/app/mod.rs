@@ -1,6 +1,7 @@
 //! `litefs-py app`: lists and controls the applications. The subcommands that deal with definitions have their own files.
 
 mod add;
+mod arguments;
 mod cluster;
 mod logs;
 mod neighbours;
@@ -16,39 +17,20 @@ mod update;
 use hyper::Method;
 use serde_json::{Value, json as to_json};
 
+use super::application_control::{WAIT, request_with_progress};
 use super::client::Client;
 use super::output::{json, print};
 use super::progress::Progress;
-use super::target::Target;
 use super::{Exit, Failure, block_on, views};
+use arguments::{Common, Named};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
 use litefs_py_mesh::http::percent_encode;
-
-/// The longest time that the API allows.
-const WAIT: &str = "timeout=60s";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
     action: Action,
-}
-
-#[derive(Debug, clap::Args)]
-struct Common {
-    #[command(flatten)]
-    target: Target,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-#[derive(Debug, clap::Args)]
-struct Named {
-    /// The name of the application.
-    name: String,
-    #[command(flatten)]
-    common: Common,
 }
 
 #[derive(Debug, clap::Args)]
@@ -184,9 +166,7 @@ async fn list(common: &Common, client: &Client) -> Result<String, Failure> {
 }
 
 async fn control(named: &Named, verb: &str, body: &Value) -> Result<ApplicationStatus, Failure> {
-    let _progress = Progress::start(format!("waiting for {} to {verb}", named.name));
-    let path = format!("/applications/{}/{verb}?{WAIT}", percent_encode(&named.name));
-    named.common.target.client().await?.post(&path, Some(body)).await
+    request_with_progress(&named.common.target, &named.name, verb, Some(body)).await
 }
 
 /// Fails if the application has not reached the requested state.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::cluster::Cluster;
-use super::update::defined;
 use super::{plan, serve};
 use crate::output::{print, show_progress, tell};
 use crate::run::application_name;
@@ -46,7 +45,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
         return forget(&cluster);
     }
-    let (approval, id) = defined(&cluster)?;
+    let (approval, id) = cluster.defined()?;
     let mut steps = format!("{name} will be stopped, and removed from all machines.\n");
     let mut handback = None;
     if let Some(directory) = &args.copy_to {

@@ -7,7 +7,6 @@ use super::cluster::Cluster;
 use super::settings::Given;
 use crate::target::Target;
 use crate::{Failure, block_on};
-use litefs_py_base::approvals::Approvals;
 use litefs_py_base::config::Config;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::definition::provide_images;
@@ -28,15 +27,16 @@ pub fn check(name: &str, application: &Application, config: &Config) -> Result<(
 
 /// Lets this machine run applications. Returns those of the seed that the cluster has never had, so that one that was
 /// removed stays removed.
-pub fn missing<'a>(
+pub fn serve_and_list_missing<'a>(
     seed: &'a Seed,
     target: &Target,
 ) -> Result<Vec<(&'a String, &'a Application)>, Failure> {
     if seed.applications.is_empty() {
         return Ok(Vec::new());
     }
-    let known: Approvals = block_on(async { target.client().await?.get("/approvals").await })?;
-    Cluster::open(target, "")?.serve_here()?;
+    let cluster = Cluster::open(target, "")?;
+    let known = cluster.approvals()?;
+    cluster.serve_here()?;
     let mut missing = seed.in_order_of_starting();
     missing.retain(|(name, _)| !known.contains_key(*name));
     Ok(missing)

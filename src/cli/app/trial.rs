@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde_json::json as to_json;
 
+use super::arguments::Named;
 use super::start::Proof;
-use super::{Named, control};
+use crate::application_control::request_with_progress;
 use crate::client::Client;
 use crate::output::{json, print};
 use crate::progress::Progress;
@@ -31,7 +32,9 @@ struct Trial {
 
 async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
     let began = Instant::now();
-    let mut status = control(named, "move", &to_json!({ "to": node })).await?;
+    let body = to_json!({ "to": node });
+    let mut status =
+        request_with_progress(&named.common.target, &named.name, "move", Some(&body)).await?;
     let _progress = Progress::start(format!("waiting for {} on {node}", named.name));
     while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
         && began.elapsed() < MOVE_TIMEOUT

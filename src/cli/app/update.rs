@@ -39,16 +39,6 @@ pub struct Args {
     as_started: bool,
 }
 
-/// The approval and the id of an application that has a definition.
-pub fn defined(cluster: &Cluster<'_>) -> Result<(Approval, String), Failure> {
-    let approval = cluster.approval()?.and_then(|it| Some((it.definition.clone()?, it)));
-    let why = format!(
-        "{} was not added with litefs-py app add; litefs-py app list shows the applications",
-        cluster.name
-    );
-    approval.map(|(id, approval)| (approval, id)).ok_or_else(|| Failure::new(Exit::NoInput, why))
-}
-
 /// The last definition, with the changes of the command line.
 fn changed(cluster: &Cluster<'_>, args: &Args, last: &Definition) -> Result<Definition, Failure> {
     let mut kept = last.given.clone();
@@ -220,7 +210,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = Cluster::open(&args.common.target, &args.common.name)?;
     let name = &args.common.name;
     cluster.check_service()?;
-    let (last, last_id) = defined(&cluster)?;
+    let (last, last_id) = cluster.defined()?;
     let store = cluster.store();
     cluster.barrier()?;
     let earlier = store.read(&last_id)?;

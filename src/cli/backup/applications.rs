@@ -6,13 +6,12 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use crate::application_control::request_with_progress;
 use crate::output::tell;
-use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, file_failure};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
-use litefs_py_mesh::http::percent_encode;
 use litefs_py_restore::{name_for, private_folder};
 
 /// The applications that were stopped for a restore.
@@ -63,9 +62,7 @@ impl<'a> Stopped<'a> {
     }
 
     fn control(&self, name: &str, verb: &str) -> Result<ApplicationStatus, Failure> {
-        let _progress = Progress::start(format!("waiting for {name} to {verb}"));
-        let path = format!("/applications/{}/{verb}?timeout=60s", percent_encode(name));
-        block_on(async { self.node.client().await?.post(&path, None).await })
+        block_on(request_with_progress(self.node, name, verb, None))
     }
 
     fn start(&self, Application { name, mark, .. }: &Application) -> Result<(), Failure> {

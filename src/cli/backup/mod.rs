@@ -11,5 +11,6 @@ mod progress;
 pub mod restore;
 pub mod source;
 mod time;
+mod zone;
 
 pub use live_mount::back_up_now;

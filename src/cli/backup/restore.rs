@@ -11,10 +11,11 @@ use super::progress::damage_lines;
 use super::source::SourceArgs;
 use super::time::{self, read_time};
 use crate::export::NewFile;
-use crate::output::{json, print, size, utc};
+use crate::output::{json, print, size};
 use crate::{Exit, Failure, mount_path};
 use litefs_py_backup::Wanted;
 use litefs_py_base::console::SkippedPath;
+use litefs_py_base::date::rfc3339;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_restore::{
     Contents, InPlace, Item, Mount, Options, Outcome, RestoreError, Source, Workspace, copy_out,
@@ -280,7 +281,7 @@ impl Report<'_> {
             resumed_bytes: self.outcome.resumed_bytes,
             file: text(self.place),
             undo_position: self.outcome.undo_positions.get(path).cloned(),
-            undo_at: self.outcome.undo_ms.map(|ms| utc(ms).replace(' ', "T")),
+            undo_at: self.outcome.undo_ms.map(rfc3339),
             skipped: skipped
                 .map(|(path, why)| SkippedPath {
                     path: path.to_string_lossy().into_owned(),

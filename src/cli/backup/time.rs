@@ -2,13 +2,15 @@
 
 use std::io::IsTerminal;
 
-use tz::TimeZone;
+use jiff::SignedDuration;
+use jiff::tz::Offset;
 
+use super::zone::Zone;
 use crate::output::{print, tell, utc};
 use crate::{Exit, Failure};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::parse_duration;
-use litefs_py_base::date::parse_utc;
+use litefs_py_base::date::{clock_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -45,7 +47,7 @@ struct Reading {
 
 /// Returns milliseconds since 1970, and prints how the text was read unless the output is JSON.
 pub fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
-    let zone = local_zone();
+    let zone = Zone::local();
     let now_ms = signed_unix_ms();
     let Reading { mut ms, mut local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
         let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
@@ -70,7 +72,7 @@ pub fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
     Ok(ms)
 }
 
-fn ask(text: &str, readings: [i64; 2], zone: &TimeZone) -> Result<i64, Failure> {
+fn ask(text: &str, readings: [i64; 2], zone: &Zone) -> Result<i64, Failure> {
     let [as_utc, as_local] = readings.map(|ms| both(ms, zone));
     tell(&format!(
         "{text:?} has no zone. Is it\n  1: UTC, {as_utc}\n  2: local time, {as_local}\nType 1 or 2:"
@@ -82,37 +84,19 @@ fn ask(text: &str, readings: [i64; 2], zone: &TimeZone) -> Result<i64, Failure> 
     }
 }
 
-/// As the C library finds it (tzset(3)).
-fn local_zone() -> TimeZone {
-    let named = std::env::var("TZ").ok();
-    let zone = named.map_or_else(TimeZone::local, |name| TimeZone::from_posix_tz(&name));
-    zone.unwrap_or_else(|_| TimeZone::utc())
+fn local(ms: i64, zone: &Zone) -> String {
+    with_offset(ms, zone.offset_at(ms))
 }
 
-fn offset_ms(ms: i64, zone: &TimeZone) -> i64 {
-    let kind = zone.find_local_time_type(ms.div_euclid(1000));
-    kind.map_or(0, |kind| i64::from(kind.ut_offset()) * 1000)
+fn both(ms: i64, zone: &Zone) -> String {
+    if zone.offset_at(ms) == Offset::UTC {
+        utc(ms)
+    } else {
+        format!("{} ({})", utc(ms), local(ms, zone))
+    }
 }
 
-/// The moment at which local clocks show what clocks in UTC show at `digits_ms`.
-fn from_local(digits_ms: i64, zone: &TimeZone) -> i64 {
-    digits_ms - offset_ms(digits_ms - offset_ms(digits_ms, zone), zone)
-}
-
-fn local(ms: i64, zone: &TimeZone) -> String {
-    let offset = offset_ms(ms, zone);
-    let sign = if offset < 0 { '-' } else { '+' };
-    let minutes = offset.abs() / 60_000;
-    let digits = utc(ms + offset);
-    let digits = digits.trim_end_matches('Z').trim_end_matches(".000");
-    format!("{digits} {sign}{:02}:{:02}", minutes / 60, minutes % 60)
-}
-
-fn both(ms: i64, zone: &TimeZone) -> String {
-    if offset_ms(ms, zone) == 0 { utc(ms) } else { format!("{} ({})", utc(ms), local(ms, zone)) }
-}
-
-fn parse(text: &str, zone: &TimeZone, now_ms: i64) -> Option<Reading> {
+fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<Reading> {
     let text = text.trim().to_lowercase();
     let exact = |ms| Some(Reading { ms, local_ms: None });
     let millis = |text: &str| i64::try_from(parse_duration(text).ok()?.as_millis()).ok();
@@ -135,8 +119,8 @@ fn parse(text: &str, zone: &TimeZone, now_ms: i64) -> Option<Reading> {
     Words::of(&text, zone)?.reading(zone, now_ms)
 }
 
-fn without_zone(ms: i64, zone: &TimeZone) -> Reading {
-    Reading { ms, local_ms: Some(from_local(ms, zone)).filter(|local_ms| *local_ms != ms) }
+fn without_zone(ms: i64, zone: &Zone) -> Reading {
+    Reading { ms, local_ms: Some(zone.moment_of(ms)).filter(|local_ms| *local_ms != ms) }
 }
 
 /// The parts of a text such as `Sat Dec 26 13:14:32 CET 2026` or `yesterday 10:30 pm`, in any order.
@@ -146,14 +130,14 @@ struct Words<'a> {
     year: Option<&'a str>,
     month: Option<usize>,
     day: Option<&'a str>,
-    days_ago: Option<i64>,
+    is_yesterday: Option<bool>,
     time: Option<&'a str>,
     is_afternoon: Option<bool>,
-    offset_ms: Option<i64>,
+    offset: Option<Offset>,
 }
 
 impl<'a> Words<'a> {
-    fn of(text: &'a str, zone: &TimeZone) -> Option<Self> {
+    fn of(text: &'a str, zone: &Zone) -> Option<Self> {
         let mut words = Self::default();
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
             let abbreviates = |name: &&str| word.len() >= 3 && name.starts_with(word);
@@ -162,13 +146,13 @@ impl<'a> Words<'a> {
                 false
             } else if let Some(month) = MONTHS.iter().position(abbreviates) {
                 words.month.replace(month + 1).is_some()
-            } else if let Some(offset_ms) = zone_offset_ms(word, zone) {
-                words.offset_ms.replace(offset_ms).is_some()
+            } else if let Some(offset) = offset_of(word, zone) {
+                words.offset.replace(offset).is_some()
             } else {
                 match word {
                     "am" | "pm" => words.is_afternoon.replace(word == "pm").is_some(),
                     "today" | "yesterday" => {
-                        words.days_ago.replace((word != "today").into()).is_some()
+                        words.is_yesterday.replace(word == "yesterday").is_some()
                     }
                     _ if is_number && word.len() == 4 => words.year.replace(word).is_some(),
                     _ if is_number => words.day.replace(word).is_some(),
@@ -187,51 +171,56 @@ impl<'a> Words<'a> {
     fn time_of_day_ms(&self) -> Option<i64> {
         let ms = parse_utc(&format!("1970-01-01 {}", self.time.unwrap_or("0:00")))?;
         let half_ms = DAY_MS / 2;
-        Some(
-            self.is_afternoon
-                .map_or(ms, |is_afternoon| ms % half_ms + i64::from(is_afternoon) * half_ms),
-        )
+        Some(match self.is_afternoon {
+            Some(true) => ms % half_ms + half_ms,
+            Some(false) => ms % half_ms,
+            None => ms,
+        })
     }
 
-    fn reading(&self, zone: &TimeZone, now_ms: i64) -> Option<Reading> {
-        let date = match (self.date, self.year, self.month, self.day, self.days_ago) {
+    fn reading(&self, zone: &Zone, now_ms: i64) -> Option<Reading> {
+        let date = match (self.date, self.year, self.month, self.day, self.is_yesterday) {
             (Some(date), None, None, None, None) => date.to_owned(),
             (None, Some(year), Some(month), Some(day), None) => format!("{year}-{month}-{day}"),
             (None, None, None, None, _) => return self.recent(zone, now_ms),
             _ => return None,
         };
         let ms = parse_utc(&date)? + self.time_of_day_ms()?;
-        let in_zone = |offset_ms| Reading { ms: ms - offset_ms, local_ms: None };
-        Some(self.offset_ms.map_or_else(|| without_zone(ms, zone), in_zone))
+        Some(match self.offset {
+            Some(offset) => Reading { ms: ms - millis_of(offset), local_ms: None },
+            None => without_zone(ms, zone),
+        })
     }
 
     /// A time alone is the last one at which the clock showed it. `yesterday` alone is a day ago.
-    fn recent(&self, zone: &TimeZone, now_ms: i64) -> Option<Reading> {
+    fn recent(&self, zone: &Zone, now_ms: i64) -> Option<Reading> {
         if self.time.is_none() {
-            return (self.days_ago == Some(1))
+            return (self.is_yesterday == Some(true))
                 .then_some(Reading { ms: now_ms - DAY_MS, local_ms: None });
         }
-        let clock_ms = now_ms + self.offset_ms.unwrap_or_else(|| offset_ms(now_ms, zone));
-        let today_ms = clock_ms - clock_ms.rem_euclid(DAY_MS) + self.time_of_day_ms()?;
-        let days_ago = self.days_ago.unwrap_or((today_ms > clock_ms + CLOCK_SKEW_MS).into());
-        let digits_ms = today_ms - days_ago * DAY_MS;
-        let ms =
-            self.offset_ms.map_or_else(|| from_local(digits_ms, zone), |offset| digits_ms - offset);
+        let clock = clock_at(now_ms, self.offset.unwrap_or_else(|| zone.offset_at(now_ms)));
+        let time_of_day = SignedDuration::from_millis(self.time_of_day_ms()?);
+        let today = clock.start_of_day().saturating_add(time_of_day);
+        let is_ahead = today.duration_since(clock) > SignedDuration::from_millis(CLOCK_SKEW_MS);
+        let digits =
+            if self.is_yesterday.unwrap_or(is_ahead) { today.yesterday().ok()? } else { today };
+        let ms = match self.offset {
+            Some(offset) => unix_ms_of(digits) - millis_of(offset),
+            None => zone.moment_of(unix_ms_of(digits)),
+        };
         Some(Reading { ms, local_ms: None })
     }
 }
 
 /// The same abbreviation means different zones in different countries, so only those of the local zone are known.
-fn zone_offset_ms(word: &str, zone: &TimeZone) -> Option<i64> {
+fn offset_of(word: &str, zone: &Zone) -> Option<Offset> {
     if matches!(word, "utc" | "gmt" | "z") {
-        return Some(0);
+        Some(Offset::UTC)
+    } else if word.starts_with(['+', '-']) {
+        parse_offset(word)
+    } else {
+        zone.offset_named(word)
     }
-    if word.starts_with(['+', '-']) {
-        return parse_utc(&format!("1970-01-02 00:00 {word}")).map(|ms| DAY_MS - ms);
-    }
-    let kinds = zone.as_ref().local_time_types().iter();
-    let kind = kinds.rev().find(|kind| kind.time_zone_designation().eq_ignore_ascii_case(word))?;
-    Some(i64::from(kind.ut_offset()) * 1000)
 }
 
 #[cfg(test)]
@@ -241,7 +230,7 @@ mod tests {
     const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
 
     fn read(text: &str) -> Option<(String, Option<String>)> {
-        let zone = TimeZone::from_posix_tz(BERLIN).unwrap();
+        let zone = Zone::named(BERLIN);
         let reading = parse(text, &zone, parse_utc("2026-12-25 22:40").unwrap())?;
         Some((utc(reading.ms), reading.local_ms.map(utc)))
     }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::Args;
 use super::files::replace;
 use crate::supervision::NodeProgram;
 use crate::{Exit, Failure, file_failure};
@@ -38,6 +37,16 @@ struct SavedNode {
     /// LiteFS's port, with that engine.
     #[serde(default)]
     litefs_port: Option<u16>,
+}
+
+/// What the user asks of a cluster. One that exists is only compared with it.
+#[derive(Debug, Clone, Copy)]
+pub struct Shape {
+    /// `None`: the default for a new cluster, and any number for one that exists.
+    pub nodes: Option<u8>,
+    pub has_witness: bool,
+    pub engine: EngineKind,
+    pub is_flat: bool,
 }
 
 /// The directory of a cluster.
@@ -111,20 +120,20 @@ impl Layout {
     }
 
     /// Opens or creates a cluster's directory, and locks it against a second start.
-    pub fn prepare(dir: &Path, args: &Args) -> Result<Self, Failure> {
+    pub fn prepare(dir: &Path, shape: Shape) -> Result<Self, Failure> {
         fs::create_dir_all(dir).map_err(|error| file_failure("make", dir, &error))?;
         let dir = fs::canonicalize(dir).map_err(|error| file_failure("open", dir, &error))?;
         let lock = lock(&dir)?;
         let saved = match read_saved(&dir)? {
             Some(saved) => saved,
-            None => make(&dir, args)?,
+            None => make(&dir, shape)?,
         };
-        if args.witness && saved.witness_port.is_none() {
+        if shape.has_witness && saved.witness_port.is_none() {
             let why =
                 "the cluster there has no witness; leave --witness out, or use another directory";
             return Err(Failure::new(Exit::Usage, format!("{}: {why}", dir.display())));
         }
-        if let Some(count) = args.nodes
+        if let Some(count) = shape.nodes
             && saved.nodes.len() != usize::from(count)
         {
             let why = format!(
@@ -206,14 +215,14 @@ fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
         .collect()
 }
 
-fn make(dir: &Path, args: &Args) -> Result<SavedLayout, Failure> {
-    let engine = args.engine;
-    let files = !args.flat;
-    let count = args.nodes.unwrap_or(NODES_DEFAULT - u8::from(args.witness));
+fn make(dir: &Path, shape: Shape) -> Result<SavedLayout, Failure> {
+    let engine = shape.engine;
+    let files = !shape.is_flat;
+    let count = shape.nodes.unwrap_or(NODES_DEFAULT - u8::from(shape.has_witness));
     let each = if engine == EngineKind::Litefs { 3 } else { 2 };
     let ports = free_ports(each * usize::from(count) + 1)?;
     let saved = SavedLayout {
-        witness_port: ports.last().copied().filter(|_| args.witness),
+        witness_port: ports.last().copied().filter(|_| shape.has_witness),
         nodes: (1..=count)
             .zip(ports.chunks_exact(each))
             .map(|(number, ports)| SavedNode {
@@ -256,9 +265,8 @@ fn make_node(
         make_folder(folder)?;
     }
     let failed = |error: &dyn std::fmt::Display| file_failure("fill", &tls, error);
-    ca.issue(&node.name)
-        .and_then(|identity| identity.write(&tls))
-        .map_err(|error| failed(&error))?;
+    let identity = ca.issue(&node.name).map_err(|error| failed(&error))?;
+    identity.write(&tls).map_err(|error| failed(&error))?;
     fs::write(tls.join("ca.crt"), ca.certificate_pem()).map_err(|error| failed(&error))?;
 
     let mut config = Config::new(CLUSTER, id, members.to_vec());

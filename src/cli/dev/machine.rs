@@ -31,7 +31,8 @@ impl Machine {
         Installation::without_service(&self.node.applications(), application)
     }
 
-    /// Rule 80. Root is refused too, because the node could not read the approval that root has written.
+    /// Rule 80: only the owner approves a definition, so that nobody else runs code as that user. Root is refused too,
+    /// because the node could not read the approval that root has written.
     pub fn check_user(&self) -> Result<(), Failure> {
         let data = self.node.data();
         let owner = data.metadata().map_err(|error| file_failure("open", &data, &error))?.uid();

@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::arguments::duration;
 use super::{Exit, Failure, block_on, output};
 use control::Request;
+use layout::Shape;
 use litefs_py_base::config::EngineKind;
 
 mod control;
@@ -94,7 +95,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 if args.witness && args.engine != EngineKind::Embedded {
                     return Err(Failure::new(Exit::Usage, "a witness needs --engine embedded"));
                 }
-                let layout = Layout::prepare(dir, args)?;
+                let shape = Shape {
+                    nodes: args.nodes,
+                    has_witness: args.witness,
+                    engine: args.engine,
+                    is_flat: args.flat,
+                };
+                let layout = Layout::prepare(dir, shape)?;
                 supervisor::run(&layout, args.timeout).await
             }
             Some(Command::Kill { name }) => {

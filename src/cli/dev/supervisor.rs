@@ -149,7 +149,9 @@ impl Cluster<'_> {
         }
         let all: Vec<usize> = (0..self.slots.len()).collect();
         self.until_ready(&all).await?;
-        if let (Some(witness), Some(first)) = (&self.witness, self.slots.first()) {
+        if let Some(witness) = &self.witness
+            && let Some(first) = self.slots.first()
+        {
             witness.add_once(first.node).await?;
             say(&format!("witness  {}", witness.address));
         }
@@ -199,7 +201,9 @@ impl Cluster<'_> {
                 slot.fd_store.clear();
             }
             let end = slot.process.as_ref().and_then(Process::ended);
-            if let (Some(End { how, .. }), None) = (end, slot.ended) {
+            if let Some(End { how, .. }) = end
+                && slot.ended.is_none()
+            {
                 slot.ended = Some(Instant::now());
                 if !slot.guards.is_empty() {
                     slot.guards.kill();

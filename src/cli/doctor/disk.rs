@@ -104,28 +104,50 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool)
     Check::fine(name, shown)
 }
 
+const SPACE: &str = "disk space";
+const SPACE_UNKNOWN: &str = "not known";
+
+/// What a file system has left.
+#[derive(Clone, Copy)]
+struct Space {
+    free_bytes: u64,
+    all_bytes: u64,
+    lacks_inodes: bool,
+}
+
+impl Space {
+    fn of(directory: &Path) -> Option<Self> {
+        let stat = rustix::fs::statvfs(directory).ok()?;
+        Some(Self {
+            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+            all_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
+            // Some file systems do not count files, and say 0 of 0.
+            lacks_inodes: stat.f_files > 0 && stat.f_favail == 0,
+        })
+    }
+
+    fn describe(self) -> String {
+        let found = format!("{} of {} free", size(self.free_bytes), size(self.all_bytes));
+        if self.lacks_inodes { format!("{found}, but no file can be made (df -i)") } else { found }
+    }
+}
+
 fn space(folder: &Path) -> Check {
-    let Ok(stat) = rustix::fs::statvfs(folder) else {
-        return Check::warning("disk space", "not known", "check it with df");
-    };
-    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-    let all = stat.f_blocks.saturating_mul(stat.f_frsize);
-    // Some file systems do not count files, and say 0 of 0.
-    about_space(free, all, stat.f_files > 0 && stat.f_favail == 0)
+    match Space::of(folder) {
+        Some(space) => about_space(space.free_bytes, space.all_bytes, space.lacks_inodes),
+        None => Check::warning(SPACE, SPACE_UNKNOWN, "check it with df"),
+    }
 }
 
 pub fn about_space(free: u64, all: u64, no_files: bool) -> Check {
-    const NAME: &str = "disk space";
-    let found = format!("{} of {} free", size(free), size(all));
+    let found = Space { free_bytes: free, all_bytes: all, lacks_inodes: no_files }.describe();
     if free < FREE_BYTES_MIN || no_files {
-        let found =
-            if no_files { format!("{found}, but no file can be made (df -i)") } else { found };
-        return Check::wrong(NAME, format!("the disk is full: {found}"), FULL);
+        return about_full_disk(&found);
     }
     if free < FREE_BYTES_LOW || free < all / 20 {
-        return Check::warning(NAME, found, FULL);
+        return Check::warning(SPACE, found, FULL);
     }
-    Check::fine(NAME, found)
+    Check::fine(SPACE, found)
 }
 
 const FULL: &str = "a full disk takes the node out of the cluster, until there is space again; then it comes back by \
@@ -133,9 +155,11 @@ const FULL: &str = "a full disk takes the node out of the cluster, until there i
 
 /// The check for a write that failed although space seems free, because of a quota or the reserve for root.
 fn full(folder: &Path) -> Check {
-    let told = space(folder);
-    let found = told.found.trim_start_matches("the disk is full: ").to_owned();
-    Check::wrong("disk space", format!("the disk is full: {found}"), FULL)
+    about_full_disk(&Space::of(folder).map_or_else(|| SPACE_UNKNOWN.to_owned(), Space::describe))
+}
+
+fn about_full_disk(found: &str) -> Check {
+    Check::wrong(SPACE, format!("the disk is full: {found}"), FULL)
 }
 
 fn speed(sync: Duration) -> Check {

@@ -12,7 +12,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::client::READ_TIMEOUT;
 use super::target::Target;
 use super::{Exit, Failure, block_on, logging};
-use litefs_py_base::applications::is_valid_name;
+use litefs_py_base::applications::check_name;
 use litefs_py_base::config::Config;
 use litefs_py_guard::{self as guard, GuardError, Options, Payload, Settings};
 use node::ApiNode;
@@ -63,8 +63,8 @@ pub struct CleanupArgs {
 }
 
 pub fn application_name(text: &str) -> Result<String, &'static str> {
-    let why = "a name has up to 64 letters, digits, dots, dashes and underscores, and begins with a letter or a digit";
-    is_valid_name(text).then(|| text.to_owned()).ok_or(why)
+    check_name(text)?;
+    Ok(text.to_owned())
 }
 
 impl From<GuardError> for Failure {

@@ -14,7 +14,7 @@ use super::host::OwnMachine;
 use crate::app::seeded;
 use crate::backup::new_cluster::RestoreArgs;
 use crate::config_file::load_config;
-use crate::join::{self, Place};
+use crate::join::{self, NodeSetup};
 use crate::output::tell;
 use crate::target::Target;
 use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
@@ -222,7 +222,7 @@ fn add_witness(own: &OwnMachine, status: &Status) -> Result<(), Failure> {
 }
 
 fn add_applications(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
-    let missing = seeded::missing(&own.seed, &own.target)?;
+    let missing = seeded::serve_and_list_missing(&own.seed, &own.target)?;
     let data_dir = load_config(&own.target.config)?.data_dir;
     let mut reasons = not_added::read(&data_dir);
     let report = |reasons: &NotAdded| {
@@ -272,7 +272,7 @@ fn enter(own: &OwnMachine) -> Result<String, Failure> {
         return Ok(why);
     }
     seed.write_secrets()?;
-    let place = Place::with_settings(
+    let setup = NodeSetup::with_settings(
         machine.name.clone(),
         machine.mesh_address(),
         own.target.config.clone(),
@@ -280,10 +280,10 @@ fn enter(own: &OwnMachine) -> Result<String, Failure> {
     );
     own.is_entering.store(true, Ordering::SeqCst);
     let entered = if let Step::Join(members) = step {
-        join_through(own, &members, &place)
+        join_through(own, &members, &setup)
     } else {
         let has_files = settings.mount.files.unwrap_or(true);
-        join::found(&place, &seed.cluster, has_files, &RestoreArgs::default()).map(|_| None)
+        join::found(&setup, &seed.cluster, has_files, &RestoreArgs::default()).map(|_| None)
     };
     own.is_entering.store(false, Ordering::SeqCst);
     if let Some(why) = entered? {
@@ -298,7 +298,7 @@ fn enter(own: &OwnMachine) -> Result<String, Failure> {
 fn join_through(
     own: &OwnMachine,
     members: &[&Machine],
-    place: &Place,
+    setup: &NodeSetup,
 ) -> Result<Option<String>, Failure> {
     let mut refusal = None;
     for member in members {
@@ -306,7 +306,7 @@ fn join_through(
             Ok(exchange::ask_for_invitation(&own.tls, member, own.name()).await)
         })? {
             Ok(token) => {
-                return join::enter(place, &join::read_token(&token)?, &[member.mesh_address()])
+                return join::enter(setup, &join::read_token(&token)?, &[member.mesh_address()])
                     .map(|_| None);
             }
             Err(why) => {

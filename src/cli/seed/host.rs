@@ -29,7 +29,8 @@ pub struct OwnMachine {
     pub tls: SharedTls,
     pub machine: Machine,
     pub target: Target,
-    /// Rule 83: it is set before a member is asked for a token.
+    /// Rule 83: it is set before a member is asked for a token, so that the first machine does not take this one for blank
+    /// and found a second cluster.
     pub is_entering: AtomicBool,
 }
 

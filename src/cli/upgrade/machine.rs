@@ -16,7 +16,7 @@ use crate::{Exit, Failure, block_on, file_failure};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::config::show_duration;
 use litefs_py_base::engine::{Status, StopCheck, UpgradeStage};
-use litefs_py_base::upgrade::Turn;
+use litefs_py_base::upgrade::UpgradeClaim;
 use litefs_py_guard::systemctl;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,14 +81,14 @@ impl Machine {
         file_failure("record the upgrade in", &self.data_dir, error)
     }
 
-    pub fn record(&self, turn: &Turn, stage: UpgradeStage) -> Result<(), Failure> {
-        Turn { stage, ..turn.clone() }
+    pub fn record(&self, claim: &UpgradeClaim, stage: UpgradeStage) -> Result<(), Failure> {
+        UpgradeClaim { stage, ..claim.clone() }
             .write(&self.data_dir)
             .map_err(|error| self.turn_failure(&error))
     }
 
     pub fn release(&self) -> Result<(), Failure> {
-        Turn::remove(&self.data_dir).map_err(|error| self.turn_failure(&error))
+        UpgradeClaim::remove(&self.data_dir).map_err(|error| self.turn_failure(&error))
     }
 
     fn patience(&self) -> Patience {
@@ -110,11 +110,11 @@ impl Machine {
     /// A failure of `work` keeps the turn, and stops the other machines.
     pub fn holding(
         &self,
-        turn: &Turn,
+        claim: &UpgradeClaim,
         work: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         work().or_else(|Failure { exit, message }| {
-            self.record(turn, UpgradeStage::Failed)?;
+            self.record(claim, UpgradeStage::Failed)?;
             Err(Failure::new(
                 exit,
                 format!("{message}\n{}", UpgradeStage::Failed.describe(&self.name)),
@@ -124,7 +124,7 @@ impl Machine {
 
     pub fn upgrade(
         &self,
-        held: Option<Turn>,
+        held: Option<UpgradeClaim>,
         mut command: Command,
         reboots: bool,
     ) -> Result<(), Failure> {
@@ -140,8 +140,8 @@ impl Machine {
                 .is_ok_and(|it| it.stuck.is_none() && it.not_ready.is_empty())
         };
         let is_down = held.is_some() && !is_ready();
-        let turn = match held {
-            Some(turn) => turn,
+        let claim = match held {
+            Some(claim) => claim,
             None => self.wait_for_turn().or_else(|failure| self.release().and(Err(failure)))?,
         };
         let can_stop = || {
@@ -150,11 +150,11 @@ impl Machine {
                 Ok((!check.can_stop).then(|| check.reasons.join("; ")))
             })
         };
-        self.holding(&turn, || {
-            self.record(&turn, UpgradeStage::Running)?;
+        self.holding(&claim, || {
+            self.record(&claim, UpgradeStage::Running)?;
             if !is_down {
                 can_stop()?;
-                self.drain(&turn)?;
+                self.drain(&claim)?;
             }
             tell(&format!("upgrading {}", self.name));
             let program = command.get_program().display().to_string();
@@ -168,7 +168,7 @@ impl Machine {
                 ));
             }
             if !reboots {
-                return self.finish(&turn, "is upgraded");
+                return self.finish(&claim, "is upgraded");
             }
             // Another machine may have failed while the command ran.
             if is_ready()
@@ -176,14 +176,14 @@ impl Machine {
             {
                 can_stop()?;
             }
-            self.record(&turn, UpgradeStage::Rebooting)?;
+            self.record(&claim, UpgradeStage::Rebooting)?;
             tell(&format!("rebooting; {SERVICE} finishes the upgrade"));
             let rebooted = systemctl(&["reboot"]).map(drop);
             rebooted.map_err(|error| Failure::new(Exit::OsError, format!("cannot reboot: {error}")))
         })
     }
 
-    fn wait_for_turn(&self) -> Result<Turn, Failure> {
+    fn wait_for_turn(&self) -> Result<UpgradeClaim, Failure> {
         let mut patience = self.patience();
         let mut claim = None;
         let mut holders = BTreeMap::new();
@@ -199,7 +199,7 @@ impl Machine {
             });
             match (next.unwrap_or_else(|why| Move::Wait { keeps_claim: false, why }), claim.take())
             {
-                (Move::Go, Some(turn)) => return Ok(turn),
+                (Move::Go, Some(made)) => return Ok(made),
                 (Move::Claim, Some(_)) => {
                     let why = "the running node is older than this command; restart it first";
                     return Err(Failure::new(Exit::Unavailable, why));
@@ -210,13 +210,13 @@ impl Machine {
                         status.applications.into_iter().filter(|it| it.guards.contains(&self.name));
                     let stage = UpgradeStage::Asking;
                     let was_drained = status.drained.contains(&self.name);
-                    let turn = Turn {
+                    let made = UpgradeClaim {
                         stage,
                         applications: guarded.map(|it| it.name).collect(),
                         was_drained,
                     };
-                    self.record(&turn, stage)?;
-                    claim = Some(turn);
+                    self.record(&made, stage)?;
+                    claim = Some(made);
                 }
                 (Move::Wait { keeps_claim, why }, made) => {
                     if keeps_claim {
@@ -237,7 +237,7 @@ impl Machine {
     }
 
     /// Returns when this machine's applications run elsewhere. If one cannot, it may come back here.
-    fn drain(&self, turn: &Turn) -> Result<(), Failure> {
+    fn drain(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
         // Without files there are no applications, and a node that stops hands over the leadership by itself.
         if !self.target.running_config()?.has_files() {
             return Ok(());
@@ -267,7 +267,7 @@ impl Machine {
             }
             Ok(obstacle)
         });
-        if drained.is_err() && !turn.was_drained {
+        if drained.is_err() && !claim.was_drained {
             // The first failure is the one to report.
             if let Err(failure) = self.wait_for(|| self.set_drained(false).map(|()| None)) {
                 tell(&format!("{} is still drained: {}", self.name, failure.message));
@@ -277,21 +277,21 @@ impl Machine {
     }
 
     /// Waits until the machine serves as it did before, and passes the turn on.
-    pub fn finish(&self, turn: &Turn, outcome: &str) -> Result<(), Failure> {
+    pub fn finish(&self, claim: &UpgradeClaim, outcome: &str) -> Result<(), Failure> {
         self.wait_for(|| {
             let status: Status = self.get("/cluster")?;
             if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
                 return Ok(Some(format!("the node is not ready: {why}")));
             }
             let mut own =
-                status.applications.iter().filter(|it| turn.applications.contains(&it.name));
+                status.applications.iter().filter(|it| claim.applications.contains(&it.name));
             if let Some(application) = own.find(|it| !it.guards.contains(&self.name)) {
                 return Ok(Some(format!(
                     "{} cannot run here yet; litefs-py app list says why",
                     application.name
                 )));
             }
-            if status.drained.contains(&self.name) && !turn.was_drained {
+            if status.drained.contains(&self.name) && !claim.was_drained {
                 self.set_drained(false)?;
             }
             Ok(None)

@@ -14,7 +14,7 @@ use crate::output::print;
 use crate::target::Target;
 use crate::{CONFIG_PATH, Exit, Failure, arguments, file_failure};
 use litefs_py_base::engine::UpgradeStage;
-use litefs_py_base::upgrade::Turn;
+use litefs_py_base::upgrade::UpgradeClaim;
 use machine::Machine;
 
 /// It first completes an interrupted run of dpkg, and keeps the configuration files that the administrator has changed.
@@ -94,26 +94,29 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         target: Target::of(&litefs_py_guard::normalize(&args.config)),
         timeout: args.timeout,
     };
-    let held = Turn::read(&machine.data_dir).map_err(|error| machine.turn_failure(&error))?;
-    if held.as_ref().is_some_and(|turn| turn.stage == UpgradeStage::Asking) {
+    let held =
+        UpgradeClaim::read(&machine.data_dir).map_err(|error| machine.turn_failure(&error))?;
+    if held.as_ref().is_some_and(|claim| claim.stage == UpgradeStage::Asking) {
         machine.release()?;
     }
-    match held.filter(|turn| turn.stage != UpgradeStage::Asking) {
+    match held.filter(|claim| claim.stage != UpgradeStage::Asking) {
         None if args.finish || args.after_reboot => {
             print("this machine has no unfinished upgrade\n")
         }
         // The service succeeds, because a failed unit would also fail the next `nixos-rebuild switch`.
-        Some(turn) if args.after_reboot && turn.stage != UpgradeStage::Rebooting => {
-            machine.record(&turn, UpgradeStage::Failed)?;
+        Some(claim) if args.after_reboot && claim.stage != UpgradeStage::Rebooting => {
+            machine.record(&claim, UpgradeStage::Failed)?;
             print(&(UpgradeStage::Failed.describe(&machine.name) + "\n"))
         }
-        Some(turn) if args.after_reboot => {
-            machine.holding(&turn, || machine.finish(&turn, "is upgraded"))
+        Some(claim) if args.after_reboot => {
+            machine.holding(&claim, || machine.finish(&claim, "is upgraded"))
         }
         // The operator accepts the machine as it is, also without a guard that it had.
-        Some(turn) if args.finish => machine.holding(&turn, || {
-            machine
-                .finish(&Turn { applications: Vec::new(), ..turn.clone() }, "has given up its turn")
+        Some(claim) if args.finish => machine.holding(&claim, || {
+            machine.finish(
+                &UpgradeClaim { applications: Vec::new(), ..claim.clone() },
+                "has given up its turn",
+            )
         }),
         held => machine.upgrade(held, command(&args.command)?, args.reboot),
     }

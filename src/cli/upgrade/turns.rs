@@ -1,4 +1,5 @@
-//! Rule 82: decides whose turn it is. A machine claims the turn, and then asks all others for their claims.
+//! Rule 82: decides whose turn it is. A machine claims the turn, and then asks all others for their claims, so that no
+//! two machines reboot together.
 
 use litefs_py_base::engine::{StopCheck, UpgradeStage};
 

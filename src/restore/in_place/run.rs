@@ -14,7 +14,7 @@ use crate::error::{RestoreError, Result, cannot};
 use crate::source::Source;
 use crate::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::check_room;
-use litefs_py_base::date::utc;
+use litefs_py_base::date::rfc3339;
 use litefs_py_files::{set_attributes, set_xattrs};
 use litefs_py_store::beside;
 
@@ -42,7 +42,7 @@ impl<'a> InPlace<'a> {
     }
 
     /// `mount` has to be looked at anew, because programs have written during the download. Every error but
-    /// [`RestoreError::Incomplete`] leaves the mount as it was (Rule 77).
+    /// [`RestoreError::Incomplete`] leaves the mount as it was, and not with some old and some new files (Rule 77).
     pub fn run(mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
         let changed = self.fetch_changed(mount)?;
         let contents = self.contents;
@@ -72,7 +72,7 @@ impl<'a> InPlace<'a> {
                 Err(error)
             }
             Err(error) => {
-                let undo_at = outcome.undo_ms.map(|ms| utc(ms).replace(' ', "T"));
+                let undo_at = outcome.undo_ms.map(rfc3339);
                 Err(RestoreError::Incomplete { source: Box::new(error), undo_at })
             }
         }

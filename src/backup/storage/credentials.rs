@@ -33,14 +33,10 @@ pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> 
 
 /// A value of the section `default`, or before any section.
 fn in_default_section(text: &str, key: &str) -> Option<String> {
-    let mut section = "default";
-    text.trim_start_matches('\u{feff}').split(['\r', '\n']).map(str::trim).find_map(|line| {
-        if let Some(name) = line.strip_prefix('[') {
-            section = name.trim_end_matches(']').trim();
-        }
-        let (name, value) = line.split_once('=')?;
+    text::default_section(text.trim_start_matches('\u{feff}')).find_map(|line| {
+        let (name, value) = line.trim().split_once('=')?;
         let name = name.strip_prefix("export ").unwrap_or(name);
-        let fits = section == "default" && name.trim().eq_ignore_ascii_case(key);
+        let fits = name.trim().eq_ignore_ascii_case(key);
         // No key has a space, so what follows one is a comment.
         let value = value.split_whitespace().next()?;
         fits.then(|| value.trim_matches(['"', '\'']).to_owned())

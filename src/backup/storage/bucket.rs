@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use md5::Md5;
-use roxmltree::{Document, Node};
+use roxmltree::Document;
 use sha2::{Digest, Sha256};
 use ureq::http::request::Builder;
 use ureq::http::{Response, StatusCode};
@@ -17,13 +17,15 @@ use ureq::{Agent, Body, SendBody};
 
 use super::address::Address;
 use super::credentials::credentials;
+use super::interface::{ALL, Content, Reader, Storage};
 use super::retry::{Patience, Retries, is_transient_answer, is_transient_error};
+use super::service_error::ServiceError;
 use super::signature::Request;
-use super::storage::{ALL, Content, Reader, Storage};
+use super::xml::find;
 use crate::error::{BackupError, io_at};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::BackupTarget;
-use litefs_py_base::date::utc;
+use litefs_py_base::date::{iso8601_basic, rfc3339};
 use litefs_py_base::hex;
 use litefs_py_mesh::http::{percent_encode, percent_encode_path};
 use litefs_py_mesh::{agent_for, certificate_advice};
@@ -54,6 +56,12 @@ enum Payload<'a> {
     Nothing,
     Bytes(&'a [u8]),
     Part(&'a mut dyn Content, Range<u64>),
+}
+
+/// An answer that reports an error, or that cannot be read.
+struct Refusal {
+    error: BackupError,
+    is_missing_bucket: bool,
 }
 
 impl Bucket {
@@ -99,13 +107,7 @@ impl Bucket {
         };
         let query = query.iter().map(pair).collect::<Vec<_>>().join("&");
         let (hash, md5) = digests(&mut content).map_err(|error| failed(error.to_string()))?;
-        let now = utc(signed_unix_ms());
-        let digits: String = now.chars().filter(char::is_ascii_digit).take(14).collect();
-        let time = format!(
-            "{}T{}Z",
-            digits.get(..8).unwrap_or_default(),
-            digits.get(8..).unwrap_or_default()
-        );
+        let time = iso8601_basic(signed_unix_ms());
         // They are read each time, because temporary ones are replaced in their file.
         let credentials = credentials(&self.settings)?;
         let mut headers = vec![
@@ -165,23 +167,34 @@ impl Bucket {
     }
 
     /// Returns the body of a response, or the error that the service reports in it.
-    fn text(&self, name: &str, mut answer: Response<Body>) -> Result<String, BackupError> {
-        let code = answer.status();
-        let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string();
-        let text = text.map_err(|error| self.failed("reading the answer for", name, &error))?;
+    fn text(&self, name: &str, answer: Response<Body>) -> Result<String, BackupError> {
+        self.text_or_refusal(name, answer).map_err(|refusal| refusal.error)
+    }
+
+    fn text_or_refusal(&self, name: &str, mut answer: Response<Body>) -> Result<String, Refusal> {
+        let status = answer.status();
+        let text = match answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string() {
+            Ok(text) => text,
+            Err(error) => {
+                let error = self.failed("reading the answer for", name, &error);
+                return Err(Refusal { error, is_missing_bucket: false });
+            }
+        };
         // Some requests are answered with 200, and an error.
-        let is_error = !code.is_success() || text.contains("<Error>");
+        let is_error = !status.is_success() || text.contains("<Error>");
         if !is_error {
             return Ok(text);
         }
-        let said = Document::parse(&text).ok().map(|xml| {
-            let part =
-                |name| find(xml.root(), name).and_then(|node| node.text()).unwrap_or_default();
-            let message = part("Message").split_whitespace().collect::<Vec<_>>().join(" ");
-            format!("{}: {}{}", part("Code"), message.trim_end_matches('.'), advice(part("Code")))
-        });
-        let said = said.unwrap_or_default();
-        Err(self.failed("requesting", name, &format!("the storage answered {code} {said}")))
+        let reported = ServiceError::parse(&text);
+        let said = reported.as_ref().map(ServiceError::to_string).unwrap_or_default();
+        Err(Refusal {
+            error: self.failed(
+                "requesting",
+                name,
+                &format!("the storage answered {status} {said}"),
+            ),
+            is_missing_bucket: reported.is_some_and(|reported| reported.is_missing_bucket()),
+        })
     }
 
     /// The names below a prefix; with a delimiter, only those directly in its directory.
@@ -282,16 +295,16 @@ impl Bucket {
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             return Ok(Some(Box::new(io::empty())));
         }
-        let Err(error) = self.text(name, answer) else { return Ok(None) };
+        let Err(refusal) = self.text_or_refusal(name, answer) else { return Ok(None) };
         let is_missing = match status {
-            StatusCode::NOT_FOUND => !error.to_string().contains("NoSuchBucket"),
+            StatusCode::NOT_FOUND => !refusal.is_missing_bucket,
             // That is the answer for a missing file to somebody who may not list the whole bucket.
             StatusCode::FORBIDDEN => self
                 .names(&self.key(name), "", "/")
                 .is_ok_and(|rests| !rests.iter().any(String::is_empty)),
             _ => false,
         };
-        if is_missing { Ok(None) } else { Err(error) }
+        if is_missing { Ok(None) } else { Err(refusal.error) }
     }
 
     /// A header of an answer.
@@ -407,10 +420,6 @@ impl Storage for Bucket {
     }
 }
 
-fn find<'a, 'input>(node: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
-    node.descendants().find(|node| node.tag_name().name() == name)
-}
-
 /// Reads a response that is not a file, so that a connection that breaks within it is retried, too. Returns whether the
 /// response calls for a retry.
 fn read_whole(answer: Response<Body>) -> Result<(Response<Body>, bool), ureq::Error> {
@@ -456,7 +465,7 @@ impl Read for Download {
 
 /// The metadata by which `litestream restore` finds a time.
 fn timestamp(time_ms: i64) -> [(&'static str, String); 1] {
-    [("x-amz-meta-litestream-timestamp", utc(time_ms).replace(' ', "T"))]
+    [("x-amz-meta-litestream-timestamp", rfc3339(time_ms))]
 }
 
 /// A range as HTTP writes it (RFC 9110, 14.1.2).
@@ -464,20 +473,6 @@ fn bytes_of(range: &Range<u64>) -> String {
     match range.end {
         u64::MAX => format!("bytes={}-", range.start),
         end => format!("bytes={}-{}", range.start, end - 1),
-    }
-}
-
-/// What to do about an error code of S3.
-fn advice(code: &str) -> &'static str {
-    match code {
-        "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" => {
-            "; check the credentials"
-        }
-        "AccessDenied" => "; the credentials must allow listing, reading, writing and deleting",
-        "NoSuchBucket" => "; create the bucket first",
-        "RequestTimeTooSkewed" => "; set this machine's clock (NTP)",
-        "PermanentRedirect" | "AuthorizationHeaderMalformed" => "; check the region in the URL",
-        _ => "",
     }
 }
 

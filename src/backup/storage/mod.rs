@@ -5,12 +5,14 @@ mod bucket;
 mod cipher;
 mod credentials;
 mod folder;
+mod interface;
 mod opened;
 mod retry;
+mod service_error;
 mod signature;
-mod storage;
+mod xml;
 
-pub use opened::Target;
-pub use storage::{ALL, Reader};
+pub use interface::{ALL, Reader};
 #[cfg(test)]
-pub use storage::{Content, Storage};
+pub use interface::{Content, Storage};
+pub use opened::Target;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::bucket::Bucket;
 use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
 use super::folder::Folder;
+use super::interface::{ALL, Reader, Storage};
 use super::retry::Patience;
-use super::storage::{ALL, Reader, Storage};
 use crate::error::{BackupError, io_at};
 use litefs_py_base::config::BackupTarget;
 

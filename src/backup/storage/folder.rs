@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::storage::{Content, Reader, Storage};
+use super::interface::{Content, Reader, Storage};
 use crate::error::{BackupError, io_at};
 use litefs_py_base::durable;
 
