@@ -174,7 +174,8 @@ fn another_cluster_is_refused_until_it_takes_over() {
     world.settle(&mut other);
 }
 
-/// Rule 26: a clone, or disks that were rolled back, must not let the real backup expire. After `recover` the backup goes on.
+/// Rule 26: a clone, or disks that were rolled back, must not let the real backup expire.
+/// After `recover` the backup goes on.
 #[test]
 fn a_cluster_that_lacks_what_the_backup_has_is_refused() {
     let (world, mut original) = begin(8);

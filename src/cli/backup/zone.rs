@@ -35,7 +35,7 @@ impl Zone {
         let read = |directory| fs::read(Path::new(directory).join(file)).ok();
         let zone = match ZONE_DIRECTORIES.into_iter().find_map(read) {
             Some(bytes) => TimeZone::tzif(file, &bytes),
-            None => TimeZone::posix(name.trim_ascii()),
+            None => TimeZone::posix(&with_usual_widths(name.trim_ascii())),
         };
         Self(zone.unwrap_or(TimeZone::UTC))
     }
@@ -68,6 +68,21 @@ impl Zone {
     }
 }
 
+/// The C library takes the numbers of a rule in any width, as in `IST-005:3`, but jiff only as in `IST-5:03`.
+fn with_usual_widths(rule: &str) -> String {
+    let mut usual = String::new();
+    for run in rule.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+        let run = String::from_utf8_lossy(run);
+        let is_in_name = usual.rfind('<') > usual.rfind('>');
+        usual += &match run.parse::<u16>() {
+            Ok(number) if usual.ends_with(':') => format!("{number:02}"),
+            Ok(number) if !is_in_name => number.to_string(),
+            _ => run.into_owned(),
+        };
+    }
+    usual
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::tz::offset;
@@ -89,7 +104,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("zone").display().to_string();
         fs::write(&file, zone_file()).unwrap();
-        for name in [&file, &format!(":{file}"), "CET-1", " <+01>-1 ", BERLIN] {
+        for name in [&file, &format!(":{file}"), "CET-1", "CET-001:0", " <+01>-1 ", BERLIN] {
             assert_eq!(Zone::named(name).offset_at(0), offset(1), "{name}");
         }
         fs::write(&file, "no zone").unwrap();
