@@ -74,11 +74,12 @@ fn with_usual_widths(rule: &str) -> String {
     for run in rule.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
         let run = String::from_utf8_lossy(run);
         let is_in_name = usual.rfind('<') > usual.rfind('>');
-        usual += &match run.parse::<u16>() {
+        let run = match run.parse::<u16>() {
             Ok(number) if usual.ends_with(':') => format!("{number:02}"),
             Ok(number) if !is_in_name => number.to_string(),
             _ => run.into_owned(),
         };
+        usual.push_str(&run);
     }
     usual
 }
