@@ -12,7 +12,6 @@ pub mod console;
 pub mod date;
 pub mod durable;
 pub mod engine;
-mod forwarding;
 mod hex;
 mod ids;
 mod journal_mode;

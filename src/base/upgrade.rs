@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::durable;
 use crate::engine::UpgradeStage;
-#[allow(deprecated)]
-pub use crate::forwarding::Turn;
 
 const FILE: &str = "upgrade.json";
 

@@ -84,7 +84,7 @@ impl AllDatabases {
     /// The previous daemon's record of a database cannot be used.
     pub fn resume(&self) -> Result<(), StoreError> {
         for database in self.all() {
-            if let Some(left) = database.store().take_inherited() {
+            if let Some(left) = database.store().restart_state().take_inherited() {
                 resume(&database, &left)?;
             }
         }

@@ -36,7 +36,6 @@ mod database;
 mod databases;
 mod deletions;
 pub mod file_api;
-mod forwarding;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod last_entries;
@@ -65,11 +64,9 @@ pub use consensus::group as peers;
 pub use consensus::rpc::WriteCall;
 pub use database::{Database, Shared, StateMonitor};
 pub use databases::AllDatabases;
-#[allow(deprecated)]
-pub use forwarding::Turn;
 pub use ordinary_files::Except;
 pub use own_database::WriteReservation;
-pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
+pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 pub use record_source::{EarlierRecords, RecordSource};
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};

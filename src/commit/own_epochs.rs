@@ -19,6 +19,9 @@ pub const SOLE_WRITER_CACHE_TIME: Duration = Duration::from_millis(100);
 /// (`fuse_time_to_jiffies`).
 pub const KERNEL_DELAY: Duration = Duration::from_millis(25);
 
+/// After this time, the kernel has forgotten what it was allowed to cache for the sole writer.
+pub const SOLE_WRITER_CACHE_EXPIRY: Duration = SOLE_WRITER_CACHE_TIME.saturating_add(KERNEL_DELAY);
+
 impl Shared {
     /// An application runs only after its node has shown all that others wrote, so it reads no old data (Rule 56).
     fn epoch_here(&self, application: &Application) -> Option<u64> {
@@ -47,7 +50,7 @@ impl Shared {
 
     /// Holds back the tree's next changes, because this node has just stopped being the sole writer of something.
     pub fn outlast_kernel_cache(&self) {
-        *self.cached_until.lock() = Some(Instant::now() + SOLE_WRITER_CACHE_TIME + KERNEL_DELAY);
+        *self.cached_until.lock() = Some(Instant::now() + SOLE_WRITER_CACHE_EXPIRY);
     }
 
     /// For how much longer the kernel may have names that other nodes can change now.

@@ -12,7 +12,7 @@ use super::open_files::OpenFiles;
 use super::revision::Revision;
 use super::tables::{Entry, FileId, ROOT, Subject};
 use super::tree::Tree;
-use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_TIME};
+use litefs_py_commit::{SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 
 /// For how long the kernel may use an answer without asking again.
 #[derive(Debug, Clone, Copy, Default)]
@@ -75,7 +75,7 @@ impl KernelCache {
     /// The daemon itself has created this name. Returns when the kernel no longer takes it for missing.
     pub async fn until_name_is_seen(&self, path: &[u8]) {
         if self.tree.own_epoch(path).is_some() {
-            self.tree.sleep(SOLE_WRITER_CACHE_TIME + KERNEL_DELAY).await;
+            self.tree.sleep(SOLE_WRITER_CACHE_EXPIRY).await;
         }
     }
 

@@ -29,10 +29,10 @@ impl CommitTimes {
             {
                 continue;
             }
-            if !databases.hears_majority() || tree.is_stopped() {
+            if !databases.shared().hears_majority() || tree.is_stopped() {
                 break;
             }
-            if databases.ask_commit_time(&database)? {
+            if databases.member_survey().ask_commit_time(&database)? {
                 self.asked.insert(database.name.clone(), position);
             }
         }

@@ -50,9 +50,9 @@ impl DatabaseEntries {
         let databases = &self.tree.databases;
         if databases
             .find(name)
-            .is_some_and(|new| new.incarnation().is_none() && !new.shows(u64::MAX))
+            .is_some_and(|new| new.state().incarnation().is_none() && !new.state().shows(u64::MAX))
         {
-            databases.until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
+            databases.visibility().until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
         }
     }
 

@@ -162,7 +162,7 @@ impl Fetcher {
         }
         let all = &self.tree.blocks;
         all.store.check_room()?;
-        if !self.tree.databases.hears_majority() {
+        if !self.tree.databases.shared().hears_majority() {
             return Err(FileError::stopping());
         }
         let fetches = blocks.iter().map(|block| all.fetch(*block, self.tree.quorums()));

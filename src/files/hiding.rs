@@ -31,10 +31,10 @@ impl Tree {
                 |entry: Entry| entry.size > 0 || entry.hard_links > 0 || entry.is_tombstone();
             Ok(tables.entries().file_at(path)?.is_none_or(is_taken))
         };
-        let is_outdated = database.incarnation().is_none()
+        let is_outdated = database.state().incarnation().is_none()
             && !database.is_open()
             && self.read(has_changed)?
-            && self.databases.discard_empty(&database.name, Except::Nobody);
+            && self.databases.ordinary_files().discard_empty(&database.name, Except::Nobody);
         Ok((!is_outdated).then(|| database.name.clone()))
     }
 

@@ -173,7 +173,7 @@ impl Leases {
     ) -> Result<()> {
         let began = (self.lease.clock)();
         // Without a quorum nobody could renew.
-        if !self.tree.databases.hears_majority() {
+        if !self.tree.databases.shared().hears_majority() {
             seen.clear();
             return Ok(());
         }

@@ -26,7 +26,6 @@ mod extent;
 mod fetched;
 mod fetching;
 mod finding;
-mod forwarding;
 mod grants;
 mod held_locks;
 mod hiding;

@@ -80,7 +80,7 @@ impl Names {
         loop {
             let last_deletion = databases.last_deletion();
             let path = join(&self.tree.path(parent)?, name);
-            databases.until_tree_shows_deletion(&path).await?;
+            databases.visibility().until_tree_shows_deletion(&path).await?;
             let revision = self.tree.revision();
             let found = self.find_by_path(&path, parent, name)?;
             if databases.last_deletion() == last_deletion {

@@ -149,7 +149,7 @@ impl Packer {
             let tree = Arc::clone(&self.tree);
             let (earlier, silent) = self
                 .slow_pool
-                .try_run(move || Ok(tree.databases.members_without_records()?))
+                .try_run(move || Ok(tree.databases.member_survey().members_without_records()?))
                 .await?;
             let why = match (earlier.first(), silent.first()) {
                 (Some(node), _) => {

@@ -139,6 +139,7 @@ impl Retention {
         let databases = &self.tree.databases;
         let timeout = databases.shared().settings.now().commit_timeout;
         databases
+            .visibility()
             .barrier(timeout)
             .await
             .map_err(|error| TransferError::Unavailable(error.to_string()))?;

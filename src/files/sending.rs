@@ -100,7 +100,7 @@ impl Sender {
             voters
         };
         let retry_time = databases.shared().settings.now().commit_timeout;
-        let is_hopeless = move || !databases.hears_majority();
+        let is_hopeless = move || !databases.shared().hears_majority();
         self.tree
             .blocks
             .replicate((block, content, is_new), others, voters, retry_time, is_hopeless)

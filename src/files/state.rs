@@ -254,7 +254,7 @@ impl Files {
     /// state.
     pub async fn await_announced(&self, subject: Subject<'_>) {
         if let Some((change, timeout)) = self.tree.announced(subject) {
-            self.tree.databases.until_announced_is_shown(change, timeout).await;
+            self.tree.databases.announced_changes().until_shown(change, timeout).await;
         }
     }
 

@@ -21,7 +21,7 @@ use super::tables::{Entry, FileId, ROOT, Tables};
 use super::tree::Tree;
 use super::tree_copy::write_out;
 use super::unfit::LastUnfit;
-use litefs_py_base::DatabaseName;
+use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_commit::file_api::{Databases, is_of_sqlite};
 use litefs_py_store::{
     DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema,
@@ -29,9 +29,6 @@ use litefs_py_store::{
 
 /// The files that make a database together, by their suffixes.
 const PARTS: [&str; 4] = ["", "-wal", "-journal", "-shm"];
-
-/// A database file begins with this (SQLite file format, 1.3.1).
-const MAGIC: &[u8] = b"SQLite format 3\0";
 
 /// The size of a `-pos` that was copied along with its database.
 const POSITION_BYTES: u64 = 34;
@@ -95,7 +92,7 @@ fn check_fitness(
         .map(|id| tables.pieces().read(*id))
         .transpose()?;
     let Some(first) = first else { return Ok(None) };
-    if !first.starts_with(MAGIC) {
+    if !first.starts_with(SQLITE_MAGIC) {
         return Ok(Some(Unfit("it is encrypted, or not a database".to_owned())));
     }
     let is_padded = !writes && size_in_header(&first).is_some_and(|size| size < main.size);
@@ -239,7 +236,10 @@ impl ToDatabase {
         let asked = name.clone();
         let tree = Arc::clone(&self.tree);
         let writer = self.slow_pool.try_run(move || {
-            Ok(tree.databases.user_elsewhere(&asked, |usage| usage.is_written_as_file)?)
+            Ok(tree
+                .databases
+                .member_survey()
+                .user_elsewhere(&asked, |usage| usage.is_written_as_file)?)
         });
         let Some(node) = writer.await? else { return Ok(()) };
         let why =
@@ -283,9 +283,13 @@ impl ToDatabase {
         let folder = self.tree.scratch().join(format!("{:016x}", rand::random::<u64>()));
         fs::create_dir(&folder)?;
         let imported = match self.copy_out(parts, &folder.join("database")) {
-            Ok(Ok(file)) => {
-                self.tree.databases.import_file(name, &file).map(|()| None).map_err(FileError::from)
-            }
+            Ok(Ok(file)) => self
+                .tree
+                .databases
+                .ordinary_files()
+                .import_file(name, &file)
+                .map(|()| None)
+                .map_err(FileError::from),
             Ok(Err(unfit)) => {
                 self.unfit.note(versions, &unfit.0);
                 Ok(Some(unfit))
@@ -424,15 +428,15 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let fits = |name, bytes| is_fit(&tables, &file_with(&tables, name, bytes), true);
-        assert!(fits(b"empty", b"") && fits(b"db", MAGIC));
-        assert!(!fits(b"text", b"text") && !fits(b"\xff", MAGIC));
+        assert!(fits(b"empty", b"") && fits(b"db", SQLITE_MAGIC));
+        assert!(!fits(b"text", b"text") && !fits(b"\xff", SQLITE_MAGIC));
     }
 
     #[test]
     fn a_reader_does_not_absorb_a_wal() {
         let sql = tree();
         let tables = on(&sql, 1, 0);
-        let main = file_with(&tables, b"db", MAGIC);
+        let main = file_with(&tables, b"db", SQLITE_MAGIC);
         assert!(is_fit(&tables, &main, false));
         file_with(&tables, b"db-wal", b"frames");
         assert_eq!([true, false].map(|writes| is_fit(&tables, &main, writes)), [true, false]);

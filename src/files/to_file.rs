@@ -62,7 +62,11 @@ impl ToFile {
             let asked = name.clone();
             let tree = Arc::clone(&self.tree);
             let user = self.slow_pool.try_run(move || {
-                Ok(tree.databases.user_of(&asked, |usage| usage.is_open, except)?)
+                Ok(tree.databases.ordinary_files().user_of(
+                    &asked,
+                    |usage| usage.is_open,
+                    except,
+                )?)
             });
             let Some(node) = user.await? else { return Ok(()) };
             if Instant::now() >= deadline {
@@ -110,8 +114,8 @@ impl ToFile {
         companions: &'static [&'static str],
     ) -> Result<bool> {
         let Some(database) = self.tree.databases.find(name) else { return Ok(true) };
-        let Some(incarnation) = database.incarnation() else {
-            return Ok(self.tree.databases.discard_empty(name, except));
+        let Some(incarnation) = database.state().incarnation() else {
+            return Ok(self.tree.databases.ordinary_files().discard_empty(name, except));
         };
         // A program that moves its open database has seen a WAL in the directory, and moves that next.
         let companions =
@@ -127,7 +131,9 @@ impl ToFile {
         let name = name.clone();
         let tree = Arc::clone(&self.tree);
         self.slow_pool
-            .try_run(move || Ok(tree.databases.delete_at(&name, incarnation, position)?))
+            .try_run(move || {
+                Ok(tree.databases.ordinary_files().delete_at(&name, incarnation, position)?)
+            })
             .await
     }
 
@@ -152,8 +158,8 @@ impl ToFile {
         let database = Arc::clone(database);
         let tree = Arc::clone(&self.tree);
         block_on(self.queue.change(Kind::Content(upload.bytes()), move |tables| {
-            if database.is_deleted()
-                || !database.shows(u64::MAX)
+            if database.state().is_deleted()
+                || !database.state().shows(u64::MAX)
                 || database.store().position() != position
             {
                 return Ok(None);

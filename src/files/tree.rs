@@ -20,7 +20,7 @@ use super::tables::{Entry, Format, Permissions, Tables, Transaction, now_ns};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
-use litefs_py_commit::{AllDatabases, Turn};
+use litefs_py_commit::{AllDatabases, WriteReservation};
 use litefs_py_logic::cluster::Marks;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_store::{OwnConnection, OwnPages, OwnTransaction, off_worker};
@@ -173,7 +173,7 @@ impl Tree {
     /// The marks of the tree without the records on top of it.
     pub fn stored_marks(&self) -> Result<Marks> {
         let read = |connection: &mut OwnConnection| {
-            self.databases.begin_own(&self.name, connection)?;
+            self.databases.own_databases().begin(&self.name, connection)?;
             connection.show(&OwnPages::default());
             self.run(connection, Format::One, |tables| tables.marks().all())
         };
@@ -251,7 +251,7 @@ impl Tree {
         self.check_writable()?;
         let deadline = self.deadline();
         while !self.try_to_commit(
-            self.databases.take_turn(&self.name, deadline)?,
+            self.databases.own_databases().reserve(&self.name, deadline)?,
             reserve_bytes,
             work,
         )? {}
@@ -260,13 +260,13 @@ impl Tree {
 
     /// Folds the records in one attempt, without waiting for the cluster's lock or for the commit queue. Blocks.
     pub fn fold_now(&self) -> Result<()> {
-        self.try_to_commit(Turn::NONE, 0, &|_| Ok(())).map(drop)
+        self.try_to_commit(WriteReservation::NONE, 0, &|_| Ok(())).map(drop)
     }
 
     /// Returns false if another transaction came first.
     fn try_to_commit(
         &self,
-        turn: Turn,
+        turn: WriteReservation,
         reserve_bytes: u64,
         work: &dyn Fn(&Tables<'_>) -> Result<()>,
     ) -> Result<bool> {
@@ -311,8 +311,13 @@ impl Tree {
         keys.extend(shown.uncommitted.iter().flat_map(Uncommitted::keys));
         keys.sort_unstable();
         keys.dedup();
-        let committed =
-            self.databases.commit_own(&self.name, turn, &transaction, keys, VERDICT_TIMEOUT);
+        let committed = self.databases.own_databases().commit(
+            &self.name,
+            turn,
+            &transaction,
+            keys,
+            VERDICT_TIMEOUT,
+        );
         let is_committed =
             committed.inspect_err(|_| _ = self.failed_commits.fetch_add(1, Ordering::SeqCst))?;
         if is_committed {
@@ -334,9 +339,9 @@ impl Tree {
 
     /// The latest format that all members know, as far as they answer.
     fn format_of_members(&self) -> Result<Format> {
-        Ok(if self.databases.members_without_records()?.0.is_empty() {
+        Ok(if self.databases.member_survey().members_without_records()?.0.is_empty() {
             Format::Three
-        } else if self.databases.members_without_blocks()?.0.is_empty() {
+        } else if self.databases.member_survey().members_without_blocks()?.0.is_empty() {
             Format::Two
         } else {
             Format::One
@@ -354,7 +359,7 @@ impl Tree {
 
     /// An earlier version cannot read a log that has the tree.
     fn check_members(&self) -> Result<()> {
-        match self.databases.member_without_files()? {
+        match self.databases.member_survey().member_without_files()? {
             None => Ok(()),
             Some(node) => Err(FileError::refused(
                 libc::EPERM,
@@ -372,7 +377,7 @@ impl Tree {
         let shared = self.databases.shared();
         for _ in 0..BEGIN_ATTEMPTS_MAX {
             let applications = Arc::clone(&shared.applications.borrow());
-            self.databases.begin_own(&self.name, connection)?;
+            self.databases.own_databases().begin(&self.name, connection)?;
             let sources = (&**shared, &self.own_records);
             if overlay.show(connection, &applications, sources, &|connection, work| {
                 self.run(connection, Format::One, work)
@@ -422,7 +427,9 @@ impl Tree {
             let is_clean = sql.is_autocommit()
                 || sql.prepare_cached("ROLLBACK").and_then(|mut it| it.execute([])).is_ok();
             let is_reusable = is_clean && connection.position() != Position::EMPTY;
-            if self.databases.end_own(&self.name, &mut connection) && Instant::now() < deadline {
+            if self.databases.own_databases().end(&self.name, &mut connection)
+                && Instant::now() < deadline
+            {
                 std::thread::sleep(REPAIR_POLL_INTERVAL);
                 continue;
             }

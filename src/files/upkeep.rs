@@ -31,7 +31,7 @@ impl Files {
         // It is set once.
         let _ = self.tree.databases.announcements.on_hearing.set(revoke);
         let me = Arc::downgrade(self);
-        self.tree.databases.share_names_with_files(Box::new(move |name| {
+        self.tree.databases.ordinary_files().share_names(Box::new(move |name| {
             me.upgrade().is_some_and(|files| files.to_database.is_written(name))
         }));
         let writeback = Arc::downgrade(&self.writeback);

@@ -27,18 +27,18 @@ impl Tree {
 
     /// Waits until the tree has moved on from `seen`, but no longer than `timeout`.
     pub async fn until_changed(&self, seen: Position, timeout: Duration) {
-        self.databases.until_at(&self.name, seen.txid.0 + 1, timeout).await;
+        self.databases.visibility().until_at(&self.name, seen.txid.0 + 1, timeout).await;
     }
 
     /// The change that is about to come for this, and for how much longer it may be waited for.
     pub fn announced(&self, subject: Subject<'_>) -> Option<(Announced, Duration)> {
-        self.databases.announced(subject.key())
+        self.databases.announced_changes().pending(subject.key())
     }
 
     /// Waits until this node shows all that was published before the call, if a quorum can say what that is.
     pub async fn catch_up(&self) {
-        if self.databases.hears_majority() {
-            self.databases.catch_up(&self.name, CATCH_UP_TIMEOUT).await;
+        if self.databases.shared().hears_majority() {
+            self.databases.visibility().catch_up(&self.name, CATCH_UP_TIMEOUT).await;
         }
     }
 

@@ -108,7 +108,7 @@ impl Writeback {
         let began = Instant::now();
         let was_overdue = open.draft.lock().state.is_overdue;
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
-        if (!was_overdue || self.tree.databases.hears_majority())
+        if (!was_overdue || self.tree.databases.shared().hears_majority())
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
         {

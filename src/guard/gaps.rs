@@ -6,9 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::observation::{FileId, written_files};
-
-/// The first bytes of each database (<https://www.sqlite.org/fileformat.html>, 1.3).
-const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
+use litefs_py_base::SQLITE_MAGIC;
 
 pub fn is_database(path: &Path) -> bool {
     let mut head = [0; SQLITE_MAGIC.len()];

@@ -60,7 +60,7 @@ pub use instance::clean_up;
 pub use needs::Need;
 pub use node::Node;
 pub use observation::{Observed, list};
-pub use options::{Arity, OptionTexts, Options};
+pub use options::{Arity, OptionTexts, Options, OptionsError};
 pub use paths::is_mounted;
 pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};

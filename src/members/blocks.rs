@@ -33,14 +33,15 @@ impl Membership {
                 self.config.has_files() && self.databases.find(&DatabaseName::of_tree()).is_some();
             return if has_tree { Err(Shortage::Starting) } else { Ok(0) };
         };
-        self.wait_for_blocks(choices, files.last_published().map_err(Shortage::Tree)?).await
+        self.wait_for_blocks(choices, files.retention.last_published().map_err(Shortage::Tree)?)
+            .await
     }
 
     /// Rule 66: succeeds if a quorum of these nodes has every block, and will get every later one. Otherwise the
     /// cluster could outlive its large files.
     pub(super) async fn prepare_voters(&self, voters: &Voters) -> Result<(), Shortage> {
         let Some(files) = self.files.get() else { return Ok(()) };
-        let needed = files.announce_voters(voters).await.map_err(Shortage::Tree)?;
+        let needed = files.retention.announce_voters(voters).await.map_err(Shortage::Tree)?;
         self.wait_for_blocks(std::slice::from_ref(voters), needed).await.map(drop)
     }
 
@@ -104,7 +105,7 @@ impl Membership {
 
     pub(super) async fn settle_voters(&self, voters: &BTreeSet<NodeId>) {
         if let Some(files) = self.files.get()
-            && let Err(error) = files.settle_voters(voters).await
+            && let Err(error) = files.retention.settle_voters(voters).await
         {
             tracing::debug!(%error, "the tree still names other voters");
         }
@@ -122,7 +123,7 @@ impl Membership {
                 flat()
             });
         };
-        match files.upgrade().await {
+        match files.packer.upgrade().await {
             Ok(upgrade) => Ok(Told::Files { upgrade }),
             Err(error) if error.errno() == libc::EPERM => {
                 Err(MemberRefusal::Refused(error.to_string()))

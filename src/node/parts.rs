@@ -115,7 +115,8 @@ impl Parts {
     /// next start has less to replay. Returns the data directory, which this process still holds.
     pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataFolder {
         let Self { databases, raft, tasks, folder, .. } = self;
-        let kept = run_blocking(move || databases.keep_what_is_applied(apply_timeout)).await;
+        let kept =
+            run_blocking(move || databases.closing().keep_what_is_applied(apply_timeout)).await;
         if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }

@@ -81,7 +81,7 @@ impl Scrubber {
     pub async fn scrub_unread(self) {
         tokio::time::sleep(FIRST_PAUSE).await;
         for database in self.databases.all() {
-            if database.store().has_checksums_from_file() {
+            if database.store().history().has_checksums_from_file() {
                 self.scrub(database.name.clone(), PAUSE_PER_MIB).await;
             }
         }
@@ -91,7 +91,7 @@ impl Scrubber {
     async fn scrub(&self, name: DatabaseName, pause: Duration) {
         let databases = Arc::clone(&self.databases);
         let read = name.clone();
-        let work = move || databases.scrub(&read, &|| std::thread::sleep(pause));
+        let work = move || databases.page_repair().scrub(&read, &|| std::thread::sleep(pause));
         let (incarnation, scrubbed) = match tokio::task::spawn_blocking(work).await {
             Ok(Ok(Some(scrubbed))) => scrubbed,
             Ok(Ok(None)) => return,
@@ -162,9 +162,10 @@ impl Scrubber {
             };
             let databases = Arc::clone(&self.databases);
             let name = name.clone();
-            let put =
-                tokio::task::spawn_blocking(move || databases.repair_page(&name, pgno, &page))
-                    .await;
+            let put = tokio::task::spawn_blocking(move || {
+                databases.page_repair().repair_page(&name, pgno, &page)
+            })
+            .await;
             match put? {
                 Ok(true) => return Ok(known.name_of(node)),
                 Ok(false) => {
@@ -195,7 +196,8 @@ impl Scrubber {
     /// Reads a page for a node whose own copy is damaged.
     pub async fn read_page(&self, wanted: PageRequest) -> Result<Vec<u8>, HandlerError> {
         let databases = Arc::clone(&self.databases);
-        let read = move || databases.page_for(&wanted.name, wanted.incarnation, wanted.pgno);
+        let read =
+            move || databases.page_repair().page_for(&wanted.name, wanted.incarnation, wanted.pgno);
         let page = tokio::task::spawn_blocking(read).await.map_err(HandlerError::failed)?;
         page.map_err(|error| error.to_string()).map_err(HandlerError::failed)
     }

@@ -99,7 +99,7 @@ pub async fn pause_for_restart(
     databases: &Arc<AllDatabases>,
     leave_mount: impl FnOnce() + Send + 'static,
 ) -> Result<(), NodeError> {
-    if !databases.make_way(WRITERS_TIMEOUT).await {
+    if !databases.closing().make_way(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction with a rollback journal open; it will fail"
         );
@@ -107,9 +107,9 @@ pub async fn pause_for_restart(
     let used = Arc::clone(databases);
     let leave = move || {
         leave_mount();
-        used.give_back_unused_locks();
+        used.closing().give_back_unused_locks();
     };
     run_blocking(leave).await?;
-    databases.until_decided(VERDICTS_TIMEOUT).await;
+    databases.closing().until_decided(VERDICTS_TIMEOUT).await;
     Ok(())
 }

@@ -42,7 +42,7 @@ async fn share(services: &Services, files: &LateFiles) -> bool {
     // claims.
     let is_shared = services.shared.exchange_all().await.is_ok();
     match files.get() {
-        Some(files) if is_shared => files.outdate_sent_blocks().await.is_ok(),
+        Some(files) if is_shared => files.retention.outdate_sent_blocks().await.is_ok(),
         _ => is_shared,
     }
 }

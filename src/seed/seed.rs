@@ -146,8 +146,7 @@ impl Seed {
     }
 
     pub fn expiry(&self) -> String {
-        date::utc(i64::try_from(self.expires_seconds.saturating_mul(1000)).unwrap_or(i64::MAX))
-            .replace(".000Z", " UTC")
+        date::utc_seconds(self.expires_seconds)
     }
 
     pub fn tls(&self) -> Result<SharedTls, SeedError> {

@@ -25,7 +25,10 @@ fn read_in(directory: &Path, text: &str) -> Result<Seed, String> {
     let path = directory.join("cluster.yml");
     fs::write(&path, text).unwrap();
     let check = |_: &str, application: &crate::Application, _: &_| match application.options.lease {
-        Some(_) => Err("--lease is wrong".to_owned()),
+        Some(_) => Err(litefs_py_guard::OptionsError {
+            options: &["lease"],
+            message: "--lease is wrong".to_owned(),
+        }),
         None => Ok(()),
     };
     description::read(text, &path, &check).map_err(|error| error.to_string())

@@ -61,7 +61,6 @@ mod external;
 mod file_handles;
 mod files;
 mod folder;
-mod forwarding;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod history;

@@ -97,7 +97,7 @@ impl Log {
                 *given += 1;
                 let entry = EntryId { term, index: *given as u64 };
                 let effect = node.state.lock().unwrap().apply(entry, command);
-                node.databases.entry(entry, Some(command), Some(effect));
+                node.databases.log_entries().apply(entry, Some(command), Some(effect));
             }
         }
     }
@@ -496,7 +496,7 @@ impl Newcomer {
             self.given += 1;
             let entry = EntryId { term: 1, index: self.given as u64 };
             let effect = self.state.apply(entry, command);
-            self.databases.entry(entry, Some(command), Some(effect));
+            self.databases.log_entries().apply(entry, Some(command), Some(effect));
         }
     }
 }

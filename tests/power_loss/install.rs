@@ -89,7 +89,7 @@ impl Subject for Newcomer {
         let pages = self.0.pages(folder);
         let database = store.create_from(&name, &pages, INSTALLED, THEIRS).unwrap();
         connect(&database);
-        database.make_durable(INSTALLED, 0).unwrap();
+        database.checkpoints().make_durable(INSTALLED, 0).unwrap();
         notes(Note::Installed);
     }
 
@@ -101,9 +101,9 @@ impl Subject for Newcomer {
             assert!(!installed, "what was installed is gone");
             return;
         };
-        assert_eq!(database.finish_recovery().unwrap(), self.0.theirs.position);
+        assert_eq!(database.history().finish_recovery().unwrap(), self.0.theirs.position);
         let mut file = vec![0; self.0.theirs.image.len() + 1];
-        let len = database.read_database(0, &mut file).unwrap();
+        let len = database.handles().read_database(0, &mut file).unwrap();
         file.truncate(len);
         assert!(file == self.0.theirs.image, "other bytes than the position says");
     }
@@ -114,7 +114,7 @@ fn id(number: usize) -> EntryId {
 }
 
 fn connect(database: &Database) {
-    database.connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
+    database.ports().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
 }
 
 impl Subject for Install {
@@ -134,20 +134,32 @@ impl Subject for Install {
             } else {
                 database.apply_in_place(ltx, id(number)).unwrap();
             }
-            database.make_durable(id(number), 0).unwrap();
+            database.checkpoints().make_durable(id(number), 0).unwrap();
             notes(Note::Durable(number + 1));
         }
         notes(Note::Installing);
         match (self.wal, self.as_pages) {
-            (true, false) => database.append_snapshot(&self.theirs.ltx[..], INSTALLED, THEIRS),
-            (false, false) => database.install_in_place(&self.theirs.ltx[..], INSTALLED, THEIRS),
-            (true, true) => database.append_pages(&self.pages(folder), INSTALLED, THEIRS),
-            (false, true) => {
-                database.install_pages_in_place(&self.pages(folder), INSTALLED, THEIRS)
+            (true, false) => database.snapshot_installer().append_snapshot(
+                &self.theirs.ltx[..],
+                INSTALLED,
+                THEIRS,
+            ),
+            (false, false) => database.snapshot_installer().install_in_place(
+                &self.theirs.ltx[..],
+                INSTALLED,
+                THEIRS,
+            ),
+            (true, true) => {
+                database.snapshot_installer().append_pages(&self.pages(folder), INSTALLED, THEIRS)
             }
+            (false, true) => database.snapshot_installer().install_pages_in_place(
+                &self.pages(folder),
+                INSTALLED,
+                THEIRS,
+            ),
         }
         .unwrap();
-        database.make_durable(INSTALLED, 0).unwrap();
+        database.checkpoints().make_durable(INSTALLED, 0).unwrap();
         notes(Note::Installed);
     }
 
@@ -176,12 +188,12 @@ impl Subject for Install {
         {
             database.apply_in_place(&self.ours[number].ltx[..], id(number)).unwrap();
         }
-        let position = database.finish_recovery().unwrap();
+        let position = database.history().finish_recovery().unwrap();
         let mut known = self.ours.iter().chain([&self.theirs]);
         let transaction = known.find(|transaction| transaction.position == position);
         let transaction = transaction.expect("a position that there was");
         let mut file = vec![0; transaction.image.len() + 1];
-        let len = database.read_database(0, &mut file).unwrap();
+        let len = database.handles().read_database(0, &mut file).unwrap();
         file.truncate(len);
         assert!(file == transaction.image, "other bytes than the position says");
         let ours = database.incarnation() != Some(THEIRS);
@@ -190,8 +202,11 @@ impl Subject for Install {
             && installing
             && !installed
         {
-            database.install_in_place(&self.theirs.ltx[..], INSTALLED, THEIRS).unwrap();
-            database.make_durable(INSTALLED, 0).unwrap();
+            database
+                .snapshot_installer()
+                .install_in_place(&self.theirs.ltx[..], INSTALLED, THEIRS)
+                .unwrap();
+            database.checkpoints().make_durable(INSTALLED, 0).unwrap();
             notes(Note::Installed);
         }
     }

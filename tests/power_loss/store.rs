@@ -98,7 +98,7 @@ impl Life<'_> {
     fn made(&self, name: &str) -> Arc<Database> {
         self.database(name).unwrap_or_else(|| {
             let made = self.store.create_slot(&DatabaseName::new(name).unwrap()).unwrap();
-            made.connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
+            made.ports().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
             made
         })
     }
@@ -149,13 +149,13 @@ impl Life<'_> {
     fn make_durable(&mut self) {
         let last = self.log.last().map_or(0, |(last, _)| *last);
         for database in self.store.databases() {
-            database.make_durable(id(last), 1 << 20).unwrap();
+            database.checkpoints().make_durable(id(last), 1 << 20).unwrap();
         }
         (self.notes)(Note::Purged(last));
     }
 
     fn reader(&self, name: &str) -> Snapshot {
-        self.database(name).unwrap().snapshot(1, 0).unwrap()
+        self.database(name).unwrap().readers().snapshot(1, 0).unwrap()
     }
 }
 
@@ -172,7 +172,7 @@ impl Subject for Databases {
         life.make_durable();
         life.commit(WAL);
         life.commit(ROLLBACK);
-        life.database(WAL).unwrap().checkpoint(CheckpointMode::Passive).unwrap();
+        life.database(WAL).unwrap().checkpoints().run(CheckpointMode::Passive).unwrap();
         life.commit(WAL);
         life.make_durable();
         // What a reader keeps out of the file.
@@ -218,7 +218,7 @@ impl Subject for Databases {
         let notes = go_on.unwrap_or(&mut nobody);
         let mut life = Life { of: self, store, log, serving: false, notes };
         for database in recovered.databases {
-            database.connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
+            database.ports().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
         }
         life.check_purged(purged, going);
         for (index, entry) in life.log.clone().into_iter().filter(|(index, _)| *index > purged) {
@@ -279,10 +279,10 @@ impl Life<'_> {
             let found = expected.iter().find(|(expected, ..)| *expected == name);
             let (_, _, number) = found.unwrap_or_else(|| panic!("{name} is there again"));
             let transaction = &self.of.histories[name][*number];
-            let position = database.finish_recovery().unwrap();
+            let position = database.history().finish_recovery().unwrap();
             assert_eq!(position, transaction.position, "{name}");
             let mut file = vec![0; transaction.image.len() + 1];
-            let len = database.read_database(0, &mut file).unwrap();
+            let len = database.handles().read_database(0, &mut file).unwrap();
             file.truncate(len);
             assert!(file == transaction.image, "{name}: other bytes than at its origin");
         }

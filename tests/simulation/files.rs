@@ -102,7 +102,7 @@ fn round(sim: &Sim, files: &Files, node: usize) -> Result<()> {
     write(files, &create(sim, files, &draft)?, &content(number), None)?;
     let from = (ROOT, draft.as_bytes());
     let to = (ROOT, name.as_bytes());
-    block_on(files.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
+    block_on(files.names.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
 
     // The block that this replaces expires, and the nodes remove it while others arrive (Rules 64 and 65).
     if number.is_multiple_of(2) {
@@ -131,7 +131,7 @@ fn number_in(bytes: &[u8], slot: usize) -> u64 {
 }
 
 fn put(files: &Files, instance: Instance, slot: usize, number: u64) -> Result<()> {
-    block_on(files.write(
+    block_on(files.content.write(
         instance,
         slot as u64 * 8,
         &number.to_be_bytes(),
@@ -146,7 +146,7 @@ fn write_slot(files: &Files, sim: &Sim, node: usize) -> Result<()> {
     with_open(files, &create(sim, files, "slots")?, true, |instance| {
         put(files, instance, node, number)?;
         threads::sleep(app::chance().below(SECOND / 2));
-        block_on(files.sync(instance, UNSEEN))
+        block_on(files.content.sync(instance, UNSEEN))
     })?;
     SLOTS[node].store(number, Ordering::Relaxed);
     Ok(())
@@ -167,8 +167,8 @@ fn leave_open(files: &Files, sim: &Sim) -> Result<()> {
                 create(sim, files, &format!("{name}.later"))?;
             }
             if is_published()
-                || !files.unpublished().is_empty()
-                || files.unpublished_age().is_zero()
+                || !files.writeback.unpublished().is_empty()
+                || files.writeback.unpublished_age().is_zero()
                 || app::is_quiet()
             {
                 return Ok(());
@@ -207,12 +207,12 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
     }
     let counted = with_open(files, &counter, true, |instance| {
         block_on(files.publisher.refresh(instance))?;
-        let value = number_in(&block_on(files.read(instance, 0, 8))?, 0) + 1;
+        let value = number_in(&block_on(files.content.read(instance, 0, 8))?, 0) + 1;
         threads::sleep(app::chance().below(SECOND / 2));
         // Compare with the time before the write. A node that is paused after its commit answers after later holders.
         let highest = COUNTED.load(Ordering::Relaxed);
         put(files, instance, 0, value)?;
-        block_on(files.sync(instance, UNSEEN))?;
+        block_on(files.content.sync(instance, UNSEEN))?;
         if value <= highest || !COUNTED_VALUES.lock().unwrap().insert(value) {
             let why = format!("lock-protects: the counter gave {value} again");
             sim.ledger.lock().unwrap().contradicts(&why);
@@ -227,7 +227,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
 fn create(sim: &Sim, files: &Files, name: &str) -> Result<Entry> {
     let request = RequestId { number: app::number(), is_resent: false };
     let new = NewEntry { permissions: PERMISSIONS, target: Vec::new(), request };
-    match block_on(files.make(ROOT, name.as_bytes(), new)) {
+    match block_on(files.names.make(ROOT, name.as_bytes(), new)) {
         Err(error @ FileError::Errno(libc::EEXIST)) => {
             files.entry_at(name.as_bytes())?.ok_or(error)
         }
@@ -247,23 +247,23 @@ fn with_open<T>(
 ) -> Result<T> {
     let instance = files.open_files.instance_of(entry, |_| false)?;
     let handle = app::number();
-    files.open(instance, handle, writes, Opener::default())?;
+    files.content.open(instance, handle, writes, Opener::default())?;
     let done = work(instance);
-    block_on(files.release(instance, handle)).and(done)
+    block_on(files.content.release(instance, handle)).and(done)
 }
 
 fn write(files: &Files, entry: &Entry, bytes: &[u8], append: Option<u64>) -> Result<()> {
     with_open(files, entry, true, |instance| {
         let how = append.map_or(Writing::AtOffset, Writing::Append);
-        block_on(files.write(instance, entry.size, bytes, how, UNSEEN))?;
-        block_on(files.sync(instance, UNSEEN))
+        block_on(files.content.write(instance, entry.size, bytes, how, UNSEEN))?;
+        block_on(files.content.sync(instance, UNSEEN))
     })
 }
 
 /// A file that is missing is empty.
 fn read(files: &Files, name: &str) -> Result<Vec<u8>> {
     let Some(entry) = files.entry_at(name.as_bytes())? else { return Ok(Vec::new()) };
-    with_open(files, &entry, false, |instance| block_on(files.read(instance, 0, u32::MAX)))
+    with_open(files, &entry, false, |instance| block_on(files.content.read(instance, 0, u32::MAX)))
 }
 
 fn read_list(files: &Files) -> Result<Vec<u64>> {

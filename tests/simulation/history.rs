@@ -69,7 +69,7 @@ pub struct History {
 
 impl History {
     pub fn read(&self, files: &Files, connection: &Connection) -> Option<Found> {
-        let (entries, _) = files.list(self.directory).ok()?;
+        let (entries, _) = files.names.list(self.directory).ok()?;
         let mut found = Found {
             numbers: BTreeSet::new(),
             are_files_whole: true,
@@ -81,7 +81,7 @@ impl History {
             let name = String::from_utf8_lossy(&entry.name);
             let read = || {
                 with_open(files, &entry, false, |instance| {
-                    block_on(files.read(instance, 0, u32::MAX))
+                    block_on(files.content.read(instance, 0, u32::MAX))
                 })
                 .ok()
             };
@@ -122,7 +122,7 @@ impl History {
             self.finish_step(files).ok()?;
         }
         if found.has_new {
-            block_on(files.remove(self.directory, b"new", false)).ok()?;
+            block_on(files.names.remove(self.directory, b"new", false)).ok()?;
         }
         Some(())
     }
@@ -135,10 +135,10 @@ impl History {
         let name = step.to_string();
         let from = (self.directory, &b"new"[..]);
         let to = (self.directory, name.as_bytes());
-        block_on(files.rename(from, to, Renaming::Replace, (0, 0))).ok()?;
+        block_on(files.names.rename(from, to, Renaming::Replace, (0, 0))).ok()?;
         self.finish_step(files).ok()?;
         match app::chance().below(6) {
-            0 => block_on(files.sync_folder(self.directory)).ok()?,
+            0 => block_on(files.names.sync_folder(self.directory)).ok()?,
             1 => {
                 _ = connection
                     .execute("insert into steps values (?)", [step.cast_signed()])
@@ -158,21 +158,22 @@ impl History {
         let slot = step.to_be_bytes().repeat(SLOT_BYTES as usize / 8);
         self.write(files, "slots", step % SLOTS * SLOT_BYTES, &slot)?;
         if step > 2 {
-            block_on(files.remove(self.directory, (step - 2).to_string().as_bytes(), false))?;
+            block_on(files.names.remove(self.directory, (step - 2).to_string().as_bytes(), false))?;
         }
         Ok(())
     }
 
     /// Creates the file as the mount does, unless it exists.
     fn write(&self, files: &Files, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        let write = |instance| block_on(files.write(instance, offset, bytes, Writing::AtOffset, 0));
+        let write =
+            |instance| block_on(files.content.write(instance, offset, bytes, Writing::AtOffset, 0));
         if let Some(entry) = files.entry_at(format!("{NAME}/{name}").as_bytes())? {
             return with_open(files, &entry, true, write);
         }
         let request = RequestId { number: app::number(), is_resent: false };
         let new = NewEntry { permissions: PERMISSIONS, target: Vec::new(), request };
         let handle = app::number();
-        match block_on(files.create_ahead(
+        match block_on(files.creator.create_ahead(
             (self.directory, name.as_bytes()),
             &new,
             (handle, Opener::default()),
@@ -181,7 +182,7 @@ impl History {
             Some(instance) => close(files, instance, handle, write(instance)),
             None => with_open(
                 files,
-                &block_on(files.make(self.directory, name.as_bytes(), new))?,
+                &block_on(files.names.make(self.directory, name.as_bytes(), new))?,
                 true,
                 write,
             ),
@@ -197,7 +198,7 @@ fn with_open<T>(
 ) -> Result<T> {
     let instance = files.open_files.instance_of(entry, |_| false)?;
     let handle = app::number();
-    files.open(instance, handle, writes, Opener::default())?;
+    files.content.open(instance, handle, writes, Opener::default())?;
     close(files, instance, handle, work(instance))
 }
 
@@ -207,8 +208,8 @@ fn close<T>(
     handle: u64,
     done: Result<T>,
 ) -> Result<T> {
-    let flushed = block_on(files.flush(instance, handle, 0));
-    block_on(files.release(instance, handle)).and(flushed).and(done)
+    let flushed = block_on(files.content.flush(instance, handle, 0));
+    block_on(files.content.release(instance, handle)).and(flushed).and(done)
 }
 
 /// no-lost-ack. The answer to a paused node can come after its successor has started.

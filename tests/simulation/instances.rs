@@ -145,7 +145,7 @@ impl Guard {
             application =
                 self.take(application.index, Step::Expire).filter(|now| now.grant.is_none())?;
         }
-        self.up.files.fence_directory(NAME).ok()?;
+        self.up.files.epochs.fence_directory(NAME).ok()?;
         let first = self.up.databases.fence_directory(NAME);
         let after = self.take(application.index, Step::Grant(first))?;
         after.grant.filter(|_| after.grants == application.grants + 1).map(|grant| grant.epoch)
@@ -156,7 +156,7 @@ impl Guard {
         let permissions = Permissions { mode: kind | 0o755, uid: 0, gid: 0 };
         let new = NewEntry { permissions, target: Vec::new(), request };
         let name = path.rsplit('/').next()?;
-        match block_on(self.up.files.make(parent, name.as_bytes(), new)) {
+        match block_on(self.up.files.names.make(parent, name.as_bytes(), new)) {
             Err(FileError::Errno(libc::EEXIST)) => self.up.files.entry_at(path.as_bytes()).ok()?,
             made => made.ok(),
         }
@@ -165,13 +165,13 @@ impl Guard {
     fn start(&self, epoch: u64) -> Option<Instance> {
         let files = &self.up.files;
         let databases = Arc::clone(&self.up.databases);
-        self.wait(async move { databases.until_directory_shows(NAME, epoch).await })?;
-        block_on(files.begin_epoch(NAME)).ok()?;
+        self.wait(async move { databases.visibility().until_directory_shows(NAME, epoch).await })?;
+        block_on(files.epochs.begin_epoch(NAME)).ok()?;
         let directory = self.make(ROOT, NAME, libc::S_IFDIR)?;
         let entry = self.make(directory.id, "web/counts", libc::S_IFREG)?;
         let file = files.open_files.instance_of(&entry, |_| false).ok()?;
-        files.open(file, app::number(), true, Opener::default()).ok()?;
-        let bytes = block_on(files.read(file, 0, u32::MAX)).ok()?;
+        files.content.open(file, app::number(), true, Opener::default()).ok()?;
+        let bytes = block_on(files.content.read(file, 0, u32::MAX)).ok()?;
         let numbers: Vec<u64> =
             bytes.as_chunks().0.iter().map(|one| u64::from_be_bytes(*one)).collect();
         let in_file: Vec<_> = numbers.chunks(2).map(|pair| (pair[0], pair[1])).collect();
@@ -260,10 +260,13 @@ impl Instance {
         if let Some(count) = *in_file {
             let record = [count.to_be_bytes(), self.epoch.to_be_bytes()].concat();
             let how = Writing::Append(app::number());
-            *in_file = match block_on(up.files.write(self.file, count * 16, &record, how, 0)) {
-                Ok(()) => block_on(up.files.sync(self.file, 0)).ok().map(|()| count + 1),
-                Err(error) => (error.errno() == libc::EROFS).then_some(count),
-            };
+            *in_file =
+                match block_on(up.files.content.write(self.file, count * 16, &record, how, 0)) {
+                    Ok(()) => {
+                        block_on(up.files.content.sync(self.file, 0)).ok().map(|()| count + 1)
+                    }
+                    Err(error) => (error.errno() == libc::EROFS).then_some(count),
+                };
         }
     }
 }

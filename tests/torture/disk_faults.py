@@ -131,7 +131,7 @@ def rot_while_stopped(world, rng):
     rot = Rot(rng, node, names)
     world.note(database=rot.name, pages=rot.pages(), how=how.name)
     if how == signal.SIGKILL:
-        # A file that the daemon was just writing has no known checksum (src/store/restart.rs). The next daemon finds the
+        # A file that the daemon was just writing has no known checksum (src/store/directory/resume.rs). The next daemon finds the
         # damage only when it has written that transaction again, and then exits (Rule 7).
         node.expected_error = f"error={rot.name}: diverged: the position after a transaction"
     world.daemons.release(node)

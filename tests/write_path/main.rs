@@ -121,7 +121,8 @@ fn nothing_is_applied_beneath_a_holder() {
         let entries = cluster.entries();
         cluster.heal();
         let barrier = |limit| {
-            let barrier = cluster.nodes[1].databases.barrier(Duration::from_millis(limit));
+            let barrier =
+                cluster.nodes[1].databases.visibility().barrier(Duration::from_millis(limit));
             tokio::runtime::Handle::current().block_on(barrier)
         };
         let too_early = barrier(300).unwrap_err().to_string();
@@ -373,7 +374,7 @@ fn a_restart_leaves_a_waiting_writer_to_the_next_daemon() {
         assert_eq!(holder.run("begin immediate"), "");
         let reserved = request(7, LockFile::Database, byte(locks::RESERVED), LockKind::Exclusive);
         let waiting = send(&cluster.database(2, "app.db"), reserved);
-        let make_way = cluster.nodes[1].databases.make_way(Duration::ZERO);
+        let make_way = cluster.nodes[1].databases.closing().make_way(Duration::ZERO);
         assert!(tokio::runtime::Handle::current().block_on(make_way));
 
         assert_eq!(holder.run("rollback"), "");
@@ -554,12 +555,12 @@ fn serving_begins_while_entries_still_arrive() {
         while !serves {
             serves = database.begin_to_serve().unwrap();
         }
-        assert!(database.shows(half as u64) && !database.shows(all as u64));
-        assert!(!newcomer.databases.delay().is_zero(), "something waits to be shown");
+        assert!(database.state().shows(half as u64) && !database.state().shows(all as u64));
+        assert!(!newcomer.databases.visibility().delay().is_zero(), "something waits to be shown");
         newcomer.databases.begin_to_serve().unwrap();
-        assert!(!database.shows(all as u64), "it waited for the rest");
-        eventually("the rest is applied, too", || database.shows(all as u64));
-        assert!(newcomer.databases.delay().is_zero());
+        assert!(!database.state().shows(all as u64), "it waited for the rest");
+        eventually("the rest is applied, too", || database.state().shows(all as u64));
+        assert!(newcomer.databases.visibility().delay().is_zero());
         assert_eq!(database.store().head(), cluster.database(1, "app.db").store().head());
     });
 }
@@ -572,12 +573,12 @@ fn a_stop_keeps_what_is_applied() {
         eventually("half of it is applied", || database.begin_to_serve().unwrap());
         // The node may apply entries as fast as they come, so the last one comes after the stop.
         newcomer.more(all - 1);
-        newcomer.databases.keep_what_is_applied(Duration::ZERO).unwrap();
+        newcomer.databases.closing().keep_what_is_applied(Duration::ZERO).unwrap();
         newcomer.more(all);
         let kept = database.store().record().applied.index;
         assert!((half as u64..all as u64).contains(&kept), "{kept} of {all}");
         newcomer.databases.begin_to_serve().unwrap();
-        let more = newcomer.databases.until_all_show(all as u64);
+        let more = newcomer.databases.visibility().until_all_show(all as u64);
         let more = async { tokio::time::timeout(Duration::from_millis(300), more).await };
         assert!(tokio::runtime::Handle::current().block_on(more).is_err(), "more is applied");
         assert_eq!(database.store().record().applied.index, kept);

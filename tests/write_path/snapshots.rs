@@ -252,7 +252,7 @@ fn a_snapshot_is_not_installed_on_another_incarnation() {
         let here = cluster.database(2, "app.db");
         let there = cluster.database(1, "app.db");
         assert_eq!(here.store().position(), there.store().position());
-        assert_eq!(here.incarnation(), there.incarnation());
+        assert_eq!(here.state().incarnation(), there.state().incarnation());
         let counters = &cluster.nodes[1].databases.shared().counters;
         counters.set_aside.load(std::sync::atomic::Ordering::Relaxed)
     };
@@ -278,11 +278,11 @@ fn queued_entries_do_not_bring_back_a_database_that_a_snapshot_lacks() {
         let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
         assert!(hold(LockKind::Exclusive));
         assert_eq!(sqlite(&theirs, "create table old(a)"), Ok(String::new()));
-        eventually("the entry is queued", || begun.behind() == 1);
+        eventually("the entry is queued", || begun.state().behind() == 1);
         cluster.cut(2);
         std::fs::remove_file(&theirs).unwrap();
         let installs = Installation::begin(cluster, &cluster.state(1)).run();
-        eventually("the queue is dropped", || begun.behind() == 0);
+        eventually("the queue is dropped", || begun.state().behind() == 0);
         hold(LockKind::Unlock);
         installs.join().unwrap();
         assert_eq!(begun.store().position().txid.0, 0);

@@ -78,27 +78,45 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
+/// What is wrong with an application's options, and which of them are at fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OptionFault {
+    /// Their long names, without the dashes in front.
+    pub options: &'static [&'static str],
+    pub why: &'static str,
+}
+
+impl OptionFault {
+    pub const fn new(options: &'static [&'static str], why: &'static str) -> Self {
+        Self { options, why }
+    }
+}
+
 /// Checks what a guard wants to put into the log. The error says what is allowed.
 pub fn check_guard(
     name: &str,
     options: &ApplicationOptions,
     version: Option<&str>,
-) -> Result<(), &'static str> {
+) -> Result<(), OptionFault> {
     let directory = &options.directory;
     let texts = [version, options.address.as_deref(), options.preferred.as_deref()];
-    check_name(name)?;
+    check_name(name).map_err(|why| OptionFault::new(&[], why))?;
     if DatabaseName::of_path(format!("{directory}/db")).is_err()
         || is_within(directory.as_bytes(), b"lost+found")
     {
-        Err("--data cannot be this directory; choose another below the mount")
+        Err(OptionFault::new(
+            &["data"],
+            "--data cannot be this directory; choose another below the mount",
+        ))
     } else if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&options.lease_ms) {
-        Err("--lease has to be between 2s and 10m")
+        Err(OptionFault::new(&["lease"], "--lease has to be between 2s and 10m"))
     } else if texts
         .iter()
         .flatten()
         .any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
     {
-        Err("--app-version and --prefer have at most 256 bytes, on one line")
+        let why = "--app-version and --prefer have at most 256 bytes, on one line";
+        Err(OptionFault::new(&["app-version", "prefer"], why))
     } else {
         Ok(())
     }
@@ -276,7 +294,7 @@ impl GuardReport {
         {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");
         }
-        check_guard(name, &self.options, self.version.as_deref())
+        check_guard(name, &self.options, self.version.as_deref()).map_err(|fault| fault.why)
     }
 }
 

@@ -8,6 +8,7 @@ use super::settings::Given;
 use crate::target::Target;
 use crate::{Failure, block_on};
 use litefs_py_base::config::Config;
+use litefs_py_guard::OptionsError;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::definition::provide_images;
 use litefs_py_seed::{Application, Seed};
@@ -15,14 +16,17 @@ use litefs_py_seed::{Application, Seed};
 /// The machines keep the projects here, for `litefs-py app update`.
 const PROJECTS: &str = "/var/lib/litefs-py-seed";
 
-pub fn check(name: &str, application: &Application, config: &Config) -> Result<(), String> {
+pub fn check(name: &str, application: &Application, config: &Config) -> Result<(), OptionsError> {
     let Application { options, command, .. } = application;
     let given = [!options.compose.is_empty(), !options.unit.is_empty(), !command.is_empty()];
     if given.iter().filter(|is_given| **is_given).count() != 1 {
-        return Err(format!("{name} needs exactly one of compose, unit and command"));
+        let message = format!("{name} needs exactly one of compose, unit and command");
+        return Err(OptionsError { options: &[], message });
     }
-    add::check_command(command)?;
-    options.check(name, config).map_err(|error| error.to_string())
+    if let Err(why) = add::check_command(command) {
+        return Err(OptionsError { options: &[], message: why.to_owned() });
+    }
+    options.check(name, config)
 }
 
 /// Lets this machine run applications. Returns those of the seed that the cluster has never had, so that one that was

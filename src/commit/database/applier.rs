@@ -38,7 +38,7 @@ impl<'a> Applier<'a> {
         } else {
             if appends {
                 // A WAL has pages of one size.
-                self.storage.store().end_wal()?;
+                self.storage.store().exclusive_use().end_wal()?;
             }
             self.storage.store().apply_in_place(reader, queued.entry)?;
             self.storage.mode_may_have_changed()?;

@@ -216,7 +216,7 @@ impl Database {
                         database = %self.name, %error,
                         "cannot switch the database to WAL mode"
                     );
-                    self.store.overlay_drop();
+                    self.store.overlay().discard();
                     state.transaction = None;
                     self.step_in(state, Event::ChangesRemoved, deferred);
                     self.step_in(state, Event::ConversionEnds, deferred);

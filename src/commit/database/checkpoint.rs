@@ -45,7 +45,7 @@ impl Checkpointer {
     /// Whether enough frames are waiting. Frames that a reader kept the last checkpoint from copying do not count.
     pub fn is_due(&self, storage: &Storage) -> bool {
         storage.mode() == JournalMode::Wal
-            && storage.store().backfill().is_ok_and(|(frames, backfilled)| {
+            && storage.store().wal().backfill().is_ok_and(|(frames, backfilled)| {
                 // If the WAL has fewer frames than at the last checkpoint, it was restarted since.
                 let tried = self.tried_frames.load(Ordering::Acquire);
                 let tried = if tried > frames { 0 } else { tried };
@@ -77,7 +77,7 @@ impl CheckpointLock<'_> {
         if storage.mode() != JournalMode::Wal {
             return Ok(());
         }
-        if storage.store().checkpoint(CheckpointMode::Passive)?.busy {
+        if storage.store().checkpoints().run(CheckpointMode::Passive)?.busy {
             let what = "an application holds a lock that a checkpoint needs to begin";
             return Err(StoreError::Busy { name: storage.name().clone(), what });
         }

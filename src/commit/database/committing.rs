@@ -213,10 +213,11 @@ impl Database {
                 if self.storage.write_bytes(FileKind::Wal, offset, &data).is_err() {
                     self.storage.log().stop_after_quorum("writing the commit frame", &"see above");
                 }
-                let mut adopted = self.store.adopt(&change, entry, transaction.tip);
+                let mut adopted = self.store.history().adopt(&change, entry, transaction.tip);
                 if state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index) {
                     let tip = Some(transaction.tip);
-                    adopted = adopted.and_then(|()| self.store.index_for_application(tip));
+                    adopted = adopted
+                        .and_then(|()| self.store.exclusive_use().index_for_application(tip));
                 }
                 if let Err(error) = adopted {
                     self.storage.log().stop_after_quorum("recording a commit", &error);
@@ -229,7 +230,7 @@ impl Database {
                 if let Some(leaves) = leaves_wal {
                     JournalChoice::save(&self.storage, leaves);
                 }
-                let written = self.store.overlay_commit(&change, entry);
+                let written = self.store.overlay().commit(&change, entry);
                 if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
                 {
                     self.storage.log().stop_after_quorum("writing the pages", &error);
@@ -293,7 +294,7 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         deferred.task(self, move |database| {
-            database.store.overlay_drop();
+            database.store.overlay().discard();
             answer.give(end.perform(&database.storage));
         });
     }

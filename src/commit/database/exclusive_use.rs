@@ -73,7 +73,8 @@ pub fn start_over(storage: &Storage, state: &mut State, has_journal: bool) {
 pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
-    let indexed = if has_own_index { storage.store().forget_frames() } else { Ok(()) };
+    let indexed =
+        if has_own_index { storage.store().exclusive_use().forget_frames() } else { Ok(()) };
     indexed.map_err(|error| storage.log().errno(&error))?;
     storage.set_len(FileKind::Wal, 0)?;
     let follow = Follow::begin(storage, LockFile::Shm)?;

@@ -354,12 +354,13 @@ impl DatabaseFiles for Database {
         let Some(me) = self.me.upgrade() else { return Err(Errno(libc::EIO)) };
         // one-history: no application here would see what is written to the old mapping after the new one was read.
         // Its next transaction would then be based on older pages than its position says.
-        let used = while_quiescent(&me, SHM_TIMEOUT, || self.store.use_shm(through_mount));
+        let used =
+            while_quiescent(&me, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
         used.map_err(|error| self.storage.log().errno(&error))
     }
 
     fn use_cache(&self, cache: Arc<dyn KernelCache>) {
         self.storage.set_kernel_cache(Arc::clone(&cache));
-        self.store.connect(self.daemon_locks(), cache);
+        self.store.ports().connect(self.daemon_locks(), cache);
     }
 }

@@ -50,7 +50,7 @@ impl<'a> FileUpkeep<'a> {
             Err(StoreError::Busy { .. }) => {}
             done => done?,
         }
-        self.storage.store().make_durable(up_to, PINNED_BYTES_MAX)
+        self.storage.store().checkpoints().make_durable(up_to, PINNED_BYTES_MAX)
     }
 
     /// Copies the whole WAL into the database file. It gives up on a database that programs use meanwhile, because no
@@ -85,7 +85,7 @@ impl<'a> FileUpkeep<'a> {
                 sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
             })
         } else {
-            self.storage.store().has_closed_files()
+            self.storage.store().handles().has_closed_files()
         }
     }
 
@@ -104,7 +104,7 @@ impl<'a> FileUpkeep<'a> {
     fn empty_wal(self) -> Result<(), StoreError> {
         let _one = self.checkpointer.lock();
         if self.storage.mode() == JournalMode::Wal {
-            self.storage.store().checkpoint(CheckpointMode::Truncate)?;
+            self.storage.store().checkpoints().run(CheckpointMode::Truncate)?;
             count(&self.storage.shared().counters.checkpoints);
         }
         Ok(())
@@ -117,7 +117,7 @@ impl<'a> FileUpkeep<'a> {
         }
         if self.storage.journal_exists() && !self.storage.journal_is_hot() {
             // The journal modes TRUNCATE and PERSIST leave a journal behind.
-            self.storage.store().remove_journal()?;
+            self.storage.store().rollback_journal().remove()?;
         }
         let closed = self.storage.store().close_files()?;
         drop(state);

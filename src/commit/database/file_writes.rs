@@ -74,7 +74,7 @@ fn mark_and_write(
 ) {
     let me = Arc::clone(database);
     let entry = database.store.applied();
-    database.shared.runtime.spawn_blocking(move || match me.store.sync_mark() {
+    database.shared.runtime.spawn_blocking(move || match me.store.ports().sync_mark() {
         Ok(()) => {
             me.state.lock().set_marked_at(Some(entry));
             database_write(&me, handle, offset, &data, reply);

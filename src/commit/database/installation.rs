@@ -73,25 +73,29 @@ pub fn install(
         let resizes = content.page_size().is_some_and(|size| size != store.page_size());
         let appends = has_wal && !resizes;
         if has_wal && resizes {
-            store.end_wal()?;
+            store.exclusive_use().end_wal()?;
         }
         match content {
             Content::Ltx(reader) => {
                 let reader = io::BufReader::with_capacity(1 << 20, reader);
                 if appends {
-                    store.append_snapshot(reader, entry, incarnation)?;
+                    store.snapshot_installer().append_snapshot(reader, entry, incarnation)?;
                 } else {
-                    store.install_in_place(reader, entry, incarnation)?;
+                    store.snapshot_installer().install_in_place(reader, entry, incarnation)?;
                 }
             }
             // Later entries have only advanced the database from there.
             Content::Here(at) if store.head().txid >= at.txid => {}
             Content::Here(_) => return Err(store.gone_back()),
             Content::Pages(pages) if appends => {
-                store.append_pages(pages.file(), entry, incarnation)?;
+                store.snapshot_installer().append_pages(pages.file(), entry, incarnation)?;
             }
             Content::Pages(pages) => {
-                store.install_pages_in_place(pages.file(), entry, incarnation)?;
+                store.snapshot_installer().install_pages_in_place(
+                    pages.file(),
+                    entry,
+                    incarnation,
+                )?;
             }
         }
         if !appends {

@@ -30,7 +30,7 @@ impl JournalChoice {
         reader: Option<Owner>,
     ) -> Result<(), StoreError> {
         self.reader = reader;
-        storage.store().rest_wal(reader.is_some());
+        storage.store().journal_choice().rest_wal(reader.is_some());
         storage.mode_may_have_changed()
     }
 
@@ -49,16 +49,16 @@ impl JournalChoice {
     /// Stores the choice. If `leaves` is true, programs on this node use a rollback journal although the header says
     /// WAL.
     pub fn save(storage: &Storage, leaves: bool) {
-        if leaves == storage.store().is_wal_left() {
+        if leaves == storage.store().journal_choice().is_wal_left() {
             return;
         }
-        storage.store().leave_wal(leaves);
+        storage.store().journal_choice().leave_wal(leaves);
         tracing::info!(
             database = %storage.name(),
             "programs on this node use it {}",
             if leaves { "with a rollback journal from now on" } else { "in WAL mode again" }
         );
-        if let Err(error) = storage.store().keep_journal_choice() {
+        if let Err(error) = storage.store().journal_choice().keep() {
             tracing::warn!(
                 database = %storage.name(), %error,
                 "the journal mode will be WAL after a restart"

@@ -92,8 +92,8 @@ impl Database {
             unshown: Arc::clone(unshown),
             me: Weak::clone(me),
         });
-        database.store.connect(database.daemon_locks(), Arc::new(NoKernelCache));
-        database.store.use_mark(Arc::new(LogMark::new(shared)));
+        database.store.ports().connect(database.daemon_locks(), Arc::new(NoKernelCache));
+        database.store.ports().use_mark(Arc::new(LogMark::new(shared)));
         if database.name.is_tree() {
             unshown.set_tree(&database);
         }
@@ -160,7 +160,7 @@ impl Database {
         if !state.gate.ends_replay() {
             return Ok(false);
         }
-        self.store.finish_recovery()?;
+        self.store.history().finish_recovery()?;
         self.storage.mode_may_have_changed()?;
         state.gate.serve(self.storage.gate_mode());
         self.note_use(&mut state);

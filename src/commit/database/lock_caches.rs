@@ -48,7 +48,7 @@ pub struct LockCaches(Vec<LockCache>);
 impl LockCaches {
     /// Opens the caches that the previous daemon left.
     pub fn inherit(store: &store::Database) -> Result<Self, StoreError> {
-        store.lock_caches().map(Self)
+        store.lock_cache_files().inherited().map(Self)
     }
 
     /// Returns the file that the program maps, or `None` if the program gets no cache.
@@ -61,7 +61,7 @@ impl LockCaches {
         if self.0.len() >= CACHES_MAX || !locks.has_index_open(request.owner) {
             return None;
         }
-        let created = storage.store().create_lock_cache(request.handle.0, request.owner.0);
+        let created = storage.store().lock_cache_files().create(request.handle.0, request.owner.0);
         let failed = |error: &_| tracing::debug!(database = %storage.name(), %error, "a program reads without a lock cache");
         let (cache, file) = created.inspect_err(failed).ok()?;
         self.0.push(cache);
@@ -116,7 +116,7 @@ impl LockCaches {
                 idle.is_some()
             })
         };
-        if let Err(error) = storage.store().offer_read_mark(is_free) {
+        if let Err(error) = storage.store().wal().offer_read_mark(is_free) {
             tracing::debug!(database = %storage.name(), %error, "no read mark was set");
         }
         suspended.take().into_iter().for_each(CachedLock::resume);

@@ -92,7 +92,7 @@ impl LtxBuilder<'_> {
         if changed.is_empty() && pages == storage.store().pages() {
             return Ok(None);
         }
-        let preview = storage.store().preview(&changes);
+        let preview = storage.store().history().preview(&changes);
         let new = preview.position;
         let bytes = changed.len() as u64 * u64::from(page_size);
         // A page may have several frames, and the withheld write may bring many.
@@ -133,9 +133,9 @@ impl LtxBuilder<'_> {
             Withheld::WalWrite { transaction, .. } => Ok(Plan::of_wal(transaction)),
             Withheld::Journal { commit, .. } => {
                 let mut head = vec![0; litefs_py_logic::sqlite::header::SIZE];
-                self.storage.store().read_with_overlay(0, &mut head)?;
+                self.storage.store().overlay().read(0, &mut head)?;
                 let header = DatabaseHeader::parse(&head)?;
-                let pages = header.size_in_pages(self.storage.store().size_with_overlay()?);
+                let pages = header.size_in_pages(self.storage.store().overlay().size()?);
                 let numbers = commit.changed(pages).map(|number| (number, None)).collect();
                 Ok(Plan { page_size: header.page_size, pages, numbers })
             }
@@ -186,7 +186,7 @@ impl Pages<'_> {
                 overlay(page, at, data, *offset);
             }
             _ => {
-                self.store.read_with_overlay(self.offset(number), page)?;
+                self.store.overlay().read(self.offset(number), page)?;
             }
         }
         Ok(())
@@ -195,7 +195,7 @@ impl Pages<'_> {
     /// Whether the database file, which holds only committed pages (Rule 8), has the same page.
     fn is_committed(&self, number: u32, page: &[u8]) -> Result<bool, BuildError> {
         let mut committed = vec![0; page.len()];
-        let read = self.store.read_database(self.offset(number), &mut committed)?;
+        let read = self.store.handles().read_database(self.offset(number), &mut committed)?;
         Ok(read == page.len() && committed == page)
     }
 

@@ -58,7 +58,7 @@ impl Follow {
                 let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
-            LockFile::Database => Self::journal(storage, storage.store().has_overlay()),
+            LockFile::Database => Self::journal(storage, storage.store().overlay().has_changes()),
         })
     }
 
@@ -77,7 +77,7 @@ impl Follow {
         }
         let files = storage.store().files()?;
         let wal = Wal(files.wal());
-        let (live, committed) = storage.store().wal_ends()?;
+        let (live, committed) = storage.store().restart_state().wal_ends()?;
         let capture = if let (Phase::Committed { .. }, Some((tip, first))) = (hold.phase, committed)
         {
             WalCapture::resume_committed(&wal, tip, first)?
@@ -112,10 +112,14 @@ impl OpenTransaction {
         // SQLite also takes this lock when it finds the header damaged, and then reads the header again
         // (`walIndexReadHdr`, wal.c).
         if file == LockFile::Shm {
-            storage.store().repair_header().map_err(|error| storage.log().errno(&error))?;
+            storage.store().wal().repair_header().map_err(|error| storage.log().errno(&error))?;
         }
         if has_own_index {
-            storage.store().match_wal_to_index().map_err(|error| storage.log().errno(&error))?;
+            storage
+                .store()
+                .exclusive_use()
+                .match_wal_to_index()
+                .map_err(|error| storage.log().errno(&error))?;
         }
         let follow = Follow::begin(storage, file)?;
         Ok(Self { has_own_index, ..Self::new(storage.store().head(), follow) })
@@ -129,17 +133,17 @@ impl OpenTransaction {
         commit: &mut JournalCommit,
     ) -> Result<(), StoreError> {
         let is_written = commit.dirty.first() == Some(&1);
-        if store.is_wal_unused() {
+        if store.journal_choice().is_wal_unused() {
             if is_written {
-                let leaves = store.keep_versions()?;
-                if leaves && !store.is_wal_left() {
+                let leaves = store.overlay().keep_versions()?;
+                if leaves && !store.journal_choice().is_wal_left() {
                     // The journal mode may be the only change.
-                    store.move_counter()?;
+                    store.overlay().move_counter()?;
                 }
                 self.leaves_wal = Some(leaves);
             }
         } else if self.is_next && changes_anything(store, commit)? {
-            store.move_counter()?;
+            store.overlay().move_counter()?;
             if !is_written {
                 commit.dirty.insert(0, 1);
             }
@@ -153,13 +157,13 @@ fn changes_anything(store: &store::Database, commit: &JournalCommit) -> Result<b
     let size = commit.page_size as usize;
     let mut written = vec![0; size];
     let mut committed = vec![0; size];
-    if store.size_with_overlay()? != store.sizes()?.database {
+    if store.overlay().size()? != store.sizes()?.database {
         return Ok(true);
     }
     for pgno in &commit.dirty {
         let offset = u64::from(pgno - 1) * size as u64;
-        store.read_with_overlay(offset, &mut written)?;
-        store.read_database(offset, &mut committed)?;
+        store.overlay().read(offset, &mut written)?;
+        store.handles().read_database(offset, &mut committed)?;
         if written != committed {
             return Ok(true);
         }
@@ -191,9 +195,11 @@ pub enum JournalEnd {
 impl JournalEnd {
     pub fn perform(&self, storage: &Storage) -> Result<(), Errno> {
         match self {
-            Self::Unlink => {
-                storage.store().remove_journal().map_err(|error| storage.log().errno(&error))
-            }
+            Self::Unlink => storage
+                .store()
+                .rollback_journal()
+                .remove()
+                .map_err(|error| storage.log().errno(&error)),
             Self::Truncate(len) => storage.set_len(FileKind::Journal, *len),
             Self::Zero { offset, data } => storage.write_bytes(FileKind::Journal, *offset, data),
             Self::None => Ok(()),

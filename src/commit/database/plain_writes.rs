@@ -55,8 +55,12 @@ impl<'a> PlainWrites<'a> {
 
     /// Removes the WAL for the application that has exclusive use. Blocks.
     pub fn end_wal(self, owner: Owner) -> Result<(), Errno> {
-        let has_ended =
-            self.storage.store().end_wal().map_err(|error| self.storage.log().errno(&error))?;
+        let has_ended = self
+            .storage
+            .store()
+            .exclusive_use()
+            .end_wal()
+            .map_err(|error| self.storage.log().errno(&error))?;
         if has_ended {
             self.storage.kernel_cache().invalidate(0, 0);
         }
@@ -90,7 +94,7 @@ impl<'a> PlainWrites<'a> {
             write_checks::follow_database(self.storage, &mut state, |capture| {
                 capture.db_write(offset, data)
             })?;
-            let written = self.storage.store().overlay_write(offset, data);
+            let written = self.storage.store().overlay().write(offset, data);
             written.map_err(|error| self.storage.log().errno(&error))?;
         }
         Ok(DatabaseWrite::Done)
@@ -125,7 +129,7 @@ impl<'a> PlainWrites<'a> {
             write_checks::follow_database(self.storage, &mut state, |capture| {
                 capture.db_truncate(len)
             })?;
-            let truncated = self.storage.store().overlay_truncate(len);
+            let truncated = self.storage.store().overlay().truncate(len);
             truncated.map_err(|error| self.storage.log().errno(&error))
         }
     }
@@ -162,7 +166,7 @@ impl<'a> PlainWrites<'a> {
                 if exclusive_use::unasked_write_lock(&state).is_none() {
                     write_checks::journal_hold(&state)?;
                 }
-                let created = self.storage.store().journal(true);
+                let created = self.storage.store().rollback_journal().file(true);
                 created.map(drop).map_err(|error| self.storage.log().errno(&error))
             }
         }

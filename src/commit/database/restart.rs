@@ -36,16 +36,19 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
     // The header alone does not tell whether the previous daemon showed a WAL.
     let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);
-    database.store.show_wal(is_wal_open || database.store.wal_len()? > 0);
+    database
+        .store
+        .journal_choice()
+        .show_wal(is_wal_open || database.store.handles().wal_len()? > 0);
     let mut state = database.state.lock();
     state.journal_choice.set_reader_without_wal(&database.storage, change.reads_without_wal)?;
     let writes = users.hold.filter(|hold| hold.application().is_some());
     if writes.is_none() {
         // There was no writer, or it has gone. The outcome of its transaction is in the log.
         if database.storage.journal_is_hot() {
-            database.store.remove_journal()?;
+            database.store.rollback_journal().remove()?;
         }
-        database.store.publish_if_needed()?;
+        database.store.history().publish_if_needed()?;
     }
     let writer = writes.as_ref().and_then(Hold::application);
     let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
@@ -67,7 +70,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
             hold.application().is_some_and(|owner| users.locks.has_own_index(owner));
         if has_own_index {
             // The previous daemon may have ended before it wrote the last commit to the wal-index.
-            database.store.publish_if_needed()?;
+            database.store.history().publish_if_needed()?;
         }
         let follow = Follow::resume(&database.storage, hold)
             .map_err(|error| unreadable(error.to_string()))?;

@@ -59,7 +59,7 @@ impl RestartState {
         record: &(Users<'_>, ModeChange, &BTreeSet<Handle>),
         is_first: bool,
     ) {
-        if is_first && let Err(error) = storage.store().begin_use() {
+        if is_first && let Err(error) = storage.store().history().begin_use() {
             tracing::debug!(
                 database = %storage.name(), %error,
                 "cannot record the open files; they will not survive a restart"
@@ -76,7 +76,7 @@ impl RestartState {
             };
         }
         if bytes != self.written || is_first {
-            storage.store().save_users(&bytes);
+            storage.store().restart_state().save_users(&bytes);
             std::mem::swap(&mut bytes, &mut self.written);
         }
         self.spare = bytes;
@@ -100,6 +100,6 @@ pub type Proposal = (TransactionId, Position);
 pub fn record_proposal(store: &store::Database, id: TransactionId, new: Position) {
     let proposal: Proposal = (id, new);
     if let Ok(proposal) = postcard::to_allocvec(&proposal) {
-        store.save_proposal(&proposal);
+        store.restart_state().save_proposal(&proposal);
     }
 }

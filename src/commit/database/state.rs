@@ -124,8 +124,8 @@ impl State {
 
     /// Call it after a commit with a rollback journal, whose application still reads the file without the WAL.
     pub fn read_on_without_wal(&mut self, storage: &Storage) -> Result<(), StoreError> {
-        let has_wal =
-            !storage.store().is_wal_left() && storage.store().mode_in_file()? == JournalMode::Wal;
+        let has_wal = !storage.store().journal_choice().is_wal_left()
+            && storage.store().handles().mode_in_file()? == JournalMode::Wal;
         let writer = self.gate.hold.as_ref().and_then(Hold::application);
         self.suspend_wal(storage, writer.filter(|_| has_wal))
     }

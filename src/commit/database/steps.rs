@@ -220,7 +220,7 @@ impl Database {
         self.with_state(|state, deferred| {
             for cache in state.lock_caches.take_matching(ends) {
                 self.recall_from(state, &cache, READ_LOCKS, deferred);
-                if let Err(error) = self.store.remove_lock_cache(&cache) {
+                if let Err(error) = self.store.lock_cache_files().remove(&cache) {
                     tracing::warn!(
                         database = %self.name, %error,
                         "cannot remove a lock cache; the next start removes it"

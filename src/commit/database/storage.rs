@@ -67,7 +67,11 @@ impl Storage {
     }
 
     pub(super) fn mode(&self) -> JournalMode {
-        if self.store.is_wal_shown() { JournalMode::Wal } else { JournalMode::Rollback }
+        if self.store.journal_choice().is_wal_shown() {
+            JournalMode::Wal
+        } else {
+            JournalMode::Rollback
+        }
     }
 
     pub(super) fn is_wal(&self) -> bool {
@@ -76,7 +80,7 @@ impl Storage {
 
     /// Shows or hides the WAL to match the journal mode. Call it after the first page was changed in place.
     pub(super) fn mode_may_have_changed(&self) -> Result<(), store::StoreError> {
-        self.store.show_wal(self.store.journal_mode()? == JournalMode::Wal);
+        self.store.journal_choice().show_wal(self.store.journal_mode()? == JournalMode::Wal);
         Ok(())
     }
 
@@ -85,7 +89,7 @@ impl Storage {
             JournalMode::Wal => Mode::Wal,
             JournalMode::Rollback if self.store.pages() == 0 => Mode::Empty,
             // Programs have chosen the rollback journal.
-            JournalMode::Rollback if self.store.is_wal_unused() => Mode::Rollback,
+            JournalMode::Rollback if self.store.journal_choice().is_wal_unused() => Mode::Rollback,
             // It was copied in as a file, and reading a file must not change its bytes.
             JournalMode::Rollback
                 if self.last_commit.get(&self.store).is_some_and(|time| time.is_copy) =>
@@ -100,8 +104,8 @@ impl Storage {
     /// Whether the WAL has transactions that the database file lacks.
     pub(super) fn has_frames(&self) -> bool {
         let is_copied =
-            || self.store.backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
-        self.is_wal() && !self.store.has_closed_files() && !is_copied()
+            || self.store.wal().backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
+        self.is_wal() && !self.store.handles().has_closed_files() && !is_copied()
     }
 
     pub(super) fn shape(&self) -> DatabaseShape {
@@ -128,7 +132,8 @@ impl Storage {
         let read = match kind {
             FileKind::Database => self
                 .store
-                .read_with_overlay(offset, &mut bytes)
+                .overlay()
+                .read(offset, &mut bytes)
                 .map_err(|error| self.log.errno(&error))?,
             FileKind::Wal => self.log.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
             FileKind::Shm => self.log.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
@@ -141,7 +146,7 @@ impl Storage {
         if kind == FileKind::Database {
             self.check_for_corruption(offset, &bytes)?;
             if self.mode() == JournalMode::Rollback {
-                let shown = self.store.show_header(offset, &mut bytes);
+                let shown = self.store.journal_choice().show_header(offset, &mut bytes);
                 shown.map_err(|error| self.log.errno(&error))?;
             }
         }
@@ -155,9 +160,11 @@ impl Storage {
         data: &[u8],
     ) -> Result<(), Errno> {
         match kind {
-            FileKind::Database => {
-                self.store.write_checkpointed(offset, data).map_err(|error| self.log.errno(&error))
-            }
+            FileKind::Database => self
+                .store
+                .file_writer()
+                .write_checkpointed(offset, data)
+                .map_err(|error| self.log.errno(&error)),
             FileKind::Wal => self.log.io(self.files()?.wal().write_all_at(data, offset)),
             FileKind::Shm => self.log.io(self.files()?.shm().write_all_at(data, offset)),
             FileKind::Journal => match self.journal_file()? {
@@ -169,9 +176,11 @@ impl Storage {
 
     pub(super) fn set_len(&self, kind: FileKind, len: u64) -> Result<(), Errno> {
         match kind {
-            FileKind::Database => {
-                self.store.truncate_checkpointed(len).map_err(|error| self.log.errno(&error))
-            }
+            FileKind::Database => self
+                .store
+                .file_writer()
+                .truncate_checkpointed(len)
+                .map_err(|error| self.log.errno(&error)),
             FileKind::Wal => self.log.io(self.files()?.truncate_wal(len)),
             FileKind::Shm => self.log.io(self.files()?.shm().set_len(len)),
             FileKind::Journal => match self.journal_file()? {
@@ -185,10 +194,10 @@ impl Storage {
         let of = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
         match kind {
             FileKind::Database => {
-                self.store.size_with_overlay().map_err(|error| self.log.errno(&error))
+                self.store.overlay().size().map_err(|error| self.log.errno(&error))
             }
-            FileKind::Wal => self.store.wal_len().map_err(|error| self.log.errno(&error)),
-            FileKind::Shm => self.store.shm_len().map_err(|error| self.log.errno(&error)),
+            FileKind::Wal => self.store.handles().wal_len().map_err(|error| self.log.errno(&error)),
+            FileKind::Shm => self.store.handles().shm_len().map_err(|error| self.log.errno(&error)),
             FileKind::Journal => match self.journal_file()? {
                 Some(journal) => of(&journal),
                 None => Err(Errno(libc::ENOENT)),
@@ -201,11 +210,11 @@ impl Storage {
     }
 
     fn journal_file(&self) -> Result<Option<Arc<File>>, Errno> {
-        self.store.journal(false).map_err(|error| self.log.errno(&error))
+        self.store.rollback_journal().file(false).map_err(|error| self.log.errno(&error))
     }
 
     pub(super) fn journal_exists(&self) -> bool {
-        matches!(self.store.journal(false), Ok(Some(_)))
+        matches!(self.store.rollback_journal().file(false), Ok(Some(_)))
     }
 
     /// Whether there is a journal with a header that SQLite would play back.
@@ -217,9 +226,9 @@ impl Storage {
     /// Rule 8: drops the overlay and the kernel's cache of it, and removes the journal so that nobody plays it back.
     /// Rule 16: never call it on a FUSE worker, or the kernel and the worker wait for each other.
     pub(super) fn drop_uncommitted(&self) {
-        self.store.overlay_drop();
+        self.store.overlay().discard();
         self.kernel_cache().invalidate(0, 0);
-        if let Err(error) = self.store.remove_journal() {
+        if let Err(error) = self.store.rollback_journal().remove() {
             self.log.failed("removing a dead writer's journal", &error);
         }
     }
@@ -227,8 +236,8 @@ impl Storage {
     /// Checks bytes that were read from the database file. `EUCLEAN` means that the read should be retried, because a
     /// page is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
     fn check_for_corruption(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
-        let Some(pgno) = self.store.suspect(offset, bytes) else { return Ok(()) };
-        match self.store.is_corrupt(pgno) {
+        let Some(pgno) = self.store.scrubber().suspect(offset, bytes) else { return Ok(()) };
+        match self.store.scrubber().is_corrupt(pgno) {
             Ok(true) => {}
             // A repair or a transaction has changed the page since these bytes were read.
             Ok(false) => return Err(Errno(libc::EUCLEAN)),

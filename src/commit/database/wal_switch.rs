@@ -38,7 +38,7 @@ impl WalSwitch {
         self.is_running.store(false, Ordering::Release);
         if !is_committed {
             // The first page in the overlay says WAL, but the database is not in WAL mode, or not yet.
-            storage.store().overlay_drop();
+            storage.store().overlay().discard();
         }
         // Rule 16: the kernel drops the old first page before anybody may lock again.
         storage.kernel_cache().invalidate(0, 0);
@@ -48,9 +48,9 @@ impl WalSwitch {
 /// Sets bytes 18 and 19 to WAL. Increments the change counter (24) and its copy (92), so that SQLite drops its caches.
 fn write_wal_version(store: &store::Database) -> Result<(), StoreError> {
     let mut head = [0; litefs_py_logic::sqlite::header::SIZE];
-    store.read_with_overlay(0, &mut head)?;
+    store.overlay().read(0, &mut head)?;
     let counter = u32::from_be_bytes([head[24], head[25], head[26], head[27]]).wrapping_add(1);
-    store.overlay_write(18, &[2, 2])?;
-    store.overlay_write(24, &counter.to_be_bytes())?;
-    store.overlay_write(92, &counter.to_be_bytes())
+    store.overlay().write(18, &[2, 2])?;
+    store.overlay().write(24, &counter.to_be_bytes())?;
+    store.overlay().write(92, &counter.to_be_bytes())
 }

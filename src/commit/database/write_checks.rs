@@ -57,7 +57,7 @@ pub fn follow_wal(
         }
         Ok(event) if has_own_index && offset < HEADER_SIZE as u64 => {
             // The application restarts the WAL, and is about to overwrite frames that the wal-index refers to.
-            let indexed = storage.store().index_for_application(capture.tip());
+            let indexed = storage.store().exclusive_use().index_for_application(capture.tip());
             indexed.map(|()| event).map_err(|error| storage.log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if committed => {
@@ -189,7 +189,7 @@ pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result
     storage.set_len(FileKind::Database, len)?;
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
-    let told = if has_own_index { storage.store().all_is_copied() } else { Ok(()) };
+    let told = if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
     told.map_err(|error| storage.log().errno(&error))
 }
 

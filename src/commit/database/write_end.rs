@@ -25,9 +25,9 @@ pub fn publish(
     }
     // Also repairs a header that a dying writer left half-written (Rule 3).
     let published = if transaction.has_own_index {
-        storage.store().index_for_application(capture.tip())
+        storage.store().exclusive_use().index_for_application(capture.tip())
     } else {
-        storage.store().publish_if_needed()
+        storage.store().history().publish_if_needed()
     };
     if let Err(error) = published {
         storage.log().stop_after_quorum("publishing a committed transaction", &error);

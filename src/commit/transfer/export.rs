@@ -41,7 +41,7 @@ pub fn export(
         if database.state().incarnation().is_none() {
             return Ok(Err(missing()));
         }
-        database.store().image().map(Ok)
+        database.store().readers().image().map(Ok)
     });
     let image = begun.map_err(|error| TransferError::Unavailable(error.to_string()))??;
     if image.mode != JournalMode::Wal {

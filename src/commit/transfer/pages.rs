@@ -48,9 +48,9 @@ impl Pages for Live {
         self.held = None;
         let begin = || {
             if self.is_beside_writer {
-                return self.database.snapshot_beside_writers().map(|(held, _)| held);
+                return self.database.readers().snapshot_beside_writers().map(|(held, _)| held);
             }
-            self.database.snapshot(0, 0)
+            self.database.readers().snapshot(0, 0)
         };
         let held = retry_while_busy(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
         if held.incarnation != self.incarnation || held.page_size() != self.page_size {

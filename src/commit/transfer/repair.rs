@@ -50,7 +50,7 @@ impl<'a> PageRepair<'a> {
             return Ok(None);
         };
         let Some(incarnation) = database.state().incarnation() else { return Ok(None) };
-        let scrubbed = retry_while_busy(BUSY_TIMEOUT, || database.store().scrub(pause))?;
+        let scrubbed = retry_while_busy(BUSY_TIMEOUT, || database.store().scrubber().scrub(pause))?;
         for _ in &scrubbed.rotten {
             count(&self.catalog.shared().counters.rotten);
         }
@@ -72,7 +72,7 @@ impl<'a> PageRepair<'a> {
         if database.state().incarnation() != Some(incarnation) {
             return Err(PageError::OtherIncarnation(name.clone()));
         }
-        let page = retry_while_busy(BUSY_TIMEOUT, || database.store().sound_page(pgno))?;
+        let page = retry_while_busy(BUSY_TIMEOUT, || database.store().scrubber().sound_page(pgno))?;
         page.ok_or_else(|| PageError::Corrupt { name: name.clone(), pgno })
     }
 
@@ -87,7 +87,9 @@ impl<'a> PageRepair<'a> {
         bytes: &[u8],
     ) -> Result<bool, StoreError> {
         let Some(database) = self.catalog.find(name) else { return Ok(false) };
-        let mended = retry_while_busy(BUSY_TIMEOUT, || database.store().repair_page(pgno, bytes))?;
+        let mended = retry_while_busy(BUSY_TIMEOUT, || {
+            database.store().scrubber().repair_page(pgno, bytes)
+        })?;
         if mended {
             count(&self.catalog.shared().counters.mended);
         }

@@ -87,8 +87,11 @@ impl<'a> SnapshotSource<'a> {
             return Err(io::Error::other(format!("{name} is damaged on this node, too")));
         }
         let node = self.catalog.shared().group.me().0;
-        let snapshot =
-            database.store().snapshot(node, signed_unix_ms()).map_err(io::Error::other)?;
+        let snapshot = database
+            .store()
+            .readers()
+            .snapshot(node, signed_unix_ms())
+            .map_err(io::Error::other)?;
         Ok(SnapshotDatabase {
             name: name.clone(),
             incarnation: snapshot.incarnation.unwrap_or_default(),
@@ -119,9 +122,9 @@ impl<'a> SnapshotSource<'a> {
             // converges: a program may keep its exclusive use for months.
             is_beside_writer = database.state().has_lone_writer();
             if is_beside_writer {
-                store.snapshot_beside_writers()
+                store.readers().snapshot_beside_writers()
             } else {
-                store.snapshot_with_sums()
+                store.readers().snapshot_with_sums()
             }
         });
         let (held, sums) = found.map_err(io::Error::other)?;
@@ -144,7 +147,7 @@ impl<'a> SnapshotSource<'a> {
         if let Some(database) = served {
             let store = Arc::clone(database.store());
             // Rule 102: a writer with a rollback journal may keep readers out until this snapshot brings its verdict.
-            let begin = || store.snapshot_beside_writers();
+            let begin = || store.readers().snapshot_beside_writers();
             let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
             return Some(Box::new(Live::new(store, held, true)));
         }

@@ -146,8 +146,12 @@ impl Committer {
         if self.fits_a_batch(uncommitted) {
             let databases = &self.tree.databases;
             let batch = uncommitted.batch();
-            let announced = databases.announce_batch(&batch, uncommitted.keys());
-            if join(databases.commit_batch(batch, VERDICT_TIMEOUT), announced).await.0? {
+            let announced =
+                databases.announced_changes().announce_batch(&batch, uncommitted.keys());
+            if join(databases.own_proposals().commit_batch(batch, VERDICT_TIMEOUT), announced)
+                .await
+                .0?
+            {
                 return Ok(());
             }
         }
@@ -203,7 +207,7 @@ impl RecordSource for Committer {
             [own] if is_within(path, own.writer.directory.as_bytes()) && self.fits_a_batch(own) => {
                 let batch = own.batch();
                 // file-before-row does not depend on the announcement, so the COMMIT does not wait for it.
-                drop(self.tree.databases.announce_batch(&batch, own.keys()));
+                drop(self.tree.databases.announced_changes().announce_batch(&batch, own.keys()));
                 EarlierRecords::Attached(batch)
             }
             _ => {

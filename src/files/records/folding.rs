@@ -42,6 +42,6 @@ impl FoldTimer {
         // Rule 135: only the stored tree can say what the state may drop. Otherwise a record could be in neither.
         let unfolded = tree.stored_marks()?.first_unfolded(batches.iter());
         let index = unfolded.map_or(last.index, |index| index - 1);
-        Ok(block_on(tree.databases.commit_folded(index, VERDICT_TIMEOUT))?)
+        Ok(block_on(tree.databases.own_proposals().commit_folded(index, VERDICT_TIMEOUT))?)
     }
 }

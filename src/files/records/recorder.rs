@@ -122,7 +122,7 @@ impl Recorder {
         scope: &Scope<'_>,
         work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
     ) -> Result<Option<T>> {
-        if !self.tree.own_records.has_journal() || !self.tree.databases.hears_majority() {
+        if !self.tree.own_records.has_journal() || !self.tree.databases.shared().hears_majority() {
             return Ok(None);
         }
         self.tree.check_writable()?;

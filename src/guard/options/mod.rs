@@ -3,6 +3,8 @@
 mod to_settings;
 mod values;
 
+pub use to_settings::OptionsError;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::Not;

@@ -13,7 +13,7 @@ use crate::paths::{is_mounted, resolve};
 use crate::places::{Choices, normalize};
 use crate::settings::{Settings, Workload};
 use crate::systemd::Units;
-use litefs_py_base::applications::{ApplicationOptions, check_guard, is_valid_name};
+use litefs_py_base::applications::{ApplicationOptions, OptionFault, check_guard, is_valid_name};
 use litefs_py_base::config::Config;
 
 // The help of the options states these too.
@@ -23,6 +23,15 @@ const HEALTH_FAILURES: u32 = 3;
 const LEASE: Duration = Duration::from_secs(4);
 const START_TIMEOUT: Duration = Duration::from_mins(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why an application cannot run with its options, whatever the machine.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct OptionsError {
+    /// The long names of the options at fault, if there are any.
+    pub options: &'static [&'static str],
+    pub message: String,
+}
 
 /// The mount, and the application's directory relative to it.
 fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError> {
@@ -97,17 +106,20 @@ impl Options {
         let mut absolute = self.clone();
         absolute.make_absolute(&config.mount.path);
         let (mount, directory) = locate(&absolute.data(name, config), config)?;
-        absolute.settings_at(name, command, config, mount, directory)
+        let settings = absolute.settings_at(name, command, config, mount, directory);
+        settings.map_err(|error| GuardError::Usage(error.message))
     }
 
     /// Finds the mistakes that do not depend on a machine.
-    pub fn check(&self, name: &str, config: &Config) -> Result<(), GuardError> {
+    pub fn check(&self, name: &str, config: &Config) -> Result<(), OptionsError> {
         let mount = &config.mount.path;
         let data = mount.join(self.data(name, config));
-        let outside =
-            |_| GuardError::Usage(format!("--data has to be below the mount, {}", mount.display()));
-        let directory = data.strip_prefix(mount).map_err(outside)?.display().to_string();
-        self.settings_at(name, &[], config, mount.clone(), directory).map(drop)
+        let Ok(directory) = data.strip_prefix(mount) else {
+            let message = format!("--data has to be below the mount, {}", mount.display());
+            return Err(OptionsError { options: &["data"], message });
+        };
+        self.settings_at(name, &[], config, mount.clone(), directory.display().to_string())?;
+        Ok(())
     }
 
     fn data(&self, name: &str, config: &Config) -> PathBuf {
@@ -117,35 +129,29 @@ impl Options {
     }
 
     /// Checks what has to hold between the options. An update names only some of them, so clap cannot do that.
-    fn check_combination(&self, name: &str) -> Result<(), &'static str> {
-        let rules = [
-            (
-                !self.listen.is_empty() && self.listen.len() != self.to.len(),
-                "give one --to for each --listen",
-            ),
-            (self.proxy_protocol && self.to.is_empty(), "--proxy-protocol needs --to"),
-            (self.interface.is_some() && self.address.is_none(), "--interface needs --address"),
-            (
-                self.health.is_some() && self.health_command.is_some(),
-                "give either --health or --health-command",
-            ),
-            (!self.env_file.is_empty() && self.compose.is_empty(), "--env-file needs --compose"),
-            (
-                self.with.iter().any(|other| other == name || !is_valid_name(other)),
-                "--with takes the name of another application",
-            ),
-            (
-                [self.health_interval, self.health_timeout].contains(&Some(Duration::ZERO)),
-                "--health-interval and --health-timeout have to be longer than 0s",
-            ),
-        ];
-        match rules.into_iter().find(|(is_broken, _)| *is_broken) {
-            Some((_, why)) => Err(why),
-            None => Ok(()),
+    fn check_combination(&self, name: &str) -> Result<(), OptionFault> {
+        let fault = |options, why| Err(OptionFault::new(options, why));
+        if !self.listen.is_empty() && self.listen.len() != self.to.len() {
+            fault(&["listen", "to"], "give one --to for each --listen")
+        } else if self.proxy_protocol && self.to.is_empty() {
+            fault(&["proxy-protocol", "to"], "--proxy-protocol needs --to")
+        } else if self.interface.is_some() && self.address.is_none() {
+            fault(&["interface"], "--interface needs --address")
+        } else if self.health.is_some() && self.health_command.is_some() {
+            fault(&["health", "health-command"], "give either --health or --health-command")
+        } else if !self.env_file.is_empty() && self.compose.is_empty() {
+            fault(&["compose", "env-file"], "--env-file needs --compose")
+        } else if self.with.iter().any(|other| other == name || !is_valid_name(other)) {
+            fault(&["with"], "--with takes the name of another application")
+        } else if [self.health_interval, self.health_timeout].contains(&Some(Duration::ZERO)) {
+            let why = "--health-interval and --health-timeout have to be longer than 0s";
+            fault(&["health-interval", "health-timeout"], why)
+        } else {
+            Ok(())
         }
     }
 
-    fn workload(&self, command: &[OsString]) -> Result<Workload, &'static str> {
+    fn workload(&self, command: &[OsString]) -> Result<Workload, OptionFault> {
         if !self.compose.is_empty() {
             let invocation = Invocation::of(self.compose.clone(), self.env_file.clone());
             return Ok(Workload::Compose { invocation, original_file: None });
@@ -153,23 +159,27 @@ impl Options {
         if self.unit.is_empty() {
             return Ok(Workload::Command(command.to_vec()));
         }
-        let units = Units::new(self.unit.clone()).ok_or("the first --unit has to be a service")?;
+        let Some(units) = Units::new(self.unit.clone()) else {
+            return Err(OptionFault::new(&["unit"], "the first --unit has to be a service"));
+        };
         Ok(Workload::Units { units, is_derived: self.data.is_none() })
     }
 
     /// The addresses of `--listen` and of `--to`.
-    fn addresses(&self) -> Result<(Vec<SocketAddr>, Vec<SocketAddr>), &'static str> {
+    fn addresses(&self) -> Result<(Vec<SocketAddr>, Vec<SocketAddr>), OptionFault> {
         let listen = self.listen.iter().map(|one| one.resolve(Ipv6Addr::UNSPECIFIED.into()));
-        let listen = listen.collect::<Result<Vec<_>, _>>()?;
+        let listen = listen
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|why| OptionFault::new(&["listen"], why))?;
         let to = self.to.iter().map(|one| one.resolve(Ipv4Addr::LOCALHOST.into()));
-        let to = to.collect::<Result<Vec<_>, _>>()?;
+        let to = to.collect::<Result<Vec<_>, _>>().map_err(|why| OptionFault::new(&["to"], why))?;
         let is_same = |listen: &SocketAddr, to: &SocketAddr| {
             listen.port() == to.port() && (listen.ip().is_unspecified() || listen.ip() == to.ip())
         };
         if listen.iter().any(|listen| to.iter().any(|to| is_same(listen, to))) {
-            return Err(
-                "--listen and --to are the same port; let the application listen on another one",
-            );
+            let why =
+                "--listen and --to are the same port; let the application listen on another one";
+            return Err(OptionFault::new(&["listen", "to"], why));
         }
         Ok((listen, to))
     }
@@ -181,8 +191,12 @@ impl Options {
         config: &Config,
         mount: PathBuf,
         directory: String,
-    ) -> Result<Settings, GuardError> {
-        let usage = |why: &str| GuardError::Usage(format!("cannot run {name:?}: {why}"));
+    ) -> Result<Settings, OptionsError> {
+        let error = |options, why: &str| OptionsError {
+            options,
+            message: format!("cannot run {name:?}: {why}"),
+        };
+        let usage = |fault: OptionFault| error(fault.options, fault.why);
         let options = ApplicationOptions {
             directory,
             address: self.address.map(|address| address.ip.to_string()),
@@ -194,7 +208,8 @@ impl Options {
         check_guard(name, &options, self.app_version.as_deref()).map_err(usage)?;
         self.check_combination(name).map_err(usage)?;
         let probe = match self.health.as_deref().map(str::parse::<HealthUrl>) {
-            Some(url) => Probe::Url(url.map_err(|error| usage(&error.to_string()))?),
+            Some(Ok(url)) => Probe::Url(url),
+            Some(Err(bad)) => return Err(error(&["health"], &bad.to_string())),
             None => self.health_command.clone().map_or(Probe::Port, Probe::Command),
         };
         let (listen, to) = self.addresses().map_err(usage)?;

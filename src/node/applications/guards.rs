@@ -279,7 +279,7 @@ impl Guards {
         let files = Arc::clone(&self.files);
         let directory = application.options.directory.clone();
         let published = tokio::task::spawn_blocking(move || {
-            futures::executor::block_on(files.publish_directory(&directory))
+            futures::executor::block_on(files.epochs.publish_directory(&directory))
         });
         let published = published.await.map_err(|error| unavailable(&error))?;
         published.map_err(|error| unavailable(&error))
@@ -305,7 +305,7 @@ impl Guards {
         let databases = Arc::clone(&self.databases);
         let fence = move || {
             let _turn = turn;
-            files.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
+            files.epochs.fence_directory(&directory).map(|()| databases.fence_directory(&directory))
         };
         let first =
             tokio::task::spawn_blocking(fence).await.map_err(|error| unavailable(&error))?;
@@ -350,8 +350,8 @@ impl Guards {
         let databases = Arc::clone(&self.databases);
         let directory = report.options.directory.clone();
         let prepare = async move {
-            databases.until_directory_shows(&directory, epoch).await;
-            files.begin_epoch(&directory).await.map_err(|error| error.to_string())
+            databases.visibility().until_directory_shows(&directory, epoch).await;
+            files.epochs.begin_epoch(&directory).await.map_err(|error| error.to_string())
         };
         let preparation = prepare.boxed().shared();
         all.insert(report.name.clone(), (epoch, preparation.clone()));
@@ -363,6 +363,6 @@ impl Guards {
         if self.databases.shared().is_read_only() {
             return Ok(());
         }
-        self.files.begin_epoch(directory).await.map_err(|error| unavailable(&error))
+        self.files.epochs.begin_epoch(directory).await.map_err(|error| unavailable(&error))
     }
 }

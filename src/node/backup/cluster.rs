@@ -191,7 +191,7 @@ impl Cluster for LedCluster {
     fn confirm(&self) -> Result<Claims, BackupError> {
         let this = self.clone();
         self.wait(async move {
-            let applied = this.databases.until_applied(ANSWER_TIMEOUT).await;
+            let applied = this.databases.visibility().until_applied(ANSWER_TIMEOUT).await;
             applied.map_err(|why| PeerError::NotCaughtUp(why.into()))?;
             let now = *this.group.leadership().borrow();
             if !now.ready || now.term != this.term {
@@ -224,12 +224,12 @@ impl Cluster for LedCluster {
         read_at: Duration,
     ) -> Result<Option<BlockList>, BackupError> {
         let files = self.files()?;
-        let rows = files.block_rows(published_after).map_err(|_| tree_is_busy())?;
+        let rows = files.retention.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
         let pin = self.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
         // Rule 68: the rows are newer than the state that is backed up, but none of its blocks can have expired yet.
         // Otherwise the stored tree could name a block that never arrives.
-        if since_boot().saturating_sub(read_at) > files.expiry() / 2 {
+        if since_boot().saturating_sub(read_at) > files.retention.expiry() / 2 {
             return Err(tree_is_busy());
         }
         Ok(Some(BlockList { blocks, last_number, pin }))
@@ -239,10 +239,12 @@ impl Cluster for LedCluster {
         let files = self.files()?;
         match files.fetcher.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
-            Err(_) if !files.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
+            Err(_) if !files.retention.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
             // Rule 119: a block that nobody provides must not keep all later files out of the backup. A leader that is
             // cut off leaves the block to its successor.
-            Err(error) if error.absence().is_some() && self.databases.hears_majority() => Ok(None),
+            Err(error) if error.absence().is_some() && self.databases.shared().hears_majority() => {
+                Ok(None)
+            }
             fetched => Ok(Some(fetched?)),
         }
     }
@@ -256,11 +258,11 @@ fn tree_is_busy() -> BackupError {
 async fn drain(raft: &RaftNode, databases: &AllDatabases) {
     let applied = async {
         // This call queues behind the transactions that Raft has been given and has not appended yet.
-        databases.until_applied(DRAIN_TIMEOUT).await.ok()?;
+        databases.visibility().until_applied(DRAIN_TIMEOUT).await.ok()?;
         let last = raft.status().last_log?;
         databases.applied().wait_for(|entry| entry.index >= last).await.ok().map(|_| last)
     };
     if let Ok(Some(index)) = timeout(DRAIN_TIMEOUT, applied).await {
-        let _either = timeout(SHOW_TIMEOUT, databases.until_all_show(index)).await;
+        let _either = timeout(SHOW_TIMEOUT, databases.visibility().until_all_show(index)).await;
     }
 }

@@ -21,13 +21,13 @@ pub struct Reader {
 impl Reader {
     pub fn open(databases: &Arc<AllDatabases>, name: &DatabaseName) -> Result<Self, BackupError> {
         let store = store_of(databases, name).ok_or_else(|| BackupError::Busy(name.clone()))?;
-        Ok(Self { databases: Arc::clone(databases), pages: store.watch_pages(), store })
+        Ok(Self { databases: Arc::clone(databases), pages: store.history().watch_pages(), store })
     }
 }
 
 fn store_of(databases: &AllDatabases, name: &DatabaseName) -> Option<Arc<Database>> {
     let database =
-        databases.find(name).filter(|found| !found.is_lost() && found.store().pages() > 0);
+        databases.find(name).filter(|found| !found.state().is_lost() && found.store().pages() > 0);
     database.map(|database| Arc::clone(database.store()))
 }
 
@@ -42,7 +42,7 @@ impl Watch for Reader {
             if !store_of(&self.databases, name).is_some_and(|now| Arc::ptr_eq(&now, &self.store)) {
                 return Ok(None);
             }
-            match self.store.read_changed(&self.pages, changed, sums.as_deref_mut()) {
+            match self.store.readers().read_changed(&self.pages, changed, sums.as_deref_mut()) {
                 Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {
                     std::thread::sleep(RETRY_DELAY);
                 }
@@ -78,7 +78,7 @@ impl Image for Transaction<'_> {
         }
         let Reader { databases, store, .. } = self.reader;
         let name = store.name().clone();
-        if !store.is_corrupt(pgno).unwrap_or(false) {
+        if !store.scrubber().is_corrupt(pgno).unwrap_or(false) {
             return Err(BackupError::Busy(name));
         }
         databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));

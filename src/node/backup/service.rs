@@ -277,7 +277,7 @@ impl Backups {
             BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
         };
         let sent = async {
-            let applied = self.databases.until_applied(ANSWER_TIMEOUT);
+            let applied = self.databases.visibility().until_applied(ANSWER_TIMEOUT);
             let index =
                 applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
             let mut uploaders = self.uploaders.subscribe();

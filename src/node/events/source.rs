@@ -125,7 +125,7 @@ impl EventSource {
             return found;
         }
         // The client may have read it on a node that is ahead of this one.
-        self.databases.until_applied(ANSWER_TIMEOUT).await.ok()?;
+        self.databases.visibility().until_applied(ANSWER_TIMEOUT).await.ok()?;
         find()
     }
 
@@ -134,7 +134,7 @@ impl EventSource {
     pub async fn records_after(&self, id: u64) -> Option<Records> {
         let databases = &self.databases;
         while id > databases.applied().borrow().index {
-            match databases.until_applied(ANSWER_TIMEOUT).await {
+            match databases.visibility().until_applied(ANSWER_TIMEOUT).await {
                 Ok(committed) if committed < id && self.last_id() < id => return None,
                 _ => sleep(RETRY_DELAY).await,
             }
@@ -226,7 +226,7 @@ impl EventSource {
         // It fails only when the node stops.
         let _ = databases.applied().wait_for(|entry| entry.index >= index).await;
         for database in positions.iter().filter_map(|at| databases.find(&at.database)) {
-            database.until_shown(index).await;
+            database.state().until_shown(index).await;
         }
     }
 }

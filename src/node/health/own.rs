@@ -21,7 +21,7 @@ use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::shared_digests;
 use litefs_py_base::engine::{BlockStatus, Disk, Engine};
 use litefs_py_base::not_added;
-use litefs_py_base::upgrade::Turn;
+use litefs_py_base::upgrade::UpgradeClaim;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_members::{LateFiles, Peers};
@@ -203,7 +203,7 @@ impl OwnHealth {
                 warnings.push(format!("{name}: {} has not added it: {why}", status.name));
             }
         }
-        let turn = Turn::read(&self.data_dir).map_err(NoCondition::failed)?;
+        let turn = UpgradeClaim::read(&self.data_dir).map_err(NoCondition::failed)?;
         Ok(Condition {
             not_ready,
             blocks,

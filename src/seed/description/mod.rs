@@ -21,11 +21,11 @@ use crate::project::{Content, PROJECTS_BYTES_MAX};
 use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
 use application::Described;
 use litefs_py_backup::Target;
-use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{
     self, BackupTarget, Config, ConfigError, EngineKind, Problem, check_address, check_member,
 };
+use litefs_py_guard::OptionsError;
 use litefs_py_guard::definition::Claims;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
@@ -35,8 +35,8 @@ use values::{check_gateway, default_profile, host, mac_address, ssh_key, validit
 
 const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
 
-/// Checks an application's options, which only the command line knows. The error names them as `--option`.
-pub type CheckApplication<'a> = &'a dyn Fn(&str, &Application, &Config) -> Result<(), String>;
+/// Checks an application's options, which only the command line knows.
+pub type CheckApplication<'a> = &'a dyn Fn(&str, &Application, &Config) -> Result<(), OptionsError>;
 
 type List<T> = Option<Vec<Spanned<T>>>;
 
@@ -125,13 +125,6 @@ fn check_target(target: &BackupTarget, config: &Config) -> Result<(), String> {
     }
     Target::open(target).map_err(|error| error.to_string())?;
     Ok(())
-}
-
-/// The first of these options that an error of [`CheckApplication`] names. That check answers only with the sentence for
-/// the command line, so this is the one place that reads it. The result chooses nothing but the line that is shown.
-fn first_named<'a>(why: &str, mut options: impl Iterator<Item = &'a String>) -> Option<&'a String> {
-    let named = || why.split([' ', '\'', '=', ',', ':']).filter_map(|word| word.strip_prefix("--"));
-    options.find(|option| named().any(|name| name == *option))
 }
 
 struct Reader {
@@ -344,9 +337,9 @@ impl Reader {
             if config.engine != EngineKind::Embedded || config.mount.files == Some(false) {
                 self.report(Some(whole), "applications need the embedded engine and mount.files");
             }
-            if let Err(why) = check(&name, &application, config) {
-                let key = first_named(&why, locations.keys()).filter(|_| is_valid_name(&name));
-                self.report(Some(key.map_or(whole, |key| at(key))), &why);
+            if let Err(error) = check(&name, &application, config) {
+                let location = error.options.iter().find_map(|option| locations.get(*option));
+                self.report(Some(location.copied().unwrap_or(whole)), &error);
             }
             if let Some(other) =
                 application.options.with.iter().find(|it| !wholes.contains_key(*it))

@@ -105,12 +105,5 @@ pub fn ssh_key(text: &str) -> Result<String, &'static str> {
 /// Leaves the other profiles out of a file like `~/.aws/credentials`.
 pub fn default_profile(file: &[u8]) -> Vec<u8> {
     let text = text::decode(file).unwrap_or_default();
-    let mut is_default = true;
-    let kept = text.split_inclusive(['\r', '\n']).filter(|line| {
-        if let Some(name) = line.trim().strip_prefix('[') {
-            is_default = name.trim_end_matches(']').trim() == "default";
-        }
-        is_default
-    });
-    kept.collect::<String>().into_bytes()
+    text::default_section(&text).collect::<String>().into_bytes()
 }

@@ -3,4 +3,4 @@
 pub mod durability;
 mod vfs;
 
-pub use vfs::{CheckpointMode, Checkpointed};
+pub use vfs::CheckpointMode;

@@ -77,7 +77,7 @@ impl World {
                     database.name,
                     database.store().position(),
                     database.store().head(),
-                    database.behind(),
+                    database.state().behind(),
                     database.writer().and_then(|writer| writer.pid),
                     status.role,
                     status.applied

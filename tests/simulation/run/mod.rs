@@ -486,7 +486,7 @@ impl World {
                 up.runtime.spawn(async move {
                     for database in databases.all() {
                         let position = database.store().position();
-                        if let Some(life) = database.incarnation() {
+                        if let Some(life) = database.state().incarnation() {
                             let name = database.name.to_string();
                             let txid = position.txid.0;
                             let checksum = position.checksum.0;

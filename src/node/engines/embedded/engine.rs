@@ -183,11 +183,11 @@ impl EmbeddedEngine {
                 let held = locks.as_ref().and_then(|locks| locks.get(&database.name));
                 let holder = match held {
                     Some(lock) => lock.holder.map(|id| self.name_of(id)),
-                    None => database.holds_cluster_lock().then(|| self.name.clone()),
+                    None => database.state().holds_cluster_lock().then(|| self.name.clone()),
                 };
                 Some(DatabaseStatus {
                     name: database.name.clone(),
-                    incarnation: database.incarnation()?,
+                    incarnation: database.state().incarnation()?,
                     position: store.position(),
                     page_size: store.page_size(),
                     pages: store.pages(),
@@ -196,7 +196,7 @@ impl EmbeddedEngine {
                     } else {
                         JournalMode::Rollback
                     },
-                    wal_bytes: store.wal_len().unwrap_or(0),
+                    wal_bytes: store.handles().wal_len().unwrap_or(0),
                     write_lock: holder,
                     writer: database.writer().map(|writer| Writer {
                         node: self.name_of(writer.node),
@@ -207,7 +207,7 @@ impl EmbeddedEngine {
                     waiting: held.map_or(0, |lock| lock.waiting.len() as u32),
                     behind: decided
                         .database(&database.name)
-                        .filter(|known| Some(known.incarnation) == database.incarnation())
+                        .filter(|known| Some(known.incarnation) == database.state().incarnation())
                         .map_or(0, |known| {
                             known.position.txid.0.saturating_sub(store.position().txid.0)
                         }),
@@ -220,9 +220,11 @@ impl EmbeddedEngine {
         let files = self.files.as_deref();
         LocalData {
             lost_databases: self.databases.lost().iter().map(|lost| lost.name.clone()).collect(),
-            delay: self.databases.delay(),
-            unpublished_files: files.map(Files::unpublished).unwrap_or_default(),
-            unpublished_age: files.map(Files::unpublished_age).unwrap_or_default(),
+            delay: self.databases.visibility().delay(),
+            unpublished_files: files.map(|files| files.writeback.unpublished()).unwrap_or_default(),
+            unpublished_age: files
+                .map(|files| files.writeback.unpublished_age())
+                .unwrap_or_default(),
         }
     }
 
@@ -392,6 +394,7 @@ impl Engine for EmbeddedEngine {
         Box::pin(async move {
             let index = self
                 .databases
+                .visibility()
                 .barrier(timeout)
                 .await
                 .map_err(|error| Unavailable(error.to_string()))?;

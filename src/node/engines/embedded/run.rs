@@ -193,9 +193,9 @@ async fn finish_writes(
     files: Option<Arc<Files>>,
 ) -> Result<(), NodeError> {
     if let Some(files) = files {
-        run_blocking(move || files.write_back_all()).await?;
+        run_blocking(move || files.writeback.write_back_all()).await?;
     }
-    if !databases.close_to_writers(WRITERS_TIMEOUT).await {
+    if !databases.closing().close_to_writers(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction open, or its COMMIT has no outcome; it is cut off"
         );
@@ -239,7 +239,7 @@ async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
     if newcomer {
         open(parts).await?;
     }
-    databases.until_all_show(committed).await;
+    databases.visibility().until_all_show(committed).await;
     databases.set_catching_up(false);
     std::future::pending().await
 }

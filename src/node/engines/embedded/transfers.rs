@@ -45,7 +45,10 @@ impl Transfers for EmbeddedEngine {
                 // If this fails, the leader makes the directories within seconds.
                 let maker = Arc::clone(&files);
                 let made = name.clone();
-                let _ = tokio::task::spawn_blocking(move || maker.make_folder_of(&made)).await;
+                let _ = tokio::task::spawn_blocking(move || {
+                    maker.database_entries.make_folder_of(&made)
+                })
+                .await;
                 files.cache.until_name_is_seen(name.as_str().as_bytes()).await;
             }
             Ok(imported)
@@ -69,7 +72,7 @@ impl Transfers for EmbeddedEngine {
 
     fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {
         let databases = Arc::clone(&self.databases);
-        Box::pin(blocking(move || databases.diverged()))
+        Box::pin(blocking(move || databases.diverged_data().list()))
     }
 
     fn export_diverged(
@@ -78,27 +81,27 @@ impl Transfers for EmbeddedEngine {
         database: Option<DatabaseName>,
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         let databases = Arc::clone(&self.databases);
-        Box::pin(blocking(move || databases.export_diverged(&id, database.as_ref())))
+        Box::pin(blocking(move || databases.diverged_data().export(&id, database.as_ref())))
     }
 
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         let databases = Arc::clone(&self.databases);
         Box::pin(async move {
             if let Some(files) = &self.files {
-                files.adopt_blocks(id.clone()).await.map_err(|error| {
+                files.retention.adopt_blocks(id.clone()).await.map_err(|error| {
                     TransferError::Unavailable(format!(
                         "{id} may have the last copy of a large file, and was not deleted: {error}"
                     ))
                 })?;
             }
-            blocking(move || databases.drop_diverged(&id)).await
+            blocking(move || databases.diverged_data().remove(&id)).await
         })
     }
 }
 
 /// Whether the mount could show a database of this name.
 fn check_place(files: Option<&Files>, name: &DatabaseName) -> Result<(), TransferError> {
-    match files.map(|files| files.is_in_the_way(name)) {
+    match files.map(|files| files.database_entries.is_in_the_way(name)) {
         None if !name.is_flat() => Err(TransferError::BadName(format!(
             "{name} has a slash or begins with a dot; such a name needs mount.files"
         ))),
