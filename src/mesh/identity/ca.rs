@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn written_files_are_read_back_and_keys_are_private() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path();
         let ca = Ca::create("Test-1").expect("a CA");
         ca.write(path).expect("written");
@@ -351,12 +351,12 @@ mod tests {
             let mode = fs::metadata(path.join(key)).expect("there").permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{key}");
         }
-        assert_eq!(fs::read_dir(path).expect("a folder").count(), 4, "no temporary file is left");
+        assert_eq!(fs::read_dir(path).expect("a directory").count(), 4, "no temporary file is left");
     }
 
     #[test]
     fn bad_files_are_errors() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path();
         assert!(matches!(Ca::read(path), Err(CaError::File { what: "read", .. })));
         Ca::create("test").expect("a CA").write(path).expect("written");
@@ -376,7 +376,7 @@ mod tests {
         let ca = Ca::create(&long).expect("a CA");
         assert!(matches!(ca.issue("a.b"), Err(CaError::Name(_))));
         ca.issue(&long).expect("an identity");
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         ca.write(folder.path()).expect("written");
         assert_eq!(Ca::read(folder.path()).expect("read").cluster(), long);
     }

@@ -123,7 +123,7 @@ fn a_daemon_to_be_killed() {
     runtime.block_on(ended.wait_for(|ended| *ended)).unwrap();
 }
 
-const FOLDER_TTL: &str = "LITEFS_PY_TEST_FOLDER";
+const FOLDER_TTL: &str = "LITEFS_PY_TEST_DIRECTORY";
 
 /// The daemon has a file of its own mount open, whose pages an application has changed.
 #[test]
