@@ -40,7 +40,7 @@ http.server.HTTPServer(("127.0.0.1", port), Handler).serve_forever()
 "#;
 
 struct Dev {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// Kills the supervisor if a test fails.
@@ -59,15 +59,15 @@ impl Drop for Running {
 impl Dev {
     fn new() -> Self {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let fake = folder.path().join("fake-node");
+        let directory = tempfile::tempdir().unwrap();
+        let fake = directory.path().join("fake-node");
         fs::write(&fake, FAKE_NODE).unwrap();
         fs::set_permissions(&fake, fs::Permissions::from_mode(0o755)).unwrap();
-        Self { folder }
+        Self { directory }
     }
 
     fn dir(&self) -> PathBuf {
-        self.folder.path().join("my dev")
+        self.directory.path().join("my dev")
     }
 
     fn command(&self, more: &[&str]) -> Command {
@@ -79,13 +79,13 @@ impl Dev {
             .arg("--dir")
             .arg(self.dir())
             .args(more)
-            .env("LITEFS_PY_DEV_NODE_PROGRAM", self.folder.path().join("fake-node"))
+            .env("LITEFS_PY_DEV_NODE_PROGRAM", self.directory.path().join("fake-node"))
             .stdin(Stdio::null());
         command
     }
 
     fn start(&self, more: &[&str]) -> Running {
-        let errors = self.folder.path().join("stderr");
+        let errors = self.directory.path().join("stderr");
         let file = fs::File::create(&errors).unwrap();
         Running { child: self.command(more).stderr(file).spawn().unwrap(), errors }
     }
@@ -117,7 +117,7 @@ impl Dev {
         })
     }
 
-    /// Makes the folder, so that a node can be told to misbehave from the beginning.
+    /// Makes the directory, so that a node can be told to misbehave from the beginning.
     fn made(&self) {
         let mut running = self.start(&["--nodes", "2"]);
         self.until_ready(&mut running);
@@ -354,8 +354,8 @@ fn exit_codes_follow_sysexits() {
         child.stderr.take().unwrap().read_to_string(&mut err).unwrap();
         (child.wait().unwrap().code().unwrap(), out, err)
     };
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("config.yml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("config.yml");
     let path = file.to_str().unwrap();
     let (code, version, _) = run(&["--version"]);
     assert_eq!(code, 0);

@@ -22,7 +22,7 @@ const BACKLOG: i32 = 128;
 pub struct ShortPath {
     path: PathBuf,
     /// The short path leads through this open directory.
-    _folder: Option<File>,
+    _directory: Option<File>,
 }
 
 impl ShortPath {
@@ -31,18 +31,18 @@ impl ShortPath {
     /// # Errors
     /// The directory cannot be opened.
     pub fn of(path: &Path) -> io::Result<Self> {
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
         };
         if path.as_os_str().len() <= PATH_MAX {
-            return Ok(Self { path: path.to_owned(), _folder: None });
+            return Ok(Self { path: path.to_owned(), _directory: None });
         }
-        let folder = File::options()
+        let directory = File::options()
             .read(true)
             .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
-            .open(folder)?;
-        let path = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name);
-        Ok(Self { path, _folder: Some(folder) })
+            .open(directory)?;
+        let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
+        Ok(Self { path, _directory: Some(directory) })
     }
 
     #[must_use]
@@ -64,8 +64,8 @@ pub fn bind_socket(path: &Path, group: Option<u32>) -> io::Result<UnixListener> 
     new.push(name);
     new.push(format!(".{}", std::process::id()));
     let new = path.with_file_name(new);
-    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        std::fs::create_dir_all(folder)?;
+    if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
+        std::fs::create_dir_all(directory)?;
     }
     match std::fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -50,26 +50,26 @@ async fn exchange(
 
 struct Api {
     engine: Arc<FakeEngine>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     serving: Serving,
 }
 
 impl Api {
     async fn new(listen: &str, token: bool, expose_metrics: bool) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let engine = Arc::new(FakeEngine::default());
-        let token_file = folder.path().join("token");
+        let token_file = directory.path().join("token");
         write_private(&token_file, &format!("{TOKEN}\n"));
         let options = Options {
             applications: None,
             listen: Some(listen.parse().unwrap()),
-            socket: Some(folder.path().join("api.sock")),
+            socket: Some(directory.path().join("api.sock")),
             socket_group: None,
             token_file: token.then_some(token_file),
             expose_metrics: Arc::new(expose_metrics.into()),
         };
         let serving = serve(engine.clone(), engine.clone(), options).await.unwrap();
-        Self { engine, folder, serving }
+        Self { engine, directory, serving }
     }
 
     async fn loopback() -> Self {
@@ -77,7 +77,7 @@ impl Api {
     }
 
     fn socket(&self) -> PathBuf {
-        self.folder.path().join("api.sock")
+        self.directory.path().join("api.sock")
     }
 
     async fn tcp(&self) -> TcpStream {
@@ -387,7 +387,7 @@ async fn only_the_token_or_the_socket_change_anything() {
 async fn the_token_file_is_read_anew_and_must_be_private() {
     use std::os::unix::fs::PermissionsExt;
     let api = Api::loopback().await;
-    let file = api.folder.path().join("token");
+    let file = api.directory.path().join("token");
     write_private(&file, "another");
     assert_eq!(api.post("/switchover", Some("Bearer correct-horse"), "").await.code, 401);
     assert_eq!(api.post("/switchover", Some("Bearer another"), "").await.code, 200);
@@ -415,7 +415,7 @@ async fn the_socket_is_for_its_group() {
     let mode = std::fs::metadata(api.socket()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o660);
     let names: Vec<_> =
-        std::fs::read_dir(api.folder.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
+        std::fs::read_dir(api.directory.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(names.len(), 2, "nothing is left beside it: {names:?}");
     let socket = api.socket();
     api.serving.stop(Duration::from_secs(5)).await;
@@ -424,8 +424,8 @@ async fn the_socket_is_for_its_group() {
 
 #[tokio::test]
 async fn a_long_path_and_a_stale_socket() {
-    let folder = tempfile::tempdir().unwrap();
-    let deep = folder.path().join("x".repeat(120));
+    let directory = tempfile::tempdir().unwrap();
+    let deep = directory.path().join("x".repeat(120));
     std::fs::create_dir(&deep).unwrap();
     let path = deep.join("api.sock");
     drop(bind_socket(&path, None).unwrap());
@@ -436,11 +436,11 @@ async fn a_long_path_and_a_stale_socket() {
     let _client = std::os::unix::net::UnixStream::connect(short.as_path()).unwrap();
     listener.accept().unwrap();
     drop(
-        bind_socket(&folder.path().join("run/litefs-py/api.sock"), None)
-            .expect("its folder is made"),
+        bind_socket(&directory.path().join("run/litefs-py/api.sock"), None)
+            .expect("its directory is made"),
     );
-    std::fs::write(folder.path().join("file"), "").unwrap();
-    assert!(bind_socket(&folder.path().join("file/api.sock"), None).is_err());
+    std::fs::write(directory.path().join("file"), "").unwrap();
+    assert!(bind_socket(&directory.path().join("file/api.sock"), None).is_err());
 }
 
 #[tokio::test]

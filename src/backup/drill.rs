@@ -14,7 +14,7 @@ use super::layout::{
     Catalog, DrillCursor, block_name, check_stored_block, missing_block, read_block, stored_blocks,
 };
 use super::restore::{Plan, Wanted, download};
-use super::scratch::prepare_folder;
+use super::scratch::prepare_directory;
 use super::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, BlockId};
@@ -130,9 +130,12 @@ pub fn drill(
                 .filter(|own| own.txid == plan.position.txid && *own != plan.position)
             {
                 let why = format!("it results in {}, and this node has {own}", plan.position);
-                return Err(BackupError::Damaged { place: target.place(&line.folder(name)), why });
+                return Err(BackupError::Damaged {
+                    place: target.place(&line.directory(name)),
+                    why,
+                });
             }
-            prepare_folder(scratch, plan.bytes())?;
+            prepare_directory(scratch, plan.bytes())?;
             download(target, &plan, &path, &|_| {})?;
             if line.has_blocks {
                 used = (blocks.list)(&path).map_err(io_at("reading the blocks of", &path))?;

@@ -42,7 +42,7 @@ pub enum BackupError {
     #[error("{place} {why}")]
     Key { place: String, why: &'static str },
     #[error("{} is not there; is its disk mounted?", path.display())]
-    NoFolder { path: PathBuf },
+    NoDirectory { path: PathBuf },
     #[error(
         "{place} has the backup of another cluster, named {name:?}, or this cluster was rolled back; {TAKE_OVER}"
     )]

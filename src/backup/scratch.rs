@@ -17,15 +17,15 @@ pub fn check_room(path: &Path, needed: u64) -> Result<(), BackupError> {
 
 /// Creates a directory that can take this many bytes. They may use half of what is free: a full disk would stop the
 /// node.
-pub fn prepare_folder(folder: &Path, bytes: u64) -> Result<(), BackupError> {
-    fs::create_dir_all(folder).map_err(io_at("creating", folder))?;
-    check_room(folder, bytes.saturating_mul(2))
+pub fn prepare_directory(directory: &Path, bytes: u64) -> Result<(), BackupError> {
+    fs::create_dir_all(directory).map_err(io_at("creating", directory))?;
+    check_room(directory, bytes.saturating_mul(2))
 }
 
 /// A file without a name, which is gone when it is closed. `bytes`: how large it may become.
-pub fn unnamed_file(folder: &Path, bytes: u64) -> Result<File, BackupError> {
-    prepare_folder(folder, bytes)?;
-    let path = folder.join(format!("{:016x}", rand::random::<u64>()));
+pub fn unnamed_file(directory: &Path, bytes: u64) -> Result<File, BackupError> {
+    prepare_directory(directory, bytes)?;
+    let path = directory.join(format!("{:016x}", rand::random::<u64>()));
     let file = File::create_new(&path).map_err(io_at("creating", &path))?;
     fs::remove_file(&path).map_err(io_at("removing", &path))?;
     Ok(file)

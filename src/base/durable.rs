@@ -34,10 +34,10 @@ pub fn write_with(
     sync_parent(path)
 }
 
-/// Like [`write`], for the file `name` in `folder`. The temporary file has the permissions `mode` from the beginning,
+/// Like [`write`], for the file `name` in `directory`. The temporary file has the permissions `mode` from the beginning,
 /// so that a private key is never readable by others.
-pub fn write_with_mode(folder: &Path, name: &str, mode: u32, bytes: &[u8]) -> io::Result<()> {
-    let temporary = folder.join(format!(".{name}.tmp"));
+pub fn write_with_mode(directory: &Path, name: &str, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    let temporary = directory.join(format!(".{name}.tmp"));
     // A file that a crash left may have other permissions, so it is created again.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -46,8 +46,8 @@ pub fn write_with_mode(folder: &Path, name: &str, mode: u32, bytes: &[u8]) -> io
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all().map_err(sync_error)?;
-    fs::rename(&temporary, folder.join(name))?;
-    sync_folder(folder)
+    fs::rename(&temporary, directory.join(name))?;
+    sync_directory(directory)
 }
 
 /// Syncs a file and moves it, durably. Copies the file if `to` is on another file system.
@@ -67,11 +67,11 @@ pub fn take(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Makes a directory and its parents, if they do not exist. Also syncs a directory that exists, because the process
 /// that made it may have crashed before the sync.
-pub fn make_folder(path: &Path) -> io::Result<()> {
+pub fn make_directory(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let there = path.is_dir();
     if !there {
-        parent.map_or(Ok(()), make_folder)?;
+        parent.map_or(Ok(()), make_directory)?;
         match fs::create_dir(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -90,24 +90,24 @@ pub fn make_folder(path: &Path) -> io::Result<()> {
 /// was reserved, and a process that writes to a memory mapping gets a SIGBUS (Rule 7). btrfs then
 /// has no checksums of these files, but the daemon does. Other file systems overwrite in place
 /// anyway, or ignore this.
-pub fn overwrite_in_place(folder: &Path) {
-    let Ok(folder) = File::open(folder) else { return };
-    if let Ok(flags) = ioctl_getflags(&folder)
+pub fn overwrite_in_place(directory: &Path) {
+    let Ok(directory) = File::open(directory) else { return };
+    if let Ok(flags) = ioctl_getflags(&directory)
         && !flags.contains(IFlags::NOCOW)
     {
-        let _ = ioctl_setflags(&folder, flags | IFlags::NOCOW);
+        let _ = ioctl_setflags(&directory, flags | IFlags::NOCOW);
     }
 }
 
 /// Makes the directory's entries durable.
-pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all().map_err(sync_error)
+pub fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all().map_err(sync_error)
 }
 
 /// Makes the entry of `path` in its directory durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    sync_folder(parent.unwrap_or(Path::new(".")))
+    sync_directory(parent.unwrap_or(Path::new(".")))
 }
 
 #[cfg(test)]

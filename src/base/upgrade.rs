@@ -37,7 +37,7 @@ impl UpgradeClaim {
     pub fn remove(data_dir: &Path) -> io::Result<()> {
         match fs::remove_file(data_dir.join(FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => durable::sync_folder(data_dir),
+            _ => durable::sync_directory(data_dir),
         }
     }
 }

@@ -13,10 +13,10 @@ use litefs_py_base::durable;
 impl BlockStore {
     /// The stores that were set aside, each with the id that `litefs-py diverged list` shows.
     pub fn asides(&self) -> Result<Vec<(String, Self)>, BlockError> {
-        let aside = self.folder().with_file_name("aside");
+        let aside = self.directory().with_file_name("aside");
         let store = |id: String| {
-            let folder = aside.join(&id).join(self.folder().file_name()?);
-            folder.is_dir().then(|| (id, Self::new(folder)))
+            let directory = aside.join(&id).join(self.directory().file_name()?);
+            directory.is_dir().then(|| (id, Self::new(directory)))
         };
         Ok(names_in(&aside)?.into_iter().filter_map(store).collect())
     }
@@ -44,9 +44,9 @@ impl BlockStore {
             Ok(_) | Err(BlockError::Missing(_)) => {}
             Err(error) => return Err(error),
         }
-        let folder = self.durable_folder_of(block)?;
+        let directory = self.durable_directory_of(block)?;
         fs::rename(&from, &to).map_err(failed(&from))?;
-        durable::sync_folder(&folder).map_err(failed(&from))?;
+        durable::sync_directory(&directory).map_err(failed(&from))?;
         self.scrub(block).map(|()| true)
     }
 }

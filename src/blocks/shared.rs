@@ -43,9 +43,14 @@ pub struct Blocks {
 }
 
 impl Blocks {
-    pub fn new(me: NodeId, folder: PathBuf, links: Arc<dyn Links>, runtime: Handle) -> Arc<Self> {
+    pub fn new(
+        me: NodeId,
+        directory: PathBuf,
+        links: Arc<dyn Links>,
+        runtime: Handle,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            store: BlockStore::new(folder),
+            store: BlockStore::new(directory),
             progress: AtomicI64::new(0),
             backup: OnceLock::new(),
             me,

@@ -33,7 +33,7 @@ const UNFINISHED: &str = "new";
 const BUFFERS_MAX: usize = 4;
 
 pub struct BlockStore {
-    folder: PathBuf,
+    directory: PathBuf,
     /// A random number that distinguishes the unfinished files of this process from those of earlier ones.
     process: u64,
     /// The groups whose directories are known to be durable.
@@ -51,14 +51,14 @@ pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> BlockError {
     |source| BlockError::Io { path: path.to_owned(), source }
 }
 
-pub(super) fn names_in(folder: &Path) -> Result<Vec<String>, BlockError> {
-    let entries = match fs::read_dir(folder) {
+pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, BlockError> {
+    let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(failed(folder))?,
+        entries => entries.map_err(failed(directory))?,
     };
     let mut names = Vec::new();
     for entry in entries {
-        names.extend(entry.map_err(failed(folder))?.file_name().into_string());
+        names.extend(entry.map_err(failed(directory))?.file_name().into_string());
     }
     names.sort_unstable();
     Ok(names)
@@ -66,9 +66,9 @@ pub(super) fn names_in(folder: &Path) -> Result<Vec<String>, BlockError> {
 
 impl BlockStore {
     /// The directory is made with the first block.
-    pub fn new(folder: PathBuf) -> Self {
+    pub fn new(directory: PathBuf) -> Self {
         Self {
-            folder,
+            directory,
             process: rand::random(),
             groups: Mutex::default(),
             damaged: Mutex::default(),
@@ -76,16 +76,16 @@ impl BlockStore {
         }
     }
 
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
-    fn folder_of(&self, group: i64) -> PathBuf {
-        self.folder.join(format!("{group:x}"))
+    fn directory_of(&self, group: i64) -> PathBuf {
+        self.directory.join(format!("{group:x}"))
     }
 
     pub(super) fn path_of(&self, block: &Block) -> PathBuf {
-        self.folder_of(block.id / GROUP_IDS).join(block.file_name())
+        self.directory_of(block.id / GROUP_IDS).join(block.file_name())
     }
 
     /// Whether the block is here, and no read has found it damaged.
@@ -152,11 +152,11 @@ impl BlockStore {
     /// Reads a block whose hash and size have gone with its row. `None`: it is missing or damaged, or another history
     /// has left a block with the same id.
     pub fn read_expired(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
-        let folder = self.folder_of(id / GROUP_IDS);
-        let mut names = names_in(&folder)?;
+        let directory = self.directory_of(id / GROUP_IDS);
+        let mut names = names_in(&directory)?;
         names.retain(|name| Block::id_in(name) == Some(id));
         let [name] = names.as_slice() else { return Ok(None) };
-        let path = folder.join(name);
+        let path = directory.join(name);
         let file = fs::read(&path).map_err(failed(&path))?;
         let content = unpadded(name, &file).map(|bytes| Content::of_bytes(bytes.to_vec()));
         Ok(content.filter(|content| {
@@ -182,27 +182,28 @@ impl BlockStore {
     /// been killed before it synced the directory.
     pub fn confirm(&self, block: &Block) -> Result<(), BlockError> {
         self.read(block)?;
-        let folder = self.durable_folder_of(block)?;
-        durable::sync_folder(&folder).map_err(failed(&folder))
+        let directory = self.durable_directory_of(block)?;
+        durable::sync_directory(&directory).map_err(failed(&directory))
     }
 
-    pub(super) fn durable_folder_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
+    pub(super) fn durable_directory_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
         let group = block.id / GROUP_IDS;
-        let folder = self.folder_of(block.id / GROUP_IDS);
-        if !self.groups.lock().contains(&group) || !folder.exists() {
-            durable::make_folder(&self.folder).map_err(failed(&self.folder))?;
-            durable::make_folder(&folder).map_err(failed(&folder))?;
+        let directory = self.directory_of(block.id / GROUP_IDS);
+        if !self.groups.lock().contains(&group) || !directory.exists() {
+            durable::make_directory(&self.directory).map_err(failed(&self.directory))?;
+            durable::make_directory(&directory).map_err(failed(&directory))?;
             self.groups.lock().insert(group);
         }
-        Ok(folder)
+        Ok(directory)
     }
 
     pub fn check_room(&self) -> Result<(), BlockError> {
-        let there = self.folder.ancestors().find(|path| path.exists()).unwrap_or(&self.folder);
+        let there =
+            self.directory.ancestors().find(|path| path.exists()).unwrap_or(&self.directory);
         let disk = rustix::fs::statvfs(there).map_err(|error| failed(there)(error.into()))?;
         let [bytes, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
         if free < reserve_on(bytes, RESERVE_BYTES) {
-            return Err(BlockError::NoRoom(self.folder.clone()));
+            return Err(BlockError::NoRoom(self.directory.clone()));
         }
         Ok(())
     }
@@ -210,16 +211,16 @@ impl BlockStore {
     /// Stores a block durably, in place of a damaged one. The caller has checked the content.
     pub fn put(&self, block: &Block, content: &Content) -> Result<(), BlockError> {
         self.check_room()?;
-        let folder = self.durable_folder_of(block)?;
+        let directory = self.durable_directory_of(block)?;
         let path = self.path_of(block);
         let unfinished =
-            folder.join(format!("{UNFINISHED}.{:x}.{:x}", self.process, rand::random::<u64>()));
+            directory.join(format!("{UNFINISHED}.{:x}.{:x}", self.process, rand::random::<u64>()));
         let write = || {
             let file = File::create_new(&unfinished)?;
             self.write(&file, content)?;
             file.sync_data()?;
             fs::rename(&unfinished, &path)?;
-            durable::sync_folder(&folder)
+            durable::sync_directory(&directory)
         };
         write().map_err(failed(&path)).inspect_err(|_| {
             // Best effort: the next process removes it otherwise.
@@ -273,13 +274,13 @@ impl BlockStore {
 
     /// The groups that have a directory. The group of a block is its id divided by [`GROUP_IDS`].
     pub fn groups(&self) -> Result<Vec<i64>, BlockError> {
-        let names = names_in(&self.folder)?;
+        let names = names_in(&self.directory)?;
         Ok(names.iter().filter_map(|name| i64::from_str_radix(name, 16).ok()).collect())
     }
 
     /// The file names of the blocks in a group. It also removes what earlier processes have left unfinished.
     pub fn list(&self, group: i64) -> Result<Vec<String>, BlockError> {
-        let mut names = names_in(&self.folder_of(group))?;
+        let mut names = names_in(&self.directory_of(group))?;
         let own = format!("{UNFINISHED}.{:x}.", self.process);
         for name in names.extract_if(.., |name| Block::id_in(name).is_none()) {
             if name.starts_with(UNFINISHED) && !name.starts_with(&own) {
@@ -290,7 +291,7 @@ impl BlockStore {
     }
 
     pub fn remove(&self, group: i64, file_name: &str) -> Result<(), BlockError> {
-        let path = self.folder_of(group).join(file_name);
+        let path = self.directory_of(group).join(file_name);
         fs::remove_file(&path).map_err(failed(&path))
     }
 }
@@ -326,8 +327,8 @@ mod tests {
 
     #[test]
     fn blocks_of_every_size_are_read_as_they_were_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = BlockStore::new(folder.path().join("blocks"));
+        let directory = tempfile::tempdir().unwrap();
+        let store = BlockStore::new(directory.path().join("blocks"));
         for (id, bytes) in (1..).zip([1, PIECE_BYTES + 1, CHUNK_BYTES + 7, BLOCK_BYTES]) {
             let (block, content) = sample(id * 40_000, bytes);
             assert!(matches!(store.read(&block), Err(BlockError::Missing(_))));
@@ -344,8 +345,8 @@ mod tests {
 
     #[test]
     fn a_block_that_is_copied_into_place_counts_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let [store, operator] = [(); 2].map(|()| BlockStore::new(folder.path().to_owned()));
+        let directory = tempfile::tempdir().unwrap();
+        let [store, operator] = [(); 2].map(|()| BlockStore::new(directory.path().to_owned()));
         let (block, content) = sample(5, 9);
         store.scrub(&block).unwrap();
         operator.put(&block, &content).unwrap();
@@ -354,8 +355,8 @@ mod tests {
 
     #[test]
     fn a_damaged_piece_is_refused_and_the_others_stay_readable() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = BlockStore::new(folder.path().to_owned());
+        let directory = tempfile::tempdir().unwrap();
+        let store = BlockStore::new(directory.path().to_owned());
         let (block, content) = sample(5, 3 * PIECE_BYTES);
         store.put(&block, &content).unwrap();
         let file = File::options().write(true).open(store.path_of(&block)).unwrap();

@@ -10,7 +10,7 @@ use super::progress::while_showing;
 use super::target::ConfigFile;
 use super::{Exit, Failure};
 use litefs_py_base::config::{Config, EngineKind};
-use litefs_py_node::{Conversion, ConvertError, Converted, DataFolderError, Part, convert};
+use litefs_py_node::{Conversion, ConvertError, Converted, DataDirectoryError, Part, convert};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -52,8 +52,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         Engine::Litefs => EngineKind::Litefs,
     };
     let is_new = config.engine == to;
-    let from = folder("--from", args.from.as_deref(), !is_new, &config, &file)?;
-    let into = folder("--into", args.into.as_deref(), is_new, &config, &file)?;
+    let from = directory("--from", args.from.as_deref(), !is_new, &config, &file)?;
+    let into = directory("--into", args.into.as_deref(), is_new, &config, &file)?;
     let check = !args.no_quick_check;
     let conversion = Conversion { to, from, into, config: &config, check };
     let converted = while_showing("converting the databases", || convert(&conversion))
@@ -68,7 +68,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 /// Returns the directory given on the command line, or else the data directory of the configured engine.
-fn folder(
+fn directory(
     option: &str,
     said: Option<&Path>,
     configured: bool,
@@ -101,7 +101,7 @@ fn failure(error: &ConvertError) -> Failure {
     let exit = match error {
         ConvertError::InUse(_)
         | ConvertError::Changed(_)
-        | ConvertError::DataFolder(DataFolderError::InUse(_)) => Exit::TryAgain,
+        | ConvertError::DataDirectory(DataDirectoryError::InUse(_)) => Exit::TryAgain,
         ConvertError::NotEmpty { .. } => Exit::CannotCreate,
         ConvertError::Nested { .. } => Exit::Usage,
         ConvertError::NoSource { .. } | ConvertError::Nothing(_) => Exit::NoInput,
@@ -114,7 +114,7 @@ fn failure(error: &ConvertError) -> Failure {
         ConvertError::Io { .. }
         | ConvertError::Store(_)
         | ConvertError::Raft(_)
-        | ConvertError::DataFolder(_) => Exit::Io,
+        | ConvertError::DataDirectory(_) => Exit::Io,
     };
     Failure::new(exit, error.to_string())
 }

@@ -1,7 +1,7 @@
 //! `litefs-py import`: imports an SQLite file as a database, on all nodes.
 //!
 //! The file is read twice: for its hash, and to send it. Transactions in a WAL beside it are included. A file that
-//! is written to meanwhile is refused. In a LiteFS's data folder, each database must match LiteFS's own checksum.
+//! is written to meanwhile is refused. In a LiteFS's data directory, each database must match LiteFS's own checksum.
 //! If an upload breaks off, the same command continues it.
 
 use std::io::Read;
@@ -72,7 +72,7 @@ async fn import_file(args: &Args, name: &DatabaseName) -> Result<Imported, Failu
     send(&client, &args.file, &outside, name).await
 }
 
-/// Checks all databases of a folder, then imports them one by one.
+/// Checks all databases of a directory, then imports them one by one.
 async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(), Failure> {
     let mut databases = LitefsDatabase::list(&args.file).map_err(|error| unusable(&error))?;
     if let Some(wanted) = &wanted {
@@ -244,8 +244,8 @@ mod tests {
 
     #[test]
     fn the_error_names_the_format_of_a_file_that_is_not_a_database() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("app.db");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("app.db");
         let dump =
             "PRAGMA foreign_keys=OFF;\r\nBEGIN TRANSACTION;\r\nCREATE TABLE t(x);\r\n".repeat(9);
         let utf16: Vec<u8> =

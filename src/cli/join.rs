@@ -18,7 +18,7 @@ use litefs_py_mesh::{
     Admission, CLOCK_OFF, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken, ask_to_join,
     request_certificate, write_private, write_public,
 };
-use litefs_py_node::{DataFolder, DataFolderError, founding_file};
+use litefs_py_node::{DataDirectory, DataDirectoryError, founding_file};
 
 /// The size limit of a file with a token. A token has about 150 bytes.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -97,12 +97,12 @@ pub fn found(
     config.bootstrap = true;
     config.mount.files = Some(has_files);
     let data_dir = &config.data_dir;
-    let failed = |error: DataFolderError| {
+    let failed = |error: DataDirectoryError| {
         let exit =
-            if matches!(error, DataFolderError::InUse(_)) { Exit::TryAgain } else { Exit::Io };
+            if matches!(error, DataDirectoryError::InUse(_)) { Exit::TryAgain } else { Exit::Io };
         Failure::new(exit, error.to_string())
     };
-    if let Some((cluster, node)) = DataFolder::whose(data_dir).map_err(failed)?
+    if let Some((cluster, node)) = DataDirectory::whose(data_dir).map_err(failed)?
         && !setup.replace
     {
         let why = format!(
@@ -120,7 +120,7 @@ pub fn found(
         ca.sign(&setup.name, &request, tls.validity).map_err(|error| certificate(&error))?;
     let restored = backup.download(&config)?;
     // This comes last, because from here on only the disk can fail.
-    let kept = DataFolder::vacate(data_dir).map_err(failed)?;
+    let kept = DataDirectory::vacate(data_dir).map_err(failed)?;
     if let Some(kept) = kept {
         tell(&format!("the old data is kept in {}", kept.display()));
     }
@@ -202,7 +202,7 @@ pub fn enter(
         ],
         None,
     )?;
-    DataFolder::prepare(&config.data_dir, &config.cluster, config.node.id)
+    DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
     let off = admission.unix_ms.abs_diff(unix_ms());
     if off > CLOCK_OFF {
@@ -372,8 +372,8 @@ impl NodeSetup {
         };
         set_aside(config, files)?;
         for (path, text, private) in files {
-            if let Some(folder) = path.parent() {
-                std::fs::create_dir_all(folder).map_err(|error| failed(folder, &error))?;
+            if let Some(directory) = path.parent() {
+                std::fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
             }
             let written =
                 if *private { write_private(path, text) } else { write_public(path, text) };
@@ -384,8 +384,8 @@ impl NodeSetup {
             old.push(".old");
             std::fs::copy(&self.config, &old).map_err(|error| failed(Path::new(&old), &error))?;
         }
-        if let Some(folder) = self.config.parent() {
-            std::fs::create_dir_all(folder).map_err(|error| failed(folder, &error))?;
+        if let Some(directory) = self.config.parent() {
+            std::fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
         }
         let text = config::show_changed(config)
             .map_err(|error| Failure::new(Exit::Software, format!("cannot write YAML: {error}")))?;
@@ -393,7 +393,7 @@ impl NodeSetup {
     }
 }
 
-/// Copies the old certificates and keys into a folder of their own. The old cluster may still need its CA's key to
+/// Copies the old certificates and keys into a directory of their own. The old cluster may still need its CA's key to
 /// let new members in.
 fn set_aside(config: &Config, files: &[(PathBuf, String, bool)]) -> Result<(), Failure> {
     let tls = &config.mesh.tls;

@@ -19,7 +19,7 @@ pub struct CompletionsArgs {
 pub struct ManArgs {
     /// The directory to write the pages into. It is created if it is missing.
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 /// Prints the completions of a shell.
@@ -38,12 +38,12 @@ pub fn pages(args: &ManArgs, program: Command) -> Result<(), Failure> {
         .mut_subcommand("cleanup", show)
         .mut_subcommand("man", show)
         .mut_subcommand("app", |app| app.mut_subcommand("serve", show));
-    write_pages(&args.folder, program).map_err(|error| {
-        Failure::new(Exit::Io, format!("cannot write {}: {error}", args.folder.display()))
+    write_pages(&args.directory, program).map_err(|error| {
+        Failure::new(Exit::Io, format!("cannot write {}: {error}", args.directory.display()))
     })
 }
 
-fn write_pages(folder: &Path, program: Command) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    clap_mangen::generate_to(program, folder)
+fn write_pages(directory: &Path, program: Command) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    clap_mangen::generate_to(program, directory)
 }

@@ -35,9 +35,9 @@ pub fn secrets(config: &Config) -> Vec<Check> {
             })
         }));
         checks.extend(target.key_file.iter().map(|path| {
-            let in_folder =
+            let in_directory =
                 BackupTarget { key_file: Some(path.clone()), ..BackupTarget::at("file:///") };
-            file("backup.targets: key_file", path, || open(in_folder))
+            file("backup.targets: key_file", path, || open(in_directory))
         }));
     }
     for path in config.webhooks.iter().filter_map(|webhook| webhook.secret_file.as_deref()) {

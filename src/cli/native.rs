@@ -34,8 +34,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return io::stdout().write_all(LIBRARY).and_then(|()| io::stdout().flush()).map_err(failed);
     }
     let whole = std::path::absolute(&path).map_err(failed)?;
-    if let Some(folder) = whole.parent().and_then(open_to_others) {
-        let why = format!("another user could replace the library through {}", folder.display());
+    if let Some(directory) = whole.parent().and_then(open_to_others) {
+        let why = format!("another user could replace the library through {}", directory.display());
         if args.to.is_none() {
             let advice =
                 "remove that permission, or name a file in a directory of your own with --to";
@@ -80,14 +80,14 @@ fn packaged() -> Option<PathBuf> {
 
 fn cached() -> Option<PathBuf> {
     let named = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    let folder = named.or_else(|| Some(env::home_dir()?.join(".cache")))?;
-    Some(folder.join(format!("litefs-py/native-{}.so", hex(&Sha256::digest(LIBRARY)[..8]))))
+    let directory = named.or_else(|| Some(env::home_dir()?.join(".cache")))?;
+    Some(directory.join(format!("litefs-py/native-{}.so", hex(&Sha256::digest(LIBRARY)[..8]))))
 }
 
 /// Writes by renaming, because programs may have the old file mapped.
 fn write(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |folder| {
-        fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)
+    path.parent().map_or(Ok(()), |directory| {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(directory)
     })?;
     let new = path.with_added_extension(format!("{:08x}", rand::random::<u32>()));
     let write_and_rename = || {

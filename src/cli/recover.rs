@@ -1,7 +1,7 @@
 //! `litefs-py recover`: lets a cluster continue from one surviving node after its quorum is permanently lost.
 //!
 //! This breaks the rules of Raft, so an operator has to ask for it explicitly. Without that, the command only
-//! shows what the survivor holds. A record of the recovery stays in the data folder.
+//! shows what the survivor holds. A record of the recovery stays in the data directory.
 
 use std::time::SystemTime;
 
@@ -10,7 +10,7 @@ use super::output::{json, or_dash, print, size, table, tell};
 use super::target::ConfigFile;
 use super::{Exit, Failure, block_on};
 use litefs_py_base::config::Config;
-use litefs_py_node::{BlockCount, DataFolder, Recovered, recover, who_answers};
+use litefs_py_node::{BlockCount, DataDirectory, Recovered, recover, who_answers};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -27,12 +27,12 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let config: Config = load_config(&args.config.path()?)?;
     let failed = |error: &dyn std::fmt::Display| Failure::new(Exit::Io, error.to_string());
-    let folder = DataFolder::open_stopped(&config.data_dir, &config.cluster, config.node.id)
+    let directory = DataDirectory::open_stopped(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| failed(&error))?;
     let now = SystemTime::now();
     if args.i_accept_data_loss {
         // The node cannot ask without its certificates, and they may be lost, too.
-        let asked = block_on(async { Ok(who_answers(&config, &folder).await.ok()) })?;
+        let asked = block_on(async { Ok(who_answers(&config, &directory).await.ok()) })?;
         let (answer, is_majority) = asked.unwrap_or_default();
         if is_majority {
             let why = format!(
@@ -43,7 +43,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
-        let look = || recover(&config, &folder, false, now).map_err(|error| failed(&error));
+        let look = || recover(&config, &directory, false, now).map_err(|error| failed(&error));
         if !answer.is_empty() && look()?.witness.is_some() {
             let why = format!(
                 "{} answers, and may go on with the witness's vote. Start this node; or, if that one has lost its data, \
@@ -53,8 +53,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Unavailable, why));
         }
     }
-    let recovered =
-        recover(&config, &folder, args.i_accept_data_loss, now).map_err(|error| failed(&error))?;
+    let recovered = recover(&config, &directory, args.i_accept_data_loss, now)
+        .map_err(|error| failed(&error))?;
     print(&if args.json { json(&recovered)? } else { shown(&config, &recovered) })?;
     if args.i_accept_data_loss {
         if let Err(error) = block_on(async { Ok(recovered.release_witness().await) })? {

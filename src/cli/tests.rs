@@ -18,26 +18,26 @@ use litefs_py_base::engine::{Switchover, SwitchoverError, Unavailable};
 
 struct Node {
     engine: Arc<FakeEngine>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     serving: Serving,
 }
 
 impl Node {
     async fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut config = example();
-        config.api.socket = folder.path().join("api.sock");
-        config.api.token_file = Some(write_private(&folder.path().join("token"), "secret\n"));
-        fs::write(folder.path().join("config.yml"), show(&config).unwrap()).unwrap();
+        config.api.socket = directory.path().join("api.sock");
+        config.api.token_file = Some(write_private(&directory.path().join("token"), "secret\n"));
+        fs::write(directory.path().join("config.yml"), show(&config).unwrap()).unwrap();
         let engine = Arc::new(FakeEngine::default());
         let mut options = Options::new(&config.api, None);
         options.listen = Some("127.0.0.1:0".parse().unwrap());
         let serving = serve(engine.clone(), engine.clone(), options).await.unwrap();
-        Self { engine, folder, serving }
+        Self { engine, directory, serving }
     }
 
     fn config(&self) -> String {
-        self.folder.path().join("config.yml").display().to_string()
+        self.directory.path().join("config.yml").display().to_string()
     }
 
     fn url(&self) -> String {
@@ -190,7 +190,7 @@ async fn settings_of_a_running_node() {
             other => panic!("{other:?}"),
         };
     let url = node.url();
-    let token = node.folder.path().join("token").display().to_string();
+    let token = node.directory.path().join("token").display().to_string();
     let by = ["--api", &url, "--token-file", &token];
     let set = async |key: &str, value: &str| {
         config::ask(&target(&[&["set", key, value], &by[..]].concat())).await
@@ -247,7 +247,7 @@ async fn switchover_and_barrier() {
 #[tokio::test]
 async fn changes_over_a_url_need_the_token() {
     let node = Node::new().await;
-    let token = node.folder.path().join("token").display().to_string();
+    let token = node.directory.path().join("token").display().to_string();
     let failure = says(&["switchover", "--api", &node.url()]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::NoPermission);
     says(&["switchover", "--api", &node.url(), "--token-file", &token]).await.unwrap();
@@ -277,7 +277,7 @@ async fn an_unreachable_node_is_reported() {
     assert!(failure.message.contains("did you mean \"cluster\"?"), "{failure}");
     let failure = says(&["status", "--dir", "/nowhere"]).await.unwrap_err();
     assert_eq!(failure.exit, Exit::Io);
-    let empty = node.folder.path().display().to_string();
+    let empty = node.directory.path().display().to_string();
     let failure = says(&["status", "--dir", &empty]).await.unwrap_err();
     assert!(failure.message.contains("there is no cluster"), "{failure}");
 }
@@ -340,8 +340,8 @@ struct NodeLine {
 
 #[test]
 fn a_node_gets_a_checked_configuration() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("config.yml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config.yml");
     fs::write(&path, "cluster: A\n").unwrap();
     let line = ["x", "--config", path.to_str().unwrap()];
     let args = NodeLine::try_parse_from(line).unwrap().args;
@@ -361,8 +361,8 @@ fn a_node_gets_a_checked_configuration() {
 #[test]
 fn the_manual_and_the_completions_know_every_command() {
     use clap::CommandFactory;
-    let folder = tempfile::tempdir().unwrap();
-    let pages = folder.path().join("man1");
+    let directory = tempfile::tempdir().unwrap();
+    let pages = directory.path().join("man1");
     let asked = ["litefs-py", "man", pages.to_str().unwrap()];
     Cli::try_parse_from(asked).unwrap().run().unwrap();
     let mut completed = Vec::new();

@@ -19,7 +19,7 @@ pub struct Args {
     tree: PathBuf,
     /// The directory to create.
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    directory: PathBuf,
     #[command(flatten)]
     source: SourceArgs,
 }
@@ -49,13 +49,13 @@ fn block_source(source: SourceArgs) -> BlockSource {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let tree = args.tree.display();
-    let folder = args.folder.display();
+    let directory = args.directory.display();
     let unpacked = while_showing(format!("unpacking {tree}"), || {
-        unpack(&args.tree, block_source(args.source.clone()), &args.folder)
+        unpack(&args.tree, block_source(args.source.clone()), &args.directory)
     });
     let count = unpacked.map_err(|error| match error {
         FileError::Io(error) => {
-            Failure::new(Exit::CannotCreate, format!("cannot make {folder}: {error}"))
+            Failure::new(Exit::CannotCreate, format!("cannot make {directory}: {error}"))
         }
         FileError::Block(error) => Failure::new(
             Exit::NoInput,
@@ -66,6 +66,6 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         }
     })?;
     print(&format!(
-        "{count} files and directories in {folder}; databases are empty files there, and are restored by their names\n"
+        "{count} files and directories in {directory}; databases are empty files there, and are restored by their names\n"
     ))
 }

@@ -48,8 +48,8 @@ mod tests {
         ];
         let records = (1..).zip(facts).map(|(index, fact)| Record { index, fact }).collect();
         let records = Records { after: 0, until: 5, records };
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("events");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("events");
         write_backlog(&path, &records).unwrap();
         assert_eq!(read_backlog(&path), Some(records));
         let good = std::fs::read(&path).unwrap();

@@ -60,8 +60,8 @@ mod tests {
         for (term, id) in [(2, 50), (3, 10), (2, 60), (3, 20), (3, 15)] {
             cursors.advance("http://a", Cursor { term, id });
         }
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("webhook-cursors");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("webhook-cursors");
         assert_eq!(Cursors::read(&path), Cursors::default());
         cursors.write(&path).unwrap();
         assert_eq!(Cursors::read(&path).get("http://a"), Some(Cursor { term: 3, id: 20 }));

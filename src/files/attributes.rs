@@ -117,8 +117,9 @@ impl Attributes {
         let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
         let mut links = names_of(&entry);
         let mut stored = entry.size;
-        if entry.is_folder() && !entry.is_removed() {
-            let count = || self.tree.read(|tables| Ok(tables.entries().links_of_folder(entry.id)));
+        if entry.is_directory() && !entry.is_removed() {
+            let count =
+                || self.tree.read(|tables| Ok(tables.entries().links_of_directory(entry.id)));
             links = self.link_counts.of(&entry, count)?;
         } else if entry.is_file() && entry.size >= PIECE_BYTES {
             stored = stored_bytes(

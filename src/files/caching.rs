@@ -64,11 +64,11 @@ impl KernelCache {
     /// change of the next writer. `revision` is that of the tree before the name was looked up.
     pub fn absence_time(
         &self,
-        folder: FileId,
+        directory: FileId,
         name: &[u8],
         revision: Revision,
     ) -> Option<Duration> {
-        (!is_of_companion(name) && self.is_cached_as_sole_writer(folder, revision))
+        (!is_of_companion(name) && self.is_cached_as_sole_writer(directory, revision))
             .then_some(SOLE_WRITER_CACHE_TIME)
     }
 
@@ -80,8 +80,8 @@ impl KernelCache {
     }
 
     /// The answer must not be from before the epoch began.
-    fn is_cached_as_sole_writer(&self, folder: FileId, revision: Revision) -> bool {
-        self.tree.is_sole_writer(folder) && self.tree.revision() == revision
+    fn is_cached_as_sole_writer(&self, directory: FileId, revision: Revision) -> bool {
+        self.tree.is_sole_writer(directory) && self.tree.revision() == revision
     }
 
     /// The names of directories are cached, for the walks of paths. That of a file is only cached after a listing, for
@@ -118,8 +118,10 @@ impl KernelCache {
         }
         let has_name = match asked {
             Asked::Attributes => false,
-            Asked::Lookup => entry.is_folder(),
-            Asked::Listing => entry.is_folder() || (instances.is_empty() && entry.hard_links == 0),
+            Asked::Lookup => entry.is_directory(),
+            Asked::Listing => {
+                entry.is_directory() || (instances.is_empty() && entry.hard_links == 0)
+            }
         };
         // In this order, an announcement either finds the record, or is found here.
         self.entries.add(instance, entry.clone(), revision, has_name);
@@ -129,7 +131,7 @@ impl KernelCache {
             return CacheTimes::default();
         }
         let is_settled =
-            !entry.is_folder() || self.tree.announced(Subject::Listing(entry.id)).is_none();
+            !entry.is_directory() || self.tree.announced(Subject::Listing(entry.id)).is_none();
         let time = |is_allowed| if is_allowed { CACHE_TIME } else { Duration::ZERO };
         CacheTimes { name: time(has_name), attributes: time(is_settled) }
     }
@@ -138,7 +140,7 @@ impl KernelCache {
     pub fn allow_caching_new(&self, instance: Instance) -> CacheTimes {
         let revision = self.tree.revision();
         let is_cached = self.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
-            entry.is_folder() && self.is_cached_as_sole_writer(entry.parent, revision)
+            entry.is_directory() && self.is_cached_as_sole_writer(entry.parent, revision)
         });
         if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
     }

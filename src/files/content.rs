@@ -283,7 +283,10 @@ impl FileContent {
         let allocate = |_: &Arc<OpenFile>, draft: &mut Draft| {
             if grows && range.end > draft.state.entry.size {
                 self.tree.format().check_size(range.end)?;
-                check_room(&self.tree.folder, range.end - range.start.max(draft.state.entry.size))?;
+                check_room(
+                    &self.tree.directory,
+                    range.end - range.start.max(draft.state.entry.size),
+                )?;
                 draft.truncate(&self.tree, range.end, Change::Rewritten)?;
             }
             if zeroes { draft.punch_hole(&self.tree, range.clone()) } else { Ok(()) }

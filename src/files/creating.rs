@@ -89,7 +89,7 @@ impl Creator {
     /// Makes a file that only this node has, and opens it. The tree only gives it an id.
     pub async fn make_unnamed(
         &self,
-        folder: FileId,
+        directory: FileId,
         permissions: Permissions,
         (handle, opener): (u64, Opener),
         request: RequestId,
@@ -99,9 +99,9 @@ impl Creator {
         }
         let tree = Arc::clone(&self.tree);
         let draw = move |tables: &Tables<'_>| {
-            tree.check_grant(&tables.entries().path(folder)?)?;
+            tree.check_grant(&tables.entries().path(directory)?)?;
             let id = tables.next_number()?;
-            let permissions = tables.entries().inherit(folder, permissions)?;
+            let permissions = tables.entries().inherit(directory, permissions)?;
             let mtime_ns = tables.now_ns();
             let ctime_ns = tables.now_ns();
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })

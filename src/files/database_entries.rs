@@ -28,9 +28,10 @@ pub fn entry_beneath(
     if let Some(entry) = part(tables, database, "")? {
         return Ok(entry);
     }
-    let (folder, name) = database.split();
-    let folder = tables.entries().make_folders(folder.as_bytes(), defaults.for_directory())?;
-    tables.entries().insert(folder, name.as_bytes(), defaults, b"")
+    let (directory, name) = database.split();
+    let directory =
+        tables.entries().make_directories(directory.as_bytes(), defaults.for_directory())?;
+    tables.entries().insert(directory, name.as_bytes(), defaults, b"")
 }
 
 /// Fits the databases into the tree, including those that no program has created on the mount.
@@ -68,9 +69,11 @@ impl DatabaseEntries {
     }
 
     /// Makes the directories of a database that no program has created. Blocks.
-    pub fn make_folder_of(&self, database: &DatabaseName) -> Result<()> {
-        let folder = database.split().0.as_bytes();
-        if folder.is_empty() || self.tree.entry_at(folder)?.is_some_and(|entry| entry.is_folder()) {
+    pub fn make_directory_of(&self, database: &DatabaseName) -> Result<()> {
+        let directory = database.split().0.as_bytes();
+        if directory.is_empty()
+            || self.tree.entry_at(directory)?.is_some_and(|entry| entry.is_directory())
+        {
             return Ok(());
         }
         let database = database.clone();
@@ -79,7 +82,7 @@ impl DatabaseEntries {
             match tree.databases.find(&database) {
                 Some(_) => tables
                     .entries()
-                    .make_folders(database.split().0.as_bytes(), tree.defaults.for_directory())
+                    .make_directories(database.split().0.as_bytes(), tree.defaults.for_directory())
                     .map(drop),
                 None => Ok(()),
             }
@@ -90,9 +93,9 @@ impl DatabaseEntries {
     pub fn is_in_the_way(&self, database: &DatabaseName) -> Result<bool> {
         let path = database.as_str();
         for (end, _) in path.match_indices('/') {
-            let folder = &path.as_bytes()[..end];
-            if self.tree.database_at(folder)?.is_some()
-                || self.tree.entry_at(folder)?.is_some_and(|entry| !entry.is_folder())
+            let directory = &path.as_bytes()[..end];
+            if self.tree.database_at(directory)?.is_some()
+                || self.tree.entry_at(directory)?.is_some_and(|entry| !entry.is_directory())
             {
                 return Ok(true);
             }
@@ -108,7 +111,7 @@ impl DatabaseEntries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
 
     #[test]
     fn an_imported_database_gets_its_entry_and_its_directories_once() {
@@ -117,6 +120,6 @@ mod tests {
         let name = DatabaseName::of_path("a/b/db").unwrap();
         let [made, found] = [(); 2].map(|()| entry_beneath(FILE, &tables, &name).unwrap());
         assert_eq!((made.id, made.permissions), (found.id, FILE));
-        assert_eq!(tables.entries().at(b"a/b").unwrap().unwrap().permissions, FOLDER);
+        assert_eq!(tables.entries().at(b"a/b").unwrap().unwrap().permissions, DIRECTORY);
     }
 }

@@ -135,7 +135,7 @@ impl Epochs {
 mod tests {
     use super::*;
     use crate::tables::Locker;
-    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
     use litefs_py_base::ports::{ByteRange, LockKind};
 
     /// Rule 55: the new instance must not find its lock file held, and older transactions must be outdated.
@@ -144,7 +144,7 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let [_, outside] = [&b"web"[..], b"web2"].map(|path| {
-            let directory = tables.entries().make_folders(path, FOLDER).unwrap();
+            let directory = tables.entries().make_directories(path, DIRECTORY).unwrap();
             let file = tables.entries().insert(directory, b"lock", FILE, b"").unwrap().id;
             let locker = Locker { file, is_flock: true, owner: 9 };
             on(&sql, 2, 0)

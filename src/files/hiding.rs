@@ -44,9 +44,9 @@ impl Tree {
     }
 
     /// The databases in this directory, and in the directories below it.
-    pub fn databases_below(&self, folder: &[u8]) -> Result<Vec<DatabaseName>> {
-        let Ok(folder) = str::from_utf8(folder) else { return Ok(Vec::new()) };
-        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+    pub fn databases_below(&self, directory: &[u8]) -> Result<Vec<DatabaseName>> {
+        let Ok(directory) = str::from_utf8(directory) else { return Ok(Vec::new()) };
+        let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
         let names = self.databases.names_with(&prefix);
         names
             .iter()

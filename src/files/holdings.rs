@@ -121,34 +121,34 @@ fn write(path: &Path, value: &impl Serialize) {
 
 impl Holdings {
     /// `is_resumed` says that programs still use the mount of the previous daemon.
-    pub fn load(folder: &Path, is_resumed: bool) -> Self {
-        let mut holdings: Self = read(&folder.join(HOLDERS_FILE));
+    pub fn load(directory: &Path, is_resumed: bool) -> Self {
+        let mut holdings: Self = read(&directory.join(HOLDERS_FILE));
         if is_resumed {
-            holdings.lost = read(&folder.join(LOST_FILE));
+            holdings.lost = read(&directory.join(LOST_FILE));
         } else {
             holdings.holders.values_mut().for_each(|holder| holder.handle = None);
-            holdings.save_lost(folder);
-            holdings.save(folder);
+            holdings.save_lost(directory);
+            holdings.save(directory);
         }
-        let parents: BTreeMap<Process, Option<u32>> = read(&folder.join(PARENTS_FILE));
+        let parents: BTreeMap<Process, Option<u32>> = read(&directory.join(PARENTS_FILE));
         for holder in holdings.holders.values_mut().chain(holdings.lost.values_mut()) {
             holder.parent = parents.get(&holder.process()).copied().flatten();
         }
         holdings
     }
 
-    fn save(&self, folder: &Path) {
-        write(&folder.join(HOLDERS_FILE), self);
+    fn save(&self, directory: &Path) {
+        write(&directory.join(HOLDERS_FILE), self);
     }
 
-    fn save_lost(&self, folder: &Path) {
-        write(&folder.join(LOST_FILE), &self.lost);
+    fn save_lost(&self, directory: &Path) {
+        write(&directory.join(LOST_FILE), &self.lost);
     }
 
-    fn save_parents(&self, folder: &Path) {
+    fn save_parents(&self, directory: &Path) {
         let all = self.holders.values().chain(self.lost.values());
         let parents: BTreeMap<_, _> = all.map(|holder| (holder.process(), holder.parent)).collect();
-        write(&folder.join(PARENTS_FILE), &parents);
+        write(&directory.join(PARENTS_FILE), &parents);
     }
 
     /// A transaction that began at `began` has renewed the lease, or has found that none is needed.
@@ -156,26 +156,26 @@ impl Holdings {
         &mut self,
         (began, needs_lease): (Duration, bool),
         granted: Option<(Locker, Holder)>,
-        folder: &Path,
+        directory: &Path,
     ) {
         if let Some((locker, holder)) = granted {
             if self.lost.remove(&locker).is_some() {
-                self.save_lost(folder);
+                self.save_lost(directory);
             }
             self.holders.insert(locker, holder);
-            self.save_parents(folder);
+            self.save_parents(directory);
             self.generation += 1;
         }
         (self.renewed, self.confirmed) = (if needs_lease { began } else { WITHOUT_LEASE }, began);
-        self.save(folder);
+        self.save(directory);
     }
 
-    pub fn release(&mut self, which: impl Fn(&Locker, &Holder) -> bool, folder: &Path) {
+    pub fn release(&mut self, which: impl Fn(&Locker, &Holder) -> bool, directory: &Path) {
         if self.lost.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
-            self.save_lost(folder);
+            self.save_lost(directory);
         }
         if self.holders.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
-            self.save(folder);
+            self.save(directory);
         }
     }
 
@@ -183,7 +183,7 @@ impl Holdings {
     pub fn lose_all_but(
         &mut self,
         in_tree: &BTreeSet<Locker>,
-        folder: &Path,
+        directory: &Path,
     ) -> Vec<(Locker, Holder)> {
         let lost: Vec<_> =
             self.holders.extract_if(.., |locker, _| !in_tree.contains(locker)).collect();
@@ -191,8 +191,8 @@ impl Holdings {
             self.lost.extend(lost.iter().copied());
             self.generation += 1;
             // In this order, the next daemon finds each holder in at least one of the files.
-            self.save_lost(folder);
-            self.save(folder);
+            self.save_lost(directory);
+            self.save(directory);
         }
         lost
     }

@@ -53,7 +53,7 @@ impl Leases {
             queue: Arc::clone(queue),
             open_files: Arc::clone(open_files),
             lease,
-            held: HeldLocks::load(&tree.folder, lease, is_resumed),
+            held: HeldLocks::load(&tree.directory, lease, is_resumed),
             last_renewal: tokio::sync::Mutex::default(),
         }
     }

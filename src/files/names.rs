@@ -94,9 +94,9 @@ impl Names {
     }
 
     /// The entries of a directory, and the databases in it. Most databases have an entry, too.
-    pub fn list(&self, folder: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
+    pub fn list(&self, directory: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
         let (path, mut entries) = self.tree.read(|tables| {
-            Ok((tables.entries().path(folder)?, tables.entries().children(folder)?))
+            Ok((tables.entries().path(directory)?, tables.entries().children(directory)?))
         })?;
         let mut databases = self.tree.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
@@ -105,9 +105,10 @@ impl Names {
     }
 
     /// The entries that these names of a directory have now.
-    pub fn entries_named(&self, folder: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
-        self.tree
-            .read(|tables| names.iter().map(|name| tables.entries().child(folder, name)).collect())
+    pub fn entries_named(&self, directory: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+        self.tree.read(|tables| {
+            names.iter().map(|name| tables.entries().child(directory, name)).collect()
+        })
     }
 
     pub fn read_link(&self, link: FileId) -> Result<Vec<u8>> {
@@ -122,21 +123,21 @@ impl Names {
     }
 
     /// fsync(2) of a directory.
-    pub async fn sync_folder(&self, folder: FileId) -> Result<()> {
+    pub async fn sync_directory(&self, directory: FileId) -> Result<()> {
         // The path of a directory that was removed does not matter, unless its record was lost.
-        match self.tree.path(folder) {
-            Err(_) if self.tree.own_records.has_lost_file(folder) => Err(Errno(libc::EIO)),
+        match self.tree.path(directory) {
+            Err(_) if self.tree.own_records.has_lost_file(directory) => Err(Errno(libc::EIO)),
             path => self.committer.commit_before(&path.unwrap_or_default()).await,
         }
     }
 
-    pub async fn remove(&self, parent: FileId, name: &[u8], as_folder: bool) -> Result<()> {
+    pub async fn remove(&self, parent: FileId, name: &[u8], as_directory: bool) -> Result<()> {
         let name = name.to_vec();
         let tree = Arc::clone(&self.tree);
         let remove = move |tables: &Tables<'_>| {
             let entry = movable(&tree, tables, parent, &name, libc::ENOTEMPTY)?
                 .ok_or(Errno(libc::ENOENT))?;
-            remove_entry(tables, &entry, as_folder).map(|()| last_name_of(&entry))
+            remove_entry(tables, &entry, as_directory).map(|()| last_name_of(&entry))
         };
         if let Some(removed) =
             self.recorder.change(Scope::of(&[parent], Kind::Small), remove).await?
@@ -225,7 +226,7 @@ impl Names {
                     Ok(None)
                 }
                 (Renaming::Replace, Some(other)) => {
-                    remove_entry(tables, &other, entry.is_folder())?;
+                    remove_entry(tables, &other, entry.is_directory())?;
                     tables.perform(rename).map(|()| last_name_of(&other))
                 }
                 _ => tables.perform(rename).map(|()| None),

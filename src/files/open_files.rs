@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::instance::Instance;
-use super::open::{Change, Draft, DraftFolder, OpenFile, Opener};
+use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener};
 use super::tables::{Entry, FileId, Format, PieceId};
 
 /// The newest version of a file that is being opened.
@@ -25,16 +25,16 @@ pub(crate) struct InTree {
 /// becomes a database. The list is locked before a draft, so whoever has locked a draft must not use it.
 pub struct OpenFiles {
     all: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
-    folder: Arc<DraftFolder>,
+    directory: Arc<DraftDirectory>,
     /// The version that the kernel may have cached of each closed instance. Only the same version may use those pages
     /// again, or readers would get old content (Rule 70).
     cached_versions: Mutex<BTreeMap<Instance, i64>>,
 }
 
 impl OpenFiles {
-    /// Loads what the previous daemon left in `folder`. `is_resumed` says that programs still use its mount.
-    pub(crate) fn load(folder: &Path, is_resumed: bool) -> io::Result<Self> {
-        let (folder, mut drafts) = Draft::load_all(folder, is_resumed)?;
+    /// Loads what the previous daemon left in `directory`. `is_resumed` says that programs still use its mount.
+    pub(crate) fn load(directory: &Path, is_resumed: bool) -> io::Result<Self> {
+        let (directory, mut drafts) = Draft::load_all(directory, is_resumed)?;
         if !is_resumed {
             for draft in &mut drafts {
                 draft.state.handles.clear();
@@ -46,7 +46,7 @@ impl OpenFiles {
         let all = drafts
             .into_iter()
             .map(|draft| (draft.instance(), Arc::new(OpenFile::inherited(draft))));
-        Ok(Self { all: Mutex::new(all.collect()), folder, cached_versions: Mutex::default() })
+        Ok(Self { all: Mutex::new(all.collect()), directory, cached_versions: Mutex::default() })
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<OpenFile>> {
@@ -105,7 +105,8 @@ impl OpenFiles {
             all.entry(instance).or_insert_with(|| {
                 let is_cached =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);
-                let open = OpenFile::new(Draft::new(&self.folder, format, instance, entry, pieces));
+                let open =
+                    OpenFile::new(Draft::new(&self.directory, format, instance, entry, pieces));
                 open.cache.lock().is_of_draft = is_cached;
                 Arc::new(open)
             });
@@ -123,7 +124,7 @@ impl OpenFiles {
 
     /// The draft of a new, empty file, for [`Self::insert`].
     pub(crate) fn new_draft(&self, format: Format, instance: Instance, entry: Entry) -> Draft {
-        Draft::new(&self.folder, format, instance, entry, Vec::new())
+        Draft::new(&self.directory, format, instance, entry, Vec::new())
     }
 
     pub(crate) fn insert(&self, draft: Draft) {
@@ -210,8 +211,8 @@ mod tests {
 
     #[test]
     fn a_newer_version_gets_another_instance_while_the_older_one_is_open() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = OpenFiles::load(folder.path(), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let files = OpenFiles::load(directory.path(), false).unwrap();
         let older = open(&files, 1);
         let number = |version| files.instance_of(&entry(version), |_| false).unwrap().number;
         files.close_if_unused(FIRST);
@@ -222,8 +223,8 @@ mod tests {
 
     #[test]
     fn the_kernel_keeps_its_pages_only_for_the_same_version_and_inode() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = OpenFiles::load(folder.path(), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let files = OpenFiles::load(directory.path(), false).unwrap();
         let keeps_pages = |version| {
             let opened = open(&files, version);
             let keeps = opened.cache.lock().may_be_kept();
@@ -237,10 +238,10 @@ mod tests {
 
     #[test]
     fn the_next_daemon_has_the_handles_only_if_it_resumes_the_mount() {
-        let folder = tempfile::tempdir().unwrap();
-        open(&OpenFiles::load(folder.path(), false).unwrap(), 1);
+        let directory = tempfile::tempdir().unwrap();
+        open(&OpenFiles::load(directory.path(), false).unwrap(), 1);
         let handles = |is_resumed| -> usize {
-            let all = OpenFiles::load(folder.path(), is_resumed).unwrap().all();
+            let all = OpenFiles::load(directory.path(), is_resumed).unwrap().all();
             all.iter().map(|open| open.draft.lock().state.handles.len()).sum()
         };
         assert_eq!([true, false].map(handles), [1, 0]);

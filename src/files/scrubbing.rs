@@ -35,7 +35,7 @@ impl Scrubber {
         }
         let rate = (bytes / interval.as_secs_f64()).min(SCRUB_BYTES_A_SECOND);
         *allowed_bytes += elapsed.as_secs_f64() * rate.max(bytes / SCRUB_TIME_MAX.as_secs_f64());
-        let path = tree.folder.join(SCRUB_CURSOR);
+        let path = tree.directory.join(SCRUB_CURSOR);
         while *allowed_bytes > 0.0 && !tree.is_stopped() {
             let cursor = std::fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
             let ids = cursor.unwrap_or(0)..BlockId::MAX;

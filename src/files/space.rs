@@ -5,11 +5,11 @@ use std::path::Path;
 use super::error::{FileError, Result};
 use litefs_py_blocks::reserve_on;
 
-pub fn check_room(folder: &Path, bytes: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
+pub fn check_room(directory: &Path, bytes: u64) -> Result<()> {
+    let disk = rustix::fs::statvfs(directory).map_err(std::io::Error::from)?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
         let why =
-            format!("{} needs {} MiB of free space; make room", folder.display(), bytes >> 20);
+            format!("{} needs {} MiB of free space; make room", directory.display(), bytes >> 20);
         return Err(FileError::refused(libc::ENOSPC, why));
     }
     Ok(())
@@ -23,9 +23,9 @@ pub fn content_reserve_bytes(disk_bytes: u64) -> u64 {
 }
 
 /// Like [`check_room`], but a small disk keeps less.
-pub fn check_reserve(folder: &Path, bytes: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
-    check_room(folder, reserve_on(disk.f_blocks.saturating_mul(disk.f_frsize), bytes))
+pub fn check_reserve(directory: &Path, bytes: u64) -> Result<()> {
+    let disk = rustix::fs::statvfs(directory).map_err(std::io::Error::from)?;
+    check_room(directory, reserve_on(disk.f_blocks.saturating_mul(disk.f_frsize), bytes))
 }
 
 /// How large content may make the tree, and whose disk allows no more.

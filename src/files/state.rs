@@ -107,27 +107,27 @@ impl fmt::Debug for Files {
 }
 
 impl Files {
-    /// Loads what the previous daemon left in `folder`. `is_resumed` says that programs still use its mount.
+    /// Loads what the previous daemon left in `directory`. `is_resumed` says that programs still use its mount.
     pub fn load(
         databases: Arc<AllDatabases>,
         blocks: Arc<Blocks>,
-        folder: PathBuf,
+        directory: PathBuf,
         defaults: Permissions,
         Timing { lease, expiry }: Timing,
         is_resumed: bool,
     ) -> io::Result<Arc<Self>> {
-        durable::make_folder(&folder)?;
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
+        durable::make_directory(&directory)?;
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
         let runtime = databases.shared().runtime.clone();
-        let open_files = Arc::new(OpenFiles::load(&folder, is_resumed)?);
+        let open_files = Arc::new(OpenFiles::load(&directory, is_resumed)?);
         let directory_in = |epoch| {
             let applications = databases.shared().applications.borrow();
             let (_, owner) =
                 applications.all().find(|(_, it)| it.grant.is_some_and(|it| it.epoch == epoch))?;
             Some(owner.options.directory.clone())
         };
-        let own_records = OwnRecords::load(&folder, is_resumed, directory_in)?;
-        let tree = Arc::new(Tree::new(databases, blocks, folder, expiry, defaults, own_records));
+        let own_records = OwnRecords::load(&directory, is_resumed, directory_in)?;
+        let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
         let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);
         let committer = Committer::new(&tree, &queue);
         let recorder = Arc::new(Recorder::new(&tree, &queue, &committer));

@@ -58,7 +58,7 @@ impl Tidier {
         }
         let all: BTreeSet<_> = tree.databases_below(b"")?.into_iter().collect();
         // A backup may have a database that is newer than its tree.
-        self.check_new(all, |name| entries.make_folder_of(name))
+        self.check_new(all, |name| entries.make_directory_of(name))
     }
 
     /// Runs `check` for each database that is new among `all`. After a failure, all of these count as new again.

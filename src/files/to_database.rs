@@ -280,9 +280,9 @@ impl ToDatabase {
             &self.tree.scratch(),
             4 * parts.iter().flatten().map(|entry| entry.size).sum::<u64>(),
         )?;
-        let folder = self.tree.scratch().join(format!("{:016x}", rand::random::<u64>()));
-        fs::create_dir(&folder)?;
-        let imported = match self.copy_out(parts, &folder.join("database")) {
+        let directory = self.tree.scratch().join(format!("{:016x}", rand::random::<u64>()));
+        fs::create_dir(&directory)?;
+        let imported = match self.copy_out(parts, &directory.join("database")) {
             Ok(Ok(file)) => self
                 .tree
                 .databases
@@ -296,7 +296,7 @@ impl ToDatabase {
             }
             Err(error) => Err(error),
         };
-        fs::remove_dir_all(&folder)?;
+        fs::remove_dir_all(&directory)?;
         imported
     }
 

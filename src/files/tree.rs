@@ -68,7 +68,7 @@ pub struct Tree {
     /// How long content stays after its last use.
     pub expiry: Duration,
     /// The directory for drafts and locks, which is on the disk of the data directory.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     pub size_limit: Mutex<Option<SizeLimit>>,
     /// The permissions from the settings, for entries that no program has created.
     pub defaults: Permissions,
@@ -84,7 +84,7 @@ impl Tree {
     pub fn new(
         databases: Arc<AllDatabases>,
         blocks: Arc<Blocks>,
-        folder: PathBuf,
+        directory: PathBuf,
         expiry: Duration,
         defaults: Permissions,
         own_records: OwnRecords,
@@ -98,7 +98,7 @@ impl Tree {
             format: Mutex::new(Format::One),
             failed_commits: AtomicU64::new(0),
             name: DatabaseName::of_tree(),
-            folder,
+            directory,
             size_limit: Mutex::default(),
             idle: Mutex::default(),
             overlay: Mutex::default(),
@@ -113,7 +113,7 @@ impl Tree {
 
     /// The directory for copies that are needed only during a conversion.
     pub fn scratch(&self) -> PathBuf {
-        self.folder.join("scratch")
+        self.directory.join("scratch")
     }
 
     pub fn position(&self) -> Position {
@@ -349,7 +349,7 @@ impl Tree {
     }
 
     fn check_growth(&self, pages: u32, reserve_bytes: u64) -> Result<()> {
-        check_reserve(&self.folder, reserve_bytes)?;
+        check_reserve(&self.directory, reserve_bytes)?;
         let tree_bytes = u64::from(pages) * u64::from(OwnTransaction::PAGE_SIZE);
         match &*self.size_limit.lock() {
             Some(limit) if reserve_bytes >= CONTENT_RESERVE_BYTES => limit.check(tree_bytes),

@@ -90,12 +90,12 @@ impl TreeCopy {
     }
 
     /// All that lies in a directory and in the directories below it, each directory before its content.
-    pub fn below(&self, folder: &Path) -> Result<Vec<(PathBuf, Entry)>> {
-        let is_top = folder.as_os_str().is_empty();
-        let id = if is_top { Some(ROOT) } else { self.entry(folder)?.map(|entry| entry.id) };
-        let mut waiting = Vec::from_iter(id.map(|id| (id, folder.to_owned())));
+    pub fn below(&self, directory: &Path) -> Result<Vec<(PathBuf, Entry)>> {
+        let is_top = directory.as_os_str().is_empty();
+        let id = if is_top { Some(ROOT) } else { self.entry(directory)?.map(|entry| entry.id) };
+        let mut waiting = Vec::from_iter(id.map(|id| (id, directory.to_owned())));
         let mut found = Vec::new();
-        while let Some((id, folder)) = waiting.pop() {
+        while let Some((id, directory)) = waiting.pop() {
             for entry in self.tables().entries().children(id)? {
                 // Whoever writes these paths relies on none of them leading out of the directory.
                 let is_no_name =
@@ -104,8 +104,8 @@ impl TreeCopy {
                     let why = "it is damaged: an entry lies outside of its directory";
                     return Err(FileError::refused(libc::EINVAL, why));
                 }
-                let path = folder.join(OsStr::from_bytes(&entry.name));
-                if entry.is_folder() {
+                let path = directory.join(OsStr::from_bytes(&entry.name));
+                if entry.is_directory() {
                     waiting.push((entry.id, path.clone()));
                 }
                 found.push((path, entry));

@@ -33,7 +33,7 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
         let link_to = first.filter(|first| *first != path).map(|first| into.join(first));
         unpack_entry(&tree, entry, &into.join(path), link_to.as_deref())?;
     }
-    for (path, entry) in entries.iter().rev().filter(|(_, entry)| entry.is_folder()) {
+    for (path, entry) in entries.iter().rev().filter(|(_, entry)| entry.is_directory()) {
         set_attributes(entry, &into.join(path))?;
     }
     Ok(entries.len())
@@ -46,7 +46,7 @@ fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Pa
     if link_to.is_some_and(|first| fs::hard_link(first, path).is_ok()) {
         return Ok(());
     }
-    if entry.is_folder() {
+    if entry.is_directory() {
         DirBuilder::new().mode(0o700).create(path)?;
         return set_xattrs(tree, entry, path);
     }

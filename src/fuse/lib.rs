@@ -32,7 +32,7 @@ pub use helper::run_helper;
 pub use init::Limits;
 pub use mounting::{MountOptions, mount, set_exec};
 pub use notifier::Notifier;
-pub use reply::{FolderListing, Opened, Reply};
+pub use reply::{DirectoryListing, Opened, Reply};
 pub use request::{Attributes, Lock, Operation, Request, parse};
 pub use serving::{Filesystem, serve};
 pub use types::{

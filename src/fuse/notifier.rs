@@ -61,10 +61,10 @@ impl Notifier {
     }
 
     /// Makes the kernel forget a name in a directory. The kernel waits for the directory's lock.
-    pub fn delete(&self, folder: INodeNo, inode: INodeNo, name: &OsStr) -> io::Result<()> {
+    pub fn delete(&self, directory: INodeNo, inode: INodeNo, name: &OsStr) -> io::Result<()> {
         let len = u32::try_from(name.len()).map_err(io::Error::other)?;
         let name = [name.as_bytes(), &[0]].concat();
-        let body = Body::new().inode(folder).inode(inode).u32(len).u32(0);
+        let body = Body::new().inode(directory).inode(inode).u32(len).u32(0);
         self.0.call(&Call::Notify(vec![message(DELETE, &body, &name)]))
     }
 

@@ -232,12 +232,12 @@ fn entry(
 }
 
 /// A part of a directory's listing: as many names as the kernel has room for.
-pub struct FolderListing {
+pub struct DirectoryListing {
     body: Body,
     len_max: usize,
 }
 
-impl FolderListing {
+impl DirectoryListing {
     /// `len_max` is the size of the kernel's buffer in bytes.
     pub fn new(len_max: u32) -> Self {
         Self { body: Body(Vec::new()), len_max: len_max as usize }
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_listing_ends_where_the_kernel_has_no_more_room() {
-        let mut listing = FolderListing::new(32 + 40);
+        let mut listing = DirectoryListing::new(32 + 40);
         assert!(listing.add(INodeNo(16), 1, FileType::RegularFile, "app.db"));
         assert!(!listing.add(INodeNo(24), 2, FileType::RegularFile, "x".repeat(17)));
         assert!(listing.add(INodeNo(24), 2, FileType::RegularFile, "b.db-journal"));

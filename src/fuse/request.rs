@@ -100,11 +100,11 @@ pub enum Operation<'a> {
     ReadLink,
     Rename {
         from: &'a OsStr,
-        folder: INodeNo,
+        directory: INodeNo,
         to: &'a OsStr,
         flags: u32,
     },
-    RemoveFolder {
+    RemoveDirectory {
         name: &'a OsStr,
     },
     Unlink {
@@ -146,7 +146,7 @@ pub enum Operation<'a> {
         wants_hole: bool,
     },
     Sync,
-    SyncFolder,
+    SyncDirectory,
     /// The program that waits for the request of this number has got a signal.
     Interrupt(u64),
     /// A process closes the file. Others may have it open, too.
@@ -161,15 +161,15 @@ pub enum Operation<'a> {
     },
     GetLock(Lock),
     SetLock(Lock),
-    OpenFolder,
-    ReadFolder {
+    OpenDirectory,
+    ReadDirectory {
         handle: FileHandle,
         offset: u64,
         len: u32,
         /// READDIRPLUS: each name comes with what a lookup would answer.
         is_plus: bool,
     },
-    ReleaseFolder {
+    ReleaseDirectory {
         handle: FileHandle,
     },
     FileSystem,
@@ -191,11 +191,11 @@ impl<'a> Operation<'a> {
             Self::Link { name, .. } => ("link", Some(name)),
             Self::Create { name, .. } => ("create", Some(name)),
             Self::Rename { from, .. } => ("rename", Some(from)),
-            Self::Unlink { name } | Self::RemoveFolder { name } => ("remove", Some(name)),
+            Self::Unlink { name } | Self::RemoveDirectory { name } => ("remove", Some(name)),
             Self::SetXattr { .. } => ("setxattr", None),
             Self::Open { .. } | Self::CreateUnnamed { .. } => ("open", None),
             Self::Write { .. } | Self::Allocate { .. } | Self::SetAttributes(_) => ("write", None),
-            Self::Flush { .. } | Self::Release { .. } | Self::Sync | Self::SyncFolder => {
+            Self::Flush { .. } | Self::Release { .. } | Self::Sync | Self::SyncDirectory => {
                 ("close or fsync", None)
             }
             Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
@@ -314,7 +314,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         8 => make(0, 12, fields)?,
         9 => make(libc::S_IFDIR, 4, fields)?,
         10 => Operation::Unlink { name: fields.name()? },
-        11 => Operation::RemoveFolder { name: fields.name()? },
+        11 => Operation::RemoveDirectory { name: fields.name()? },
         12 => rename(false, fields)?,
         13 => Operation::Link { file: INodeNo(fields.u64()?), name: fields.name()? },
         14 => Operation::Open { flags: OpenFlags(fields.u32()?) },
@@ -326,19 +326,19 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         17 => Operation::FileSystem,
         18 => release(fields)?,
         20 => Operation::Sync,
-        30 => Operation::SyncFolder,
+        30 => Operation::SyncDirectory,
         21..=24 => xattr(opcode, fields)?,
         25 => {
             let handle = FileHandle(fields.u64()?);
             fields.skip(8)?;
             Operation::Flush { handle, owner: LockOwner(fields.u64()?) }
         }
-        27 => Operation::OpenFolder,
+        27 => Operation::OpenDirectory,
         28 | 44 => {
             let (handle, offset, len) = reading(fields)?;
-            Operation::ReadFolder { handle, offset, len, is_plus: opcode == 44 }
+            Operation::ReadDirectory { handle, offset, len, is_plus: opcode == 44 }
         }
-        29 => Operation::ReleaseFolder { handle: FileHandle(fields.u64()?) },
+        29 => Operation::ReleaseDirectory { handle: FileHandle(fields.u64()?) },
         31 => Operation::GetLock(lock(false, fields)?),
         32 => Operation::SetLock(lock(false, fields)?),
         33 => Operation::SetLock(lock(true, fields)?),
@@ -391,9 +391,9 @@ fn make<'a>(kind: u32, between: usize, fields: &mut Fields<'a>) -> Option<Operat
 }
 
 fn rename<'a>(has_flags: bool, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
-    let folder = INodeNo(fields.u64()?);
+    let directory = INodeNo(fields.u64()?);
     let (flags, _padding) = if has_flags { (fields.u32()?, fields.u32()?) } else { (0, 0) };
-    Some(Operation::Rename { from: fields.name()?, folder, to: fields.name()?, flags })
+    Some(Operation::Rename { from: fields.name()?, directory, to: fields.name()?, flags })
 }
 
 fn reading(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {

@@ -87,11 +87,11 @@ impl Litefs {
         if !status.primary {
             return Err(AnswerError::NotPrimary);
         }
-        let folder = self.settings.folder.clone();
+        let directory = self.settings.directory.clone();
         let compared = tokio::task::spawn_blocking(move || {
             let compare_one = |(name, at): (String, Position)| {
                 let ours = status.positions.get(&name).copied();
-                let then = litefs_checksum_at(&folder, &name, at.txid);
+                let then = litefs_checksum_at(&directory, &name, at.txid);
                 let stand = compare(at, ours, then);
                 (name, stand)
             };

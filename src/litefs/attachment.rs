@@ -183,9 +183,10 @@ impl Litefs {
         if kept.is_empty() {
             return Ok(stale);
         }
-        let folder = self.settings.folder.clone();
+        let directory = self.settings.directory.clone();
         let aside = self.settings.aside.clone();
-        let set_aside = tokio::task::spawn_blocking(move || set_all_aside(&folder, &aside, kept));
+        let set_aside =
+            tokio::task::spawn_blocking(move || set_all_aside(&directory, &aside, kept));
         let set_aside = set_aside.await??;
         self.attachment.set_aside.fetch_add(set_aside, Ordering::Relaxed);
         // The copies are good only if LiteFS was attached to nobody in the meantime.
@@ -201,14 +202,14 @@ impl Litefs {
 type Diverged = (String, Position, String);
 
 fn set_all_aside(
-    folder: &Path,
+    directory: &Path,
     aside: &Path,
     diverged: Vec<Diverged>,
 ) -> Result<u64, SetAsideError> {
     let mut number = 0;
     for (name, at, why) in diverged {
         let database = DatabaseName::new(name.clone())?;
-        let copied = set_litefs_aside(folder, &database, at, aside, &why, unix_seconds());
+        let copied = set_litefs_aside(directory, &database, at, aside, &why, unix_seconds());
         let copied = copied.map_err(|source| SetAsideError::Io { name: name.clone(), source })?;
         if let Some(place) = copied {
             tracing::error!(database = name, kept = %place.display(), why, "a database was set aside");

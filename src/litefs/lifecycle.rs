@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, thiserror::Error)]
 pub enum LitefsError {
     #[error("cannot create the directory {}: {source}", path.display())]
-    Folder { path: PathBuf, source: io::Error },
+    Directory { path: PathBuf, source: io::Error },
     #[error("cannot open a port on 127.0.0.1, through which LiteFS gets its lease: {0}")]
     Port(io::Error),
     #[error("cannot find the path of this program, which also guards LiteFS: {0}")]
@@ -39,9 +39,9 @@ impl Litefs {
     /// # Errors
     /// Nothing was started.
     pub async fn start(self: &Arc<Self>) -> Result<(), LitefsError> {
-        for path in [&self.settings.own, &self.settings.folder] {
-            let failed = |source| LitefsError::Folder { path: path.clone(), source };
-            durable::make_folder(path).map_err(failed)?;
+        for path in [&self.settings.own, &self.settings.directory] {
+            let failed = |source| LitefsError::Directory { path: path.clone(), source };
+            durable::make_directory(path).map_err(failed)?;
         }
         let server = ConsulServer::open().await.map_err(LitefsError::Port)?;
         let url = server.url().map_err(LitefsError::Port)?;

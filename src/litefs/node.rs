@@ -188,10 +188,10 @@ impl Litefs {
     async fn status_from_files(&self) -> LitefsStatus {
         // If the process has ended, this status has nothing but its positions.
         let known = self.seen();
-        let folder = self.settings.folder.clone();
+        let directory = self.settings.directory.clone();
         let read = tokio::task::spawn_blocking(move || {
-            let positions = litefs_positions(&folder).unwrap_or_default();
-            LitefsStatus { positions, cluster_id: litefs_cluster_id(&folder), ..known }
+            let positions = litefs_positions(&directory).unwrap_or_default();
+            LitefsStatus { positions, cluster_id: litefs_cluster_id(&directory), ..known }
         });
         read.await.unwrap_or_default()
     }

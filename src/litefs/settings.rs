@@ -14,7 +14,7 @@ use litefs_py_base::config::{Config, LogLevel, show_duration};
 pub struct Settings {
     pub binary: Option<PathBuf>,
     /// LiteFS's data directory.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The directory for databases that are set aside.
     pub aside: PathBuf,
     /// The daemon's directory for LiteFS's configuration file and notes about it.
@@ -43,7 +43,7 @@ impl Settings {
         let litefs = config.litefs.clone();
         Self {
             binary: litefs.binary,
-            folder: config.litefs_dir(),
+            directory: config.litefs_dir(),
             aside,
             own,
             mount: config.mount.path.clone(),
@@ -73,7 +73,7 @@ impl Settings {
         let mut config = json!({
             "strict-verify": self.strict_verify,
             "data": {
-                "dir": self.folder,
+                "dir": self.directory,
                 "compress": self.compress,
                 "retention": duration(self.retention),
                 "retention-monitor-interval": duration(self.retention_monitor_interval),

@@ -145,9 +145,9 @@ mod tests {
 
     #[test]
     fn the_founding_file_of_another_node_is_ignored() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut config = example();
-        config.mesh.tls.cert = folder.path().join("node.crt");
+        config.mesh.tls.cert = directory.path().join("node.crt");
         assert_eq!(remembered(&config), None);
         let known = Known { index: Some(7), ..Known::default() };
         remember(&config, &known);

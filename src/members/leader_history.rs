@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn a_broken_line_is_skipped_and_old_changes_are_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("history");
         let mut history = LeaderHistory::open(path.clone());
         for term in 1..=600 {
             assert!(history.merge(vec![change(term, "n1", "n1", Cause::Died)]));
@@ -133,8 +133,8 @@ mod tests {
 
     #[test]
     fn the_leaders_own_report_is_believed() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut history = LeaderHistory::open(folder.path().join("history"));
+        let directory = tempfile::tempdir().unwrap();
+        let mut history = LeaderHistory::open(directory.path().join("history"));
         history.merge(vec![change(3, "n2", "n1", Cause::NoQuorum)]);
         history.merge(vec![change(4, "n1", "n1", Cause::Died)]);
         let told = vec![

@@ -238,8 +238,8 @@ mod tests {
 
     #[test]
     fn the_list_from_the_log_overrides_the_configuration_and_is_stored() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("members");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("members");
         let roster = Roster::open(&config(), path.clone(), None);
         assert_eq!(roster.others(NodeId(1)), [NodeId(2)]);
         assert!(
@@ -261,8 +261,8 @@ mod tests {
 
     #[test]
     fn an_old_list_does_not_take_a_name_away() {
-        let folder = tempfile::tempdir().unwrap();
-        let roster = Roster::open(&config(), folder.path().join("members"), None);
+        let directory = tempfile::tempdir().unwrap();
+        let roster = Roster::open(&config(), directory.path().join("members"), None);
         let mut before = membership(3, &[1, 7, 8]);
         if let Some(member) = before.members.get_mut(&NodeId(7)) {
             member.name = "n2".into();
@@ -273,8 +273,8 @@ mod tests {
 
     #[test]
     fn an_old_list_removes_no_member() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("members");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("members");
         let roster = Roster::open(&config(), path.clone(), None);
         assert!(roster.follow(&membership(0, &[3]), BTreeMap::new(), false));
         assert_eq!(

@@ -37,7 +37,7 @@ pub enum Protection {
 impl Protection {
     /// Inspects a mount point on which the node is not mounted.
     pub fn of(path: &Path) -> Self {
-        let flags = File::open(path).ok().and_then(|folder| ioctl_getflags(folder).ok());
+        let flags = File::open(path).ok().and_then(|directory| ioctl_getflags(directory).ok());
         if flags.is_some_and(|flags| flags.contains(IFlags::IMMUTABLE)) {
             Self::Immutable
         } else if is_covered(path) {
@@ -89,12 +89,12 @@ pub enum IfForeign {
 /// A directory that is ready to be mounted on. Keep this until the mount is there: fusermount3 needs write permission
 /// until then, and the open directory keeps LiteFS, which begins with an unmount, from removing the cover.
 #[derive(Debug)]
-pub struct BareFolder {
-    folder: File,
+pub struct BareDirectory {
+    directory: File,
     protection: Protection,
 }
 
-impl BareFolder {
+impl BareDirectory {
     /// Empties the directory, and protects it if `protects` is set. `data` is the data directory.
     ///
     /// # Errors
@@ -134,14 +134,14 @@ impl BareFolder {
                 tracing::warn!(?data, %error, "cannot record the state of the mount point");
             }
         }
-        Ok(Self { folder: File::open(path).map_err(look)?, protection })
+        Ok(Self { directory: File::open(path).map_err(look)?, protection })
     }
 }
 
-impl Drop for BareFolder {
+impl Drop for BareDirectory {
     fn drop(&mut self) {
         if self.protection == Protection::ReadOnly
-            && let Err(error) = change_mode(&self.folder, |mode| mode & !WRITABLE)
+            && let Err(error) = change_mode(&self.directory, |mode| mode & !WRITABLE)
         {
             tracing::warn!(%error, "cannot make the directory beneath the mount read-only");
         }
@@ -170,10 +170,10 @@ fn protect(path: &Path) -> Protection {
 }
 
 fn set_immutable(path: &Path, is_immutable: bool) -> io::Result<()> {
-    let folder = File::open(path)?;
-    let flags = ioctl_getflags(&folder)?;
+    let directory = File::open(path)?;
+    let flags = ioctl_getflags(&directory)?;
     if flags.contains(IFlags::IMMUTABLE) != is_immutable {
-        ioctl_setflags(&folder, flags ^ IFlags::IMMUTABLE)?;
+        ioctl_setflags(&directory, flags ^ IFlags::IMMUTABLE)?;
     }
     Ok(())
 }
@@ -181,12 +181,12 @@ fn set_immutable(path: &Path, is_immutable: bool) -> io::Result<()> {
 /// Undoes [`Protection::ReadOnly`]. If that fails, the step that needs the permission reports it.
 fn allow_owner(path: &Path) {
     if !geteuid().is_root() {
-        let _ = File::open(path).and_then(|folder| change_mode(&folder, |mode| mode | 0o200));
+        let _ = File::open(path).and_then(|directory| change_mode(&directory, |mode| mode | 0o200));
     }
 }
 
-fn change_mode(folder: &File, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
-    folder.set_permissions(Permissions::from_mode(change(folder.metadata()?.mode())))
+fn change_mode(directory: &File, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
+    directory.set_permissions(Permissions::from_mode(change(directory.metadata()?.mode())))
 }
 
 /// Removes empty databases from a directory that the node has not used yet. Returns the names of what stays.
@@ -233,7 +233,7 @@ fn set_aside(path: &Path) -> io::Result<PathBuf> {
     DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
     let mut places = (unix_seconds()..u64::MAX).map(|seconds| aside.join(seconds.to_string()));
     let kept = places.find(|place| !place.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
-    durable::make_folder(&kept)?;
+    durable::make_directory(&kept)?;
     for entry in fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()? {
         if let Err(error) = fs::rename(entry.path(), kept.join(entry.file_name())) {
             // This removes them only if they are empty.
@@ -241,8 +241,8 @@ fn set_aside(path: &Path) -> io::Result<PathBuf> {
             return Err(error);
         }
     }
-    durable::sync_folder(&kept)?;
-    durable::sync_folder(path)?;
+    durable::sync_directory(&kept)?;
+    durable::sync_directory(path)?;
     Ok(kept)
 }
 
@@ -269,9 +269,10 @@ mod tests {
 
     #[test]
     fn only_a_directory_that_was_empty_once_is_set_aside() {
-        let folder = tempfile::tempdir().unwrap();
-        let [own, other] = ["own", "other"].map(|name| folder.path().join(name));
-        let prepare = |path, foreign| BareFolder::prepare(path, folder.path(), false, foreign);
+        let directory = tempfile::tempdir().unwrap();
+        let [own, other] = ["own", "other"].map(|name| directory.path().join(name));
+        let prepare =
+            |path, foreign| BareDirectory::prepare(path, directory.path(), false, foreign);
         fs::create_dir(&own).unwrap();
         prepare(&own, IfForeign::Refuse).unwrap();
         for count in 1..=2 {
@@ -290,14 +291,14 @@ mod tests {
 
     #[test]
     fn what_cannot_be_moved_stays_and_is_recorded() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path();
-        let path = folder.path().join("mount");
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let path = directory.path().join("mount");
         fs::create_dir(&path).unwrap();
-        BareFolder::prepare(&path, data, false, IfForeign::Refuse).unwrap();
+        BareDirectory::prepare(&path, data, false, IfForeign::Refuse).unwrap();
         fs::write(aside_of(&path), "in the way").unwrap();
         fs::write(path.join("upload"), "stray").unwrap();
-        BareFolder::prepare(&path, data, false, IfForeign::Refuse).unwrap();
+        BareDirectory::prepare(&path, data, false, IfForeign::Refuse).unwrap();
         assert!(path.join("upload").exists());
         assert_eq!(BareRecord::read(data, &path).unwrap().hidden.unwrap(), "\"upload\"");
     }

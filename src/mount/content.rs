@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::nodes::special;
 use super::process;
 use super::shared::Shared;
-use crate::nodes::caching::{FOLDER_TTL, NO_CACHING};
+use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
 use crate::nodes::inodes::Inode;
 use litefs_py_commit::file_api::{self, FileKind, Handle, Owner, Writer};
 use litefs_py_fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
@@ -56,7 +56,7 @@ impl Shared {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         match inode.ok_or(Errno::ESTALE)? {
-            Inode::Folder => Err(Errno::EISDIR),
+            Inode::Directory => Err(Errno::EISDIR),
             Inode::Special(which) => Ok(self.texts.read(handle, offset, len, || {
                 special::content(which, self.inodes.databases.as_ref()).unwrap_or_default()
             })),
@@ -172,7 +172,7 @@ impl Shared {
 
     fn attributes(&self, inode: Option<Inode>) -> Result<(FileAttr, std::time::Duration), Errno> {
         match inode.ok_or(Errno::ESTALE)? {
-            Inode::Folder => Ok((self.ownership.folder(), FOLDER_TTL)),
+            Inode::Directory => Ok((self.ownership.directory(), DIRECTORY_TTL)),
             Inode::Special(which) => self
                 .ownership
                 .special(which, &self.inodes)

@@ -55,11 +55,11 @@ impl Shared {
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
             Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
             Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
-            Operation::OpenFolder => self.open_folder(reply),
-            Operation::ReadFolder { handle, offset, len, .. } => {
-                self.read_folder(*handle, *offset, *len, reply);
+            Operation::OpenDirectory => self.open_directory(reply),
+            Operation::ReadDirectory { handle, offset, len, .. } => {
+                self.read_directory(*handle, *offset, *len, reply);
             }
-            Operation::ReleaseFolder { handle } => self.close_folder(*handle, reply),
+            Operation::ReleaseDirectory { handle } => self.close_directory(*handle, reply),
             Operation::FileSystem => self.statfs(reply),
             // After ENOSYS, the kernel would stop sending this request for all files.
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
@@ -72,10 +72,10 @@ impl Shared {
             | Operation::SetXattr { .. }
             | Operation::CreateUnnamed { .. }
             | Operation::Sync
-            | Operation::SyncFolder
+            | Operation::SyncDirectory
             | Operation::Interrupt(_)
             | Operation::ReadLink
-            | Operation::RemoveFolder { .. }
+            | Operation::RemoveDirectory { .. }
             | Operation::Forget(_)
             | Operation::Destroy => {
                 reply.error(Errno::ENOSYS);

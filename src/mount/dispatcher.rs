@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::folders::{Folders, is_unsupported_xattr};
+use super::directories::{Directories, is_unsupported_xattr};
 use super::parked::Parked;
 use super::shared::Shared;
 use litefs_py_files::Files;
@@ -26,7 +26,7 @@ pub(super) struct Dispatcher {
 
 /// Each task keeps this alive, so unmounting does not cancel any task.
 struct Tasks {
-    folders: Folders,
+    directories: Directories,
     handle: Handle,
     runtime: Option<Runtime>,
 }
@@ -52,9 +52,9 @@ impl Dispatcher {
                 .thread_name("fuse-task")
                 .enable_time()
                 .build()?;
-            let folders = Folders::new(Arc::clone(&shared), files, connection);
+            let directories = Directories::new(Arc::clone(&shared), files, connection);
             Ok::<_, io::Error>(Arc::new(Tasks {
-                folders,
+                directories,
                 handle: runtime.handle().clone(),
                 runtime: Some(runtime),
             }))
@@ -68,7 +68,7 @@ impl Dispatcher {
         let message = request.message.to_vec();
         let task = Box::pin(async move {
             if let Some(request) = fuse::parse(&message) {
-                owner.folders.answer(&request, reply).await;
+                owner.directories.answer(&request, reply).await;
             }
         });
         Parked::run(&tasks.handle, task, |task| {
@@ -89,11 +89,11 @@ impl fuse::Filesystem for Dispatcher {
             return self.shared.answer(request.node, None, request, reply);
         };
         if let Operation::Interrupt(number) = request.operation {
-            tasks.folders.interrupts.raise(number);
+            tasks.directories.interrupts.raise(number);
             reply.none();
         } else if is_unsupported_xattr(&request.operation) {
             reply.error(Errno::EOPNOTSUPP);
-        } else if let Some(node) = tasks.folders.database_only_inode(request) {
+        } else if let Some(node) = tasks.directories.database_only_inode(request) {
             self.shared.answer(node, None, request, reply);
         } else {
             self.start_task(tasks, request, reply);
@@ -101,7 +101,7 @@ impl fuse::Filesystem for Dispatcher {
     }
 
     fn forget(&self, inode: INodeNo, count: u64) {
-        let node = self.tasks.as_ref().map_or(inode, |tasks| tasks.folders.forget(inode));
+        let node = self.tasks.as_ref().map_or(inode, |tasks| tasks.directories.forget(inode));
         self.shared.forget(node, count);
     }
 }

@@ -1,14 +1,14 @@
 //! Presents databases and files to the kernel through FUSE. The [`dispatcher`] passes each request to the handlers for
-//! database files, or to [`folders`]. A mount without `mount.files` is *flat*: it has only databases.
+//! database files, or to [`directories`]. A mount without `mount.files` is *flat*: it has only databases.
 //!
 //! This crate covers only the kernel's side: names, inode numbers, attributes, caching, and the translation of each
 //! request into a call of [`commit::file_api`](litefs_py_commit::file_api). The write path behind that API decides what a
 //! write, a lock or an unlink means.
 //!
 //! ```text
-//! kernel -> fuse -> dispatcher -> folders (a task for each request about the tree)
+//! kernel -> fuse -> dispatcher -> directories (a task for each request about the tree)
 //!          -> database_requests (one match over all requests)
-//!             -> folder    lookup, readdir, unlink; what is refused
+//!             -> directory    lookup, readdir, unlink; what is refused
 //!             -> open      open, create, flush, release
 //!             -> shm       passthrough, or through the mount itself
 //!             -> content   read, write, truncate
@@ -45,9 +45,9 @@ mod bare;
 mod config;
 mod content;
 mod database_requests;
+mod directories;
+mod directory;
 mod dispatcher;
-mod folder;
-mod folders;
 mod listings;
 mod lock_caches;
 mod locks;
@@ -68,7 +68,7 @@ mod watch;
 #[cfg(test)]
 mod tests;
 
-pub use bare::{BareFolder, BareRecord, IfForeign, Protection, aside_of};
+pub use bare::{BareDirectory, BareRecord, IfForeign, Protection, aside_of};
 pub use config::{HelperConfig, MountConfig};
 pub use litefs_py_fuse::run_helper as run_mount_helper;
 pub use mountpoint::{

@@ -1,7 +1,7 @@
 //! POSIX locks: `F_GETLK`, `F_SETLK`, `F_SETLKW`.
 //!
 //! The kernel forwards the locks on the database and on the shm to the daemon (`FUSE_POSIX_LOCKS`). It handles flock(2)
-//! itself, or that goes to [`super::folders`]. A FLUSH releases the locks of its owner, and a RELEASE those of the open
+//! itself, or that goes to [`super::directories`]. A FLUSH releases the locks of its owner, and a RELEASE those of the open
 //! file description. The module `open` passes both on.
 
 use super::lock_caches::ASK_BYTE;

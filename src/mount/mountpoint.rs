@@ -33,7 +33,7 @@ pub enum MountError {
     #[error("the mount point {path:?} does not exist; create the directory")]
     Missing { path: PathBuf },
     #[error("the mount point {path:?} is not a directory")]
-    NotAFolder { path: PathBuf },
+    NotADirectory { path: PathBuf },
     #[error(
         "the mount point {path:?} is not empty (it holds {found}); correct mount.path, or move what is in it away: \
          it would be hidden, and databases in it are not replicated"
@@ -83,7 +83,7 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
                 }
                 checked => return checked,
             },
-            Some(Ok(false)) => return Err(MountError::NotAFolder { path: path.to_owned() }),
+            Some(Ok(false)) => return Err(MountError::NotADirectory { path: path.to_owned() }),
             // fuse(4): the connection of a file system whose daemon has ended, or ends during the request.
             Some(Err(error))
                 if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) =>

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::nodes::special;
 use super::shared::Shared;
-use super::{folder, process, shm_opener};
+use super::{directory, process, shm_opener};
 use crate::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{Name, Part};
@@ -102,7 +102,7 @@ impl Shared {
         write: bool,
     ) -> Result<(FileHandle, FopenFlags), Errno> {
         match inode.ok_or(Errno::ESTALE)? {
-            Inode::Folder => Err(Errno::EISDIR),
+            Inode::Directory => Err(Errno::EISDIR),
             Inode::Special(which) => {
                 special::content(which, self.inodes.databases.as_ref()).ok_or(Errno::ENOENT)?;
                 self.open_generated(write)
@@ -262,7 +262,7 @@ impl Shared {
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
             Err(why) => {
                 self.refusals.log("create", &name, &why);
-                return Err(folder::refusal(&why));
+                return Err(directory::refusal(&why));
             }
         };
         let Some(kind) = part.file() else { return Err(Errno::EACCES) };

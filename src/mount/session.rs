@@ -13,7 +13,7 @@ use rustix::mount::UnmountFlags;
 use rustix::process::geteuid;
 use tokio::sync::watch;
 
-use super::bare::{BareFolder, IfForeign};
+use super::bare::{BareDirectory, IfForeign};
 use super::config::MountConfig;
 use super::dispatcher::Dispatcher;
 use super::mountpoint::{self, MountError, SOURCE};
@@ -63,8 +63,12 @@ impl Mount {
     /// The mount point is not an empty directory or has an active mount, `/dev/fuse` is missing, or the kernel refuses.
     pub fn start(config: MountConfig, databases: Arc<dyn Databases>) -> Result<Self, MountError> {
         mountpoint::prepare(&config.path)?;
-        let bare =
-            BareFolder::prepare(&config.path, &config.data, config.immutable, IfForeign::Refuse)?;
+        let bare = BareDirectory::prepare(
+            &config.path,
+            &config.data,
+            config.immutable,
+            IfForeign::Refuse,
+        )?;
         let shared = Shared::of(&config, databases);
         // Without passthrough, the helper has to answer for a killed daemon, which it can only do through `/dev/fuse`.
         let io_uring = config.passthrough && config.helper.is_some() && geteuid().is_root();
@@ -257,13 +261,13 @@ fn supports_passthrough(connection: &Arc<Connection>, data: &Path) -> bool {
 }
 
 /// Creates a file without a name in a directory.
-fn temporary_file(folder: &Path) -> io::Result<OwnedFd> {
+fn temporary_file(directory: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
-    match rustix::fs::open(folder, flags | OFlags::TMPFILE, mode) {
+    match rustix::fs::open(directory, flags | OFlags::TMPFILE, mode) {
         // Not every file system supports `O_TMPFILE`.
         Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::NOSYS) => {
-            let path = folder.join("passthrough-is-tried");
+            let path = directory.join("passthrough-is-tried");
             let file = rustix::fs::open(&path, flags | OFlags::CREATE, mode)?;
             rustix::fs::unlink(&path)?;
             Ok(file)

@@ -26,7 +26,7 @@ pub(super) struct Shared {
     pub(super) inodes: InodeTable,
     pub(super) ownership: Ownership,
     /// The attributes of the root directory as they were last read, with `mount.files`.
-    pub(super) top_folder: Mutex<FileAttr>,
+    pub(super) top_directory: Mutex<FileAttr>,
     pub(super) texts: Texts,
     pub(super) listings: Listings,
     pub(super) lock_caches: Offers,
@@ -55,7 +55,7 @@ impl Shared {
                 config.data.join("files/inodes"),
             ),
             ownership,
-            top_folder: Mutex::new(ownership.folder()),
+            top_directory: Mutex::new(ownership.directory()),
             texts: Texts::default(),
             listings: Listings::default(),
             lock_caches: Offers::default(),

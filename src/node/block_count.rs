@@ -5,7 +5,7 @@ use std::io;
 
 use serde::Serialize;
 
-use super::data_folder::{BLOCKS, DataFolder};
+use super::data_directory::{BLOCKS, DataDirectory};
 use litefs_py_base::{Checksum, DatabaseName};
 use litefs_py_blocks::{Block, BlockStore};
 use litefs_py_files::TreeCopy;
@@ -27,9 +27,9 @@ pub enum BlockCount {
 }
 
 /// `in_log` is the checksum that the tree has at the end of the node's log.
-pub fn count_blocks(folder: &DataFolder, in_log: Checksum) -> BlockCount {
-    let store = BlockStore::new(folder.part(BLOCKS));
-    match used_blocks(folder) {
+pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
+    let store = BlockStore::new(directory.part(BLOCKS));
+    match used_blocks(directory) {
         Ok((rows, checksum)) => {
             let blocks = || rows.iter().map(|(_, block)| block);
             BlockCount::Counted {
@@ -43,8 +43,8 @@ pub fn count_blocks(folder: &DataFolder, in_log: Checksum) -> BlockCount {
 }
 
 /// The blocks that the tree on this disk uses, and the checksum of that tree.
-fn used_blocks(folder: &DataFolder) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
-    let all = StoppedDatabase::list(&folder.part("dbs")).map_err(io::Error::other)?;
+fn used_blocks(directory: &DataDirectory) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
+    let all = StoppedDatabase::list(&directory.part("dbs")).map_err(io::Error::other)?;
     let tree = all.iter().find(|one| one.record.name == DatabaseName::of_tree());
     let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
     let file = tree.open_with_wal().map_err(io::Error::other)?;
@@ -53,7 +53,7 @@ fn used_blocks(folder: &DataFolder) -> io::Result<(Vec<(i64, Block)>, Checksum)>
         return Ok((TreeCopy::used_blocks(&tree.path())?, checksum));
     }
     // The node was killed. SQLite does not find the WAL under the daemon's name for it, so it reads a copy.
-    let copy = folder.part("tree-copy");
+    let copy = directory.part("tree-copy");
     let copied = io::copy(&mut file.reader(), &mut File::create(&copy)?);
     let rows = copied.and_then(|_| TreeCopy::used_blocks(&copy));
     fs::remove_file(&copy)?;

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 
-use super::data_folder::{CONVERTING, DataFolder, DataFolderError, NEWCOMER};
+use super::data_directory::{CONVERTING, DataDirectory, DataDirectoryError, NEWCOMER};
 use litefs_py_base::clock::{signed_unix_ms, unix_seconds};
 use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_base::durable;
@@ -118,7 +118,7 @@ pub enum ConvertError {
     #[error(transparent)]
     Raft(#[from] RaftError),
     #[error(transparent)]
-    DataFolder(#[from] DataFolderError),
+    DataDirectory(#[from] DataDirectoryError),
     #[error("the databases do not form a valid state for a new log")]
     Impossible,
 }
@@ -158,7 +158,7 @@ pub fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
 
 fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let Conversion { into, config, .. } = conversion;
-    let from = litefs_folder(&conversion.from)?;
+    let from = litefs_directory(&conversion.from)?;
     check_apart(&from, into)?;
     must_be_free(into, &["lock", NEWCOMER])?;
     let _locks = keep_out(&[&from, &from.join(".."), &config.data_dir])?;
@@ -172,7 +172,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     if sources.is_empty() {
         return Err(ConvertError::Nothing(from));
     }
-    durable::make_folder(into).map_err(io("make", into))?;
+    durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(CONVERTING), kept: false };
     let part = if config.bootstrap { Part::Founder } else { Part::Newcomer };
     let shapes = sources
@@ -181,12 +181,12 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let (state, records) = state_of(part, NodeId(config.node.id), shapes)?;
     let mut done = Vec::new();
     for (slot, (source, record)) in (1_u64..).zip(sources.iter().zip(&records)) {
-        let folder = unfinished.path.join("dbs").join(slot.to_string());
-        let sum = make_slot(&source.opened, &folder, record, conversion.check)?;
+        let directory = unfinished.path.join("dbs").join(slot.to_string());
+        let sum = make_slot(&source.opened, &directory, record, conversion.check)?;
         done.push(source.done(sum));
     }
     let dbs = unfinished.path.join("dbs");
-    durable::sync_folder(&dbs).map_err(io("sync", &dbs))?;
+    durable::sync_directory(&dbs).map_err(io("sync", &dbs))?;
     if part == Part::Founder {
         found_group(config, &unfinished.path.join("raft"), &state)?;
     }
@@ -194,7 +194,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     // If it is interrupted from here on, the same command finishes it.
     unfinished.kept = true;
     if part == Part::Newcomer && !into.join(NEWCOMER).exists() {
-        DataFolder::prepare(into, &config.cluster, config.node.id)?;
+        DataDirectory::prepare(into, &config.cluster, config.node.id)?;
     }
     for name in ["dbs", "raft"] {
         let made = unfinished.path.join(name);
@@ -203,9 +203,9 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
             fs::rename(&made, &place).map_err(io("put in place", &place))?;
         }
     }
-    durable::sync_folder(into).map_err(io("sync", into))?;
+    durable::sync_directory(into).map_err(io("sync", into))?;
     fs::remove_dir(&unfinished.path).map_err(io("end", &unfinished.path))?;
-    durable::sync_folder(into).map_err(io("sync", into))?;
+    durable::sync_directory(into).map_err(io("sync", into))?;
     Ok(Converted { from, into: into.clone(), part: Some(part), databases: done })
 }
 
@@ -225,9 +225,9 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         return Err(ConvertError::NoSource { path, of: "litefs-py", why });
     }
     let _locks = keep_out(&[from])?;
-    durable::make_folder(into).map_err(io("make", into))?;
+    durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(DBS_CONVERTING), kept: false };
-    durable::make_folder(&unfinished.path).map_err(io("make", &unfinished.path))?;
+    durable::make_directory(&unfinished.path).map_err(io("make", &unfinished.path))?;
     let sources = embedded_sources(from, &unfinished.path.join("log of the node"))?;
     if let Some(source) = sources.iter().find(|source| !source.name.is_flat()) {
         return Err(ConvertError::NotFlat(source.name.clone()));
@@ -235,11 +235,12 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let now = signed_unix_ms();
     let mut done = Vec::new();
     for source in &sources {
-        let folder = unfinished.path.join(source.name.as_str());
-        let sum = make_for_litefs(&source.opened, &folder, source.position, now, conversion.check)?;
+        let directory = unfinished.path.join(source.name.as_str());
+        let sum =
+            make_for_litefs(&source.opened, &directory, source.position, now, conversion.check)?;
         done.push(source.done(sum));
     }
-    durable::sync_folder(&unfinished.path).map_err(io("sync", &unfinished.path))?;
+    durable::sync_directory(&unfinished.path).map_err(io("sync", &unfinished.path))?;
     let raft = config.data_dir.join("raft");
     let begins = config.engine == EngineKind::Litefs && config.bootstrap;
     let mut group = Unfinished { path: config.data_dir.join(CONVERTING), kept: false };
@@ -254,12 +255,12 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let place = into.join("dbs");
     fs::rename(&unfinished.path, &place).map_err(io("put in place", &place))?;
     unfinished.kept = true;
-    durable::sync_folder(into).map_err(io("sync", into))?;
+    durable::sync_directory(into).map_err(io("sync", into))?;
     if begins {
         fs::rename(&group.path, &raft).map_err(io("put in place", &raft))?;
-        durable::sync_folder(&config.data_dir).map_err(io("sync", &config.data_dir))?;
+        durable::sync_directory(&config.data_dir).map_err(io("sync", &config.data_dir))?;
     } else if config.engine == EngineKind::Litefs && !config.data_dir.join(NEWCOMER).exists() {
-        DataFolder::prepare(&config.data_dir, &config.cluster, config.node.id)?;
+        DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)?;
     }
     group.kept = true;
     Ok(Converted { from: from.clone(), into: into.clone(), part: None, databases: done })
@@ -348,7 +349,7 @@ pub(super) fn state_of<'a>(
 }
 
 /// Begins a group with the members that the cluster had last, or else with those of the configuration.
-fn found_group(config: &Config, folder: &Path, state: &State) -> Result<(), ConvertError> {
+fn found_group(config: &Config, directory: &Path, state: &State) -> Result<(), ConvertError> {
     let (members, voters): (Members, BTreeSet<NodeId>) = if let Some(known) = remembered(config) {
         (known.as_members(), known.voters)
     } else {
@@ -356,7 +357,7 @@ fn found_group(config: &Config, folder: &Path, state: &State) -> Result<(), Conv
         let voters = members.keys().copied().collect();
         (members, voters)
     };
-    Ok(found(folder, NodeId(config.node.id), &members, &voters, state)?)
+    Ok(found(directory, NodeId(config.node.id), &members, &voters, state)?)
 }
 
 pub(super) fn configured_members(config: &Config) -> Members {
@@ -383,7 +384,7 @@ impl Source {
 }
 
 /// Finds LiteFS's directory: `from` itself, or the one inside the data directory of a node with that engine.
-fn litefs_folder(from: &Path) -> Result<PathBuf, ConvertError> {
+fn litefs_directory(from: &Path) -> Result<PathBuf, ConvertError> {
     let within = from.join("litefs");
     let no = |why| ConvertError::NoSource { path: from.to_owned(), of: "LiteFS", why };
     match (within.join("dbs").is_dir(), from.join("dbs").is_dir()) {
@@ -448,18 +449,18 @@ fn must_be_free(into: &Path, may_be: &[&str]) -> Result<(), ConvertError> {
 }
 
 /// Keeps daemons out of the directories until the returned files are dropped.
-fn keep_out(folders: &[&Path]) -> Result<Vec<File>, ConvertError> {
+fn keep_out(directories: &[&Path]) -> Result<Vec<File>, ConvertError> {
     let mut locks = Vec::new();
     let mut known = Vec::new();
-    for folder in folders {
-        let path = folder.join("lock");
+    for directory in directories {
+        let path = directory.join("lock");
         let Ok(whole) = fs::canonicalize(&path) else { continue };
         if known.contains(&whole) {
             continue;
         }
         let file = File::open(&path).map_err(io("lock", &path))?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)
-            .map_err(|_| ConvertError::InUse((*folder).to_owned()))?;
+            .map_err(|_| ConvertError::InUse((*directory).to_owned()))?;
         known.push(whole);
         locks.push(file);
     }

@@ -1,14 +1,14 @@
 //! Why a node does not start, or ends.
 
 use super::accounts::UnknownAccount;
-use super::data_folder::DataFolderError;
+use super::data_directory::DataDirectoryError;
 use litefs_py_members::{DuplicateNode, TlsFileError};
 
 /// An error that keeps a node from starting, or stops it. Each message says what failed, on what, and what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
-    DataFolder(#[from] DataFolderError),
+    DataDirectory(#[from] DataDirectoryError),
     #[error(transparent)]
     Store(#[from] litefs_py_store::StoreError),
     #[error(transparent)]
@@ -76,7 +76,7 @@ impl NodeError {
         use litefs_py_mesh::MeshError;
         use litefs_py_mount::MountError;
         match self {
-            NodeError::DataFolder(DataFolderError::InUse(_))
+            NodeError::DataDirectory(DataDirectoryError::InUse(_))
             | NodeError::Duplicate(_)
             | NodeError::Mount(MountError::InUse { .. } | MountError::BareInUse { .. }) => {
                 Blame::InUse
@@ -85,8 +85,8 @@ impl NodeError {
             | NodeError::Mesh(MeshError::PortInUse { .. } | MeshError::Listen { .. })
             | NodeError::Api(_) => Blame::Unavailable,
             NodeError::Files(_)
-            | NodeError::DataFolder(
-                DataFolderError::Removed { .. } | DataFolderError::Converting(_),
+            | NodeError::DataDirectory(
+                DataDirectoryError::Removed { .. } | DataDirectoryError::Converting(_),
             )
             | NodeError::Account(_)
             | NodeError::OtherEngine { .. }
@@ -95,10 +95,10 @@ impl NodeError {
             | NodeError::Mesh(_)
             | NodeError::Mount(
                 MountError::Missing { .. }
-                | MountError::NotAFolder { .. }
+                | MountError::NotADirectory { .. }
                 | MountError::NotEmpty { .. },
             ) => Blame::Configuration,
-            NodeError::DataFolder(_) | NodeError::Io { .. } => Blame::Disk,
+            NodeError::DataDirectory(_) | NodeError::Io { .. } => Blame::Disk,
             _ => Blame::Node,
         }
     }

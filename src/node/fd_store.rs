@@ -11,7 +11,7 @@ use std::process::Command;
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 
-use crate::data_folder::DataFolderError;
+use crate::data_directory::DataDirectoryError;
 use litefs_py_base::config::{Config, EngineKind};
 use litefs_py_mount::{InheritedMount, Mount, NotResumable, time_left_to_resume};
 
@@ -68,9 +68,9 @@ pub fn end_inherited_mount(path: &Path, why: &dyn std::fmt::Display) {
 }
 
 /// Ends the inherited mount if the node cannot start until an operator acts, so that programs do not wait in vain.
-pub fn end_mount_if_final(config: &Config, is_inherited: bool, why: &DataFolderError) {
+pub fn end_mount_if_final(config: &Config, is_inherited: bool, why: &DataDirectoryError) {
     if is_inherited
-        && matches!(why, DataFolderError::Removed { .. } | DataFolderError::Newer { .. })
+        && matches!(why, DataDirectoryError::Removed { .. } | DataDirectoryError::Newer { .. })
     {
         end_inherited_mount(&config.mount.path, why);
     }

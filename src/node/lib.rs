@@ -18,7 +18,7 @@ mod backup;
 mod block_count;
 mod console;
 mod conversion;
-mod data_folder;
+mod data_directory;
 mod engines;
 mod error;
 mod events;
@@ -50,7 +50,7 @@ use tokio::sync::watch::{Sender, channel as watch_channel};
 pub use applications::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use block_count::BlockCount;
 pub use conversion::{Conversion, ConvertError, Converted, Part, convert};
-pub use data_folder::{BLOCKS, DataFolder, DataFolderError};
+pub use data_directory::{BLOCKS, DataDirectory, DataDirectoryError};
 use engines::{Ended, embedded, litefs};
 pub use error::{Blame, NodeError};
 pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
@@ -93,13 +93,13 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
     let mut signals = StopSignals::new()?;
     let has_files = health::known_mount_mode(&config).unwrap_or(true);
     let inherited = fd_store::inherited(&config, has_files);
-    let opened = restart::open_data_folder(&config, inherited.is_some()).await;
-    let folder = opened
+    let opened = restart::open_data_directory(&config, inherited.is_some()).await;
+    let directory = opened
         .inspect_err(|why| fd_store::end_mount_if_final(&config, inherited.is_some(), why))?;
     keep_private(&config);
-    set_level(RuntimeConfig::open(&folder, config.clone()).running().log.level);
+    set_level(RuntimeConfig::open(&directory, config.clone()).running().log.level);
 
-    let (parts, services, listening) = start(&config, folder, inherited).await?;
+    let (parts, services, listening) = start(&config, directory, inherited).await?;
     let config = services.runtime_config.running();
     let ended = match &parts.litefs {
         None => embedded::run(&config, &parts, &services, &mut signals, set_level).await?,
@@ -113,14 +113,15 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
         return Ok(());
     }
     let replayed = !matches!(ended, Ended::BeforeReplay);
-    let folder = parts.stop(listening, if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
+    let directory =
+        parts.stop(listening, if replayed { APPLY_TIMEOUT } else { Duration::ZERO }).await;
     match ended {
         Ended::BeforeReplay | Ended::Restart => Ok(()),
         Ended::Stopped(outcome) => outcome,
         Ended::Halted(why) => Err(RaftError::Halted(why).into()),
         Ended::Removed(why) => {
-            let kept = folder.leave(&why)?.display().to_string();
-            Err(DataFolderError::Removed { why, kept }.into())
+            let kept = directory.leave(&why)?.display().to_string();
+            Err(DataDirectoryError::Removed { why, kept }.into())
         }
     }
 }
@@ -131,7 +132,7 @@ fn keep_private(config: &Config) {
     let path = config.data_dir.display();
     if config.api.socket.starts_with(&config.data_dir) {
         tracing::warn!(%path, "the data directory keeps its mode, because api.socket lies in it; move the socket");
-    } else if let Err(error) = DataFolder::make(&config.data_dir) {
+    } else if let Err(error) = DataDirectory::make(&config.data_dir) {
         tracing::warn!(%path, %error, "other users may be able to read the data directory; give it the mode 0700");
     }
 }
@@ -143,38 +144,38 @@ fn keep_private(config: &Config) {
 /// databases it does nothing else, and to make it optional would complicate everything that manages the members.
 async fn start(
     config: &Config,
-    folder: DataFolder,
+    directory: DataDirectory,
     inherited: Option<InheritedMount>,
 ) -> Result<(Parts, Services, Listening), NodeError> {
     let me = NodeId(config.node.id);
     let tasks = Tasks::default();
 
     let mut can_resume = inherited.is_some();
-    let (store, recovered) = wiring::open_store(folder.path(), can_resume, |why| {
+    let (store, recovered) = wiring::open_store(directory.path(), can_resume, |why| {
         fd_store::end_inherited_mount(&config.mount.path, why);
         can_resume = false;
     })?;
     let inherited = inherited.filter(|_| can_resume);
     for (aside, why) in &recovered.set_aside {
-        tracing::error!(kept = %aside.folder.display(), %why, "a database was set aside");
+        tracing::error!(kept = %aside.directory.display(), %why, "a database was set aside");
     }
 
-    let (roster, founded) = open_roster(config, &folder)?;
+    let (roster, founded) = open_roster(config, &directory)?;
     let certificates = Arc::new(Certificates::read(config)?);
     let mesh = members::make_mesh(config, &roster, &certificates)?;
     let mut file = config.clone();
     file.mount.files =
         Some(health::decide_mount_mode(config, &mesh, roster.others(me), founded).await);
-    let runtime_config = Arc::new(RuntimeConfig::open(&folder, file));
+    let runtime_config = Arc::new(RuntimeConfig::open(&directory, file));
     let config = &runtime_config.running();
 
     // The databases come before Raft, which replays its log into them.
     let staged =
-        wiring::open_staged(folder.path()).map_err(NodeError::io("open the staged files"))?;
+        wiring::open_staged(directory.path()).map_err(NodeError::io("open the staged files"))?;
     let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config);
     let wiring = Wiring {
-        data_dir: folder.path(),
-        boot: folder.boot(),
+        data_dir: directory.path(),
+        boot: directory.boot(),
         settings: settings::write_settings(config),
         group: Arc::clone(&group) as _,
         links: Arc::new(mesh.clone()),
@@ -184,7 +185,7 @@ async fn start(
     let (databases, blocks) = wiring.build(store, recovered.databases, name_of);
     let time_left = inherited.as_ref().map(InheritedMount::time_left);
     let paused_mount =
-        Arc::new(Mutex::new(resume(config, &folder, &databases, &blocks, inherited)?));
+        Arc::new(Mutex::new(resume(config, &directory, &databases, &blocks, inherited)?));
     if let Some(time_left) = time_left {
         let paused = Arc::clone(&paused_mount);
         let databases = Arc::clone(&databases);
@@ -192,20 +193,20 @@ async fn start(
     }
     let service = wiring::write_service(&databases);
     let (failure, failed) = watch_channel(None);
-    let raft_config = settings::raft_config(config, &folder, &roster, founded, failure.clone());
-    let recorder = events::Recorder::new(Arc::clone(&databases) as _, folder.part("events"));
+    let raft_config = settings::raft_config(config, &directory, &roster, founded, failure.clone());
+    let recorder = events::Recorder::new(Arc::clone(&databases) as _, directory.part("events"));
     let raft =
         Arc::new(RaftNode::start(raft_config, mesh.clone(), recorder.clone(), staged).await?);
     group.follow(Arc::clone(&raft), &tasks);
-    litefs::check_engine(config, &folder, &raft.state())?;
-    let litefs = litefs::build(config, &folder, &mesh, &raft);
+    litefs::check_engine(config, &directory, &raft.state())?;
+    let litefs = litefs::build(config, &directory, &mesh, &raft);
 
     // The other nodes can connect from here on.
     let leaders = Leaders::new(
         me,
         Arc::clone(&roster),
         config.raft.election_timeout_max,
-        LeaderHistory::open(folder.part("history")),
+        LeaderHistory::open(directory.part("history")),
         Arc::clone(&raft),
         mesh.clone(),
         tasks.clone(),
@@ -227,7 +228,7 @@ async fn start(
     let parts = Parts {
         files: membership.files(),
         config: config.clone(),
-        folder,
+        directory,
         peers,
         membership,
         raft,
@@ -251,12 +252,15 @@ async fn start(
 }
 
 /// The members, and whether the cluster is known to be founded. Fails if this node would found it a second time.
-fn open_roster(config: &Config, folder: &DataFolder) -> Result<(Arc<Roster>, bool), NodeError> {
+fn open_roster(
+    config: &Config,
+    directory: &DataDirectory,
+) -> Result<(Arc<Roster>, bool), NodeError> {
     let remembered = members::remembered(config);
     let founded = remembered.is_some();
-    let roster = Arc::new(Roster::open(config, folder.part(members::MEMBERS_FILE), remembered));
+    let roster = Arc::new(Roster::open(config, directory.part(members::MEMBERS_FILE), remembered));
     let first_step = members::first_step(members::Found {
-        has_log: has_log(&folder.part("raft")),
+        has_log: has_log(&directory.part("raft")),
         is_configured: config.bootstrap,
         was_founded: founded,
         others: roster.other_voters(NodeId(config.node.id)).len(),
@@ -271,13 +275,13 @@ fn open_roster(config: &Config, folder: &DataFolder) -> Result<(Arc<Roster>, boo
 /// Resumes the databases that applications have open. From now on, changes to them reach the kernel's cache.
 fn resume(
     config: &Config,
-    folder: &DataFolder,
+    directory: &DataDirectory,
     databases: &Arc<AllDatabases>,
     blocks: &Arc<Blocks>,
     inherited: Option<InheritedMount>,
 ) -> Result<Option<PausedMount>, NodeError> {
     let Some(inherited) = inherited else { return Ok(None) };
-    let mount_config = embedded::mount_config(config, folder, databases, blocks, true)?;
+    let mount_config = embedded::mount_config(config, directory, databases, blocks, true)?;
     if let Err(error) = databases.resume() {
         // The next start then makes a new mount.
         fd_store::end_inherited_mount(&config.mount.path, &error);

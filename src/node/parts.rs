@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
 
-use super::data_folder::DataFolder;
+use super::data_directory::DataDirectory;
 use super::error::run_blocking;
 use litefs_py_base::config::Config;
 use litefs_py_base::history::Cause;
@@ -33,7 +33,7 @@ const TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Parts {
     /// The configuration that this node was started with.
     pub config: Config,
-    pub folder: DataFolder,
+    pub directory: DataDirectory,
     pub peers: Peers,
     pub membership: Arc<Membership>,
     pub raft: Arc<RaftNode>,
@@ -113,8 +113,8 @@ impl Parts {
 
     /// Stops everything. For up to `apply_timeout` the databases go on applying what the log has, so that the
     /// next start has less to replay. Returns the data directory, which this process still holds.
-    pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataFolder {
-        let Self { databases, raft, tasks, folder, .. } = self;
+    pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataDirectory {
+        let Self { databases, raft, tasks, directory, .. } = self;
         let kept =
             run_blocking(move || databases.closing().keep_what_is_applied(apply_timeout)).await;
         if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
@@ -123,7 +123,7 @@ impl Parts {
         tasks.stop(TASKS_TIMEOUT).await;
         raft.stop().await;
         listening.stop().await;
-        folder
+        directory
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 
 use super::block_count::{BlockCount, count_blocks};
-use super::data_folder::DataFolder;
+use super::data_directory::DataDirectory;
 use super::error::NodeError;
 use litefs_py_backup::Claims;
 use litefs_py_base::config::Config;
@@ -20,7 +20,7 @@ use litefs_py_members::{
     self as members, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh,
 };
 use litefs_py_mesh::PeerEventKind;
-use litefs_py_raft::{Member, StagedFolder, Survivor, go_on_alone, look};
+use litefs_py_raft::{Member, StagedDirectory, Survivor, go_on_alone, look};
 use litefs_py_witness::{Client, WitnessError};
 
 /// How long the other members may take to connect.
@@ -62,14 +62,14 @@ impl Recovered {
 /// The directory cannot be read or written.
 pub fn recover(
     config: &Config,
-    folder: &DataFolder,
+    directory: &DataDirectory,
     go: bool,
     now: SystemTime,
 ) -> Result<Recovered, NodeError> {
-    let staged = StagedFolder::open(&folder.part("staged"))
+    let staged = StagedDirectory::open(&directory.part("staged"))
         .map_err(NodeError::io("open the staged files"))?;
     let staged = Arc::new(staged);
-    let raft = folder.part("raft");
+    let raft = directory.part("raft");
     let me = NodeId(config.node.id);
     let survivor = if go {
         let own = config.members.iter().find(|member| member.id == config.node.id);
@@ -88,14 +88,14 @@ pub fn recover(
         last: survivor.last.map(|id| id.index),
         committed: survivor.committed.map(|id| id.index),
         databases: databases.collect(),
-        blocks: tree.map(|tree| count_blocks(folder, tree.position.checksum)),
+        blocks: tree.map(|tree| count_blocks(directory, tree.position.checksum)),
         lost: lost.map(|(_, member)| member.name.clone()).collect(),
         done: go,
         witness: survivor.witness.clone(),
     };
     if go {
         let known = known_alone(config, &survivor);
-        record(folder, &recovered, &known).map_err(NodeError::io("record the recovery"))?;
+        record(directory, &recovered, &known).map_err(NodeError::io("record the recovery"))?;
         members::remember(config, &known);
     }
     Ok(recovered)
@@ -124,9 +124,9 @@ fn known_alone(config: &Config, survivor: &Survivor) -> Known {
 /// This node's certificates cannot be used.
 pub async fn who_answers(
     config: &Config,
-    folder: &DataFolder,
+    directory: &DataDirectory,
 ) -> Result<(Vec<String>, bool), NodeError> {
-    let roster = Roster::open(config, folder.part(MEMBERS_FILE), members::remembered(config));
+    let roster = Roster::open(config, directory.part(MEMBERS_FILE), members::remembered(config));
     let mesh = make_mesh(config, &roster, &Certificates::read(config)?)?;
     let known = roster.now();
     let others = roster.other_voters(NodeId(config.node.id));
@@ -142,13 +142,13 @@ pub async fn who_answers(
     Ok((up.into_iter().map(|id| known.name_of(id)).collect(), is_majority))
 }
 
-fn record(folder: &DataFolder, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
+fn record(directory: &DataDirectory, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
     // The backup goes on from here, although it may have transactions that only the lost nodes had.
-    Claims::update(folder.path(), Claims::abandon_all).map_err(std::io::Error::other)?;
+    Claims::update(directory.path(), Claims::abandon_all).map_err(std::io::Error::other)?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
-    let mut file = File::options().create(true).append(true).open(folder.part("recoveries"))?;
+    let mut file = File::options().create(true).append(true).open(directory.part("recoveries"))?;
     file.write_all(&line)?;
     file.sync_all()?;
-    durable::write(&folder.part(MEMBERS_FILE), &serde_json::to_vec_pretty(known)?)
+    durable::write(&directory.part(MEMBERS_FILE), &serde_json::to_vec_pretty(known)?)
 }

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::data_folder::{DataFolder, DataFolderError};
+use super::data_directory::{DataDirectory, DataDirectoryError};
 use litefs_py_base::config::Config;
 use litefs_py_mount::end_by_force;
 
@@ -20,15 +20,15 @@ pub const KILL_VISIBLE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// `is_resuming` is true if this daemon has inherited the mount, which should then survive.
-pub async fn open_data_folder(
+pub async fn open_data_directory(
     config: &Config,
     is_resuming: bool,
-) -> Result<DataFolder, DataFolderError> {
+) -> Result<DataDirectory, DataDirectoryError> {
     let started = Instant::now();
     loop {
-        let opened = DataFolder::open(&config.data_dir, &config.cluster, config.node.id);
-        let in_use = matches!(opened, Err(DataFolderError::InUse(_)));
-        let is_dead = in_use && DataFolder::holder_is_dead(&config.data_dir);
+        let opened = DataDirectory::open(&config.data_dir, &config.cluster, config.node.id);
+        let in_use = matches!(opened, Err(DataDirectoryError::InUse(_)));
+        let is_dead = in_use && DataDirectory::holder_is_dead(&config.data_dir);
         let timeout = if is_dead { RELEASE_TIMEOUT } else { KILL_VISIBLE_TIMEOUT };
         if !in_use || started.elapsed() > timeout {
             return opened;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::conversion::{ConvertError, Part, configured_members, io, state_of};
-use super::data_folder::DataFolder;
+use super::data_directory::DataDirectory;
 use litefs_py_base::config::Config;
 use litefs_py_base::{DatabaseName, NodeId, Position};
 use litefs_py_raft::found;
@@ -31,12 +31,12 @@ pub fn found_with(config: &Config, databases: &[FirstDatabase]) -> Result<(), Co
             });
         }
     }
-    let folder = DataFolder::open(&config.data_dir, &config.cluster, me.0)?;
+    let directory = DataDirectory::open(&config.data_dir, &config.cluster, me.0)?;
     let shapes = databases.iter().map(|one| (&one.name, one.position, one.page_size, one.pages));
     let (state, records) = state_of(Part::Founder, me, shapes)?;
     for (slot, (database, record)) in (1_u64..).zip(databases.iter().zip(&records)) {
-        let slot = folder.part("dbs").join(slot.to_string());
+        let slot = directory.part("dbs").join(slot.to_string());
         move_into_slot(&database.file, &slot, record).map_err(io("fill", &slot))?;
     }
-    Ok(found(&folder.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
+    Ok(found(&directory.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
 }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::data_folder::DataFolder;
+use super::data_directory::DataDirectory;
 use litefs_py_base::config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
 use litefs_py_base::durable;
 
@@ -32,8 +32,8 @@ pub struct RuntimeConfig {
 impl RuntimeConfig {
     /// Reads the changes that were made before the last stop. If they no longer fit the file, an error is
     /// logged and the file alone counts: the node starts all the same.
-    pub fn open(folder: &DataFolder, file: Config) -> Self {
-        let path = folder.part(FILE);
+    pub fn open(directory: &DataDirectory, file: Config) -> Self {
+        let path = directory.part(FILE);
         let current = match Self::read_changes(&path, &file) {
             Ok(current) => current,
             Err(why) => {
@@ -122,8 +122,8 @@ mod tests {
     #[test]
     fn a_change_takes_effect_and_outlives_a_restart() {
         let place = tempfile::tempdir().unwrap();
-        let folder = DataFolder::open(place.path(), "app", 1).unwrap();
-        let config = RuntimeConfig::open(&folder, example());
+        let directory = DataDirectory::open(place.path(), "app", 1).unwrap();
+        let config = RuntimeConfig::open(&directory, example());
         let seen = Arc::new(AtomicU64::new(0));
         let last = Arc::clone(&seen);
         config.follow(move |new| last.store(new.wal_warn_bytes, Ordering::Relaxed));
@@ -131,12 +131,12 @@ mod tests {
         config.change(&json!({"wal_warn_bytes": "1GiB"})).unwrap();
         assert_eq!(seen.load(Ordering::Relaxed), 1 << 30);
         assert!(config.change(&json!({"journal": "any"})).is_err());
-        assert_eq!(RuntimeConfig::open(&folder, example()).running(), config.running());
+        assert_eq!(RuntimeConfig::open(&directory, example()).running(), config.running());
         config.change(&json!({"wal_warn_bytes": null})).unwrap();
-        assert_eq!(RuntimeConfig::open(&folder, example()).running(), example());
-        std::fs::write(folder.part(FILE), "{\"mount.path\": \"/x\"}").unwrap();
+        assert_eq!(RuntimeConfig::open(&directory, example()).running(), example());
+        std::fs::write(directory.part(FILE), "{\"mount.path\": \"/x\"}").unwrap();
         assert_eq!(
-            RuntimeConfig::open(&folder, example()).running(),
+            RuntimeConfig::open(&directory, example()).running(),
             example(),
             "what does not fit is left"
         );

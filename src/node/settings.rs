@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch::Sender;
 
-use super::data_folder::DataFolder;
+use super::data_directory::DataDirectory;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::{Config, JournalPolicy};
 use litefs_py_commit as commit;
@@ -35,7 +35,7 @@ pub fn compaction(config: &Config) -> Compaction {
 /// `failure` is told why Raft stopped, if it fails.
 pub fn raft_config(
     config: &Config,
-    folder: &DataFolder,
+    directory: &DataDirectory,
     roster: &Roster,
     founded: bool,
     failure: Sender<Option<String>>,
@@ -49,8 +49,8 @@ pub fn raft_config(
         founded,
         peers: roster.other_voters(me),
         waits: true,
-        newcomer: folder.is_newcomer(),
-        check_room: super::witness::check_room(folder.path()),
+        newcomer: directory.is_newcomer(),
+        check_room: super::witness::check_room(directory.path()),
         on_fatal: Arc::new(move |why| {
             tracing::error!(
                 why,
@@ -58,6 +58,6 @@ pub fn raft_config(
             );
             failure.send_replace(Some(why));
         }),
-        ..RaftConfig::new(me, folder.part("raft"))
+        ..RaftConfig::new(me, directory.part("raft"))
     }
 }

@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime};
 
 use tokio::runtime::Handle;
 
-use super::data_folder::BLOCKS;
+use super::data_directory::BLOCKS;
 use super::error::{NodeError, run_blocking};
 use litefs_py_base::{Boot, NodeId, SystemClock};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::peers::SharedGroup;
 use litefs_py_commit::{AllDatabases, Fetching, Service, Settings, Shared};
 use litefs_py_raft::links::Links;
-use litefs_py_raft::{StagedFiles, StagedFolder};
+use litefs_py_raft::{StagedDirectory, StagedFiles};
 use litefs_py_store::{self as store, Recovered, Store, StoreError};
 
 /// The directory of staged files, in the data directory.
@@ -47,7 +47,7 @@ pub fn open_store(
 }
 
 pub fn open_staged(data_dir: &Path) -> io::Result<Arc<dyn StagedFiles>> {
-    Ok(Arc::new(StagedFolder::open(&data_dir.join(STAGED))?))
+    Ok(Arc::new(StagedDirectory::open(&data_dir.join(STAGED))?))
 }
 
 /// What the write path is built from.

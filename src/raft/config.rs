@@ -26,7 +26,7 @@ pub type CheckRoom = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 pub struct RaftConfig {
     pub id: NodeId,
     /// The directory for the log, the state file and databases that are being received.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The first members. If the directory is empty, the node founds the group with them. All of them
     /// may be started like that, with the same members.
     pub bootstrap: Option<Members>,
@@ -71,10 +71,10 @@ impl Default for Compaction {
 
 impl RaftConfig {
     /// The defaults: a heartbeat every 50 ms, and an election timeout of 150 to 300 ms.
-    pub fn new(id: NodeId, folder: impl Into<PathBuf>) -> Self {
+    pub fn new(id: NodeId, directory: impl Into<PathBuf>) -> Self {
         Self {
             id,
-            folder: folder.into(),
+            directory: directory.into(),
             bootstrap: None,
             peers: Vec::new(),
             newcomer: false,

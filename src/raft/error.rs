@@ -13,7 +13,7 @@ pub enum RaftError {
     #[error("the Raft settings are invalid: {0}")]
     Config(String),
     #[error("cannot use the directory {path} of the Raft group: {source}")]
-    Folder { path: PathBuf, source: io::Error },
+    Directory { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]

@@ -56,7 +56,7 @@ pub use error::{ProposeError, RaftError};
 pub use group::status::{Leadership, Role};
 pub use log::LogConfig;
 use log::LogError;
-pub use log::staged::{NoStagedFiles, StagedFiles, StagedFolder, stage};
+pub use log::staged::{NoStagedFiles, StagedDirectory, StagedFiles, stage};
 pub use membership::Membership;
 pub use network::handlers::RaftHandlers;
 pub use node::RaftNode;

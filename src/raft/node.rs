@@ -23,7 +23,7 @@ use super::group::status::{Leadership, RaftStatus};
 use super::group::view::View;
 use super::group::{members, metrics, transfer};
 use super::log::Log;
-use super::log::disk::{Disk, Folder};
+use super::log::disk::{Directory, Disk};
 use super::log::staged::StagedFiles;
 use super::membership::Membership;
 use super::network::client::Network;
@@ -155,15 +155,15 @@ impl RaftNode {
         replica: Arc<dyn Replica>,
         staged: Arc<dyn StagedFiles>,
     ) -> Result<RaftNode, RaftError> {
-        let halt = Halt::open(&config.folder)?;
-        let folder = |source| RaftError::Folder { path: config.folder.clone(), source };
-        let disk = Folder::new(&config.folder.join("log")).map_err(folder)?;
-        Inbox::clean(&config.folder, SystemTime::now()).map_err(folder)?;
-        let (file, content) = StateFile::open(&config.folder)?;
-        let empty = content.is_none() && disk.list().map_err(folder)?.is_empty();
+        let halt = Halt::open(&config.directory)?;
+        let directory = |source| RaftError::Directory { path: config.directory.clone(), source };
+        let disk = Directory::new(&config.directory.join("log")).map_err(directory)?;
+        Inbox::clean(&config.directory, SystemTime::now()).map_err(directory)?;
+        let (file, content) = StateFile::open(&config.directory)?;
+        let empty = content.is_none() && disk.list().map_err(directory)?.is_empty();
         let nothing_to_forget = config.peers.is_empty() || config.newcomer;
-        let joining = Joining::open(&config.folder, empty, nothing_to_forget);
-        let joining = Arc::new(joining.map_err(folder)?);
+        let joining = Joining::open(&config.directory, empty, nothing_to_forget);
+        let joining = Arc::new(joining.map_err(directory)?);
         let settings = Arc::new(config.openraft(joining.is_member() && !config.waits)?);
         let held = joining.is_member() && config.waits;
         let first_members = held.then(|| config.bootstrap.take()).flatten();
@@ -183,10 +183,10 @@ impl RaftNode {
             raft: OnceLock::new(),
             joining: Arc::clone(&joining),
             log: log.clone(),
-            history: History::open(&config.folder, &log, &links),
+            history: History::open(&config.directory, &log, &links),
             halt,
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
-            inbox: Inbox::new(&config.folder, replica, Arc::default()),
+            inbox: Inbox::new(&config.directory, replica, Arc::default()),
             health: ReplicationHealth::default(),
             pacer: Arc::default(),
             read_index: ReadIndex::new(config.id, Arc::clone(&links)),

@@ -42,12 +42,12 @@ pub struct StateFile {
 }
 
 impl StateFile {
-    /// Reads the file in `folder`, if there is one. First makes its name durable, because the log
+    /// Reads the file in `directory`, if there is one. First makes its name durable, because the log
     /// is purged by what it says, and an earlier process may have ended just before it did so.
-    pub fn open(folder: &Path) -> Result<(Self, Option<(WireMeta, State)>), StateFileError> {
-        let path = folder.join("state");
+    pub fn open(directory: &Path) -> Result<(Self, Option<(WireMeta, State)>), StateFileError> {
+        let path = directory.join("state");
         let failed = |source| StateFileError::Io { path: path.clone(), source };
-        File::open(folder).map_err(failed)?.sync_all().map_err(failed)?;
+        File::open(directory).map_err(failed)?.sync_all().map_err(failed)?;
         let content = match std::fs::read(&path) {
             Ok(bytes) => Some(decode(&path, &bytes)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -127,25 +127,25 @@ mod tests {
 
     #[test]
     fn the_state_file_never_regresses_and_damage_is_detected() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, nothing) = StateFile::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let (file, nothing) = StateFile::open(directory.path()).unwrap();
         assert!(nothing.is_none());
         let mut state = State::default();
         state.pass(EntryId { term: 1, index: 5 });
         file.write(&meta(5), &state).unwrap();
         file.write(&meta(4), &State::default()).unwrap();
-        let (_, found) = StateFile::open(folder.path()).unwrap();
+        let (_, found) = StateFile::open(directory.path()).unwrap();
         assert_eq!(found, Some((meta(5), state)));
 
-        let path = folder.path().join("state");
+        let path = directory.path().join("state");
         let good = std::fs::read(&path).unwrap();
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
             std::fs::write(&path, &bad).unwrap();
-            assert!(StateFile::open(folder.path()).is_err(), "byte {at} flipped");
+            assert!(StateFile::open(directory.path()).is_err(), "byte {at} flipped");
             std::fs::write(&path, &good[..at]).unwrap();
-            assert!(StateFile::open(folder.path()).is_err(), "cut at {at}");
+            assert!(StateFile::open(directory.path()).is_err(), "cut at {at}");
         }
     }
 }

@@ -30,22 +30,22 @@ pub enum Item {
     /// A file, a symbolic link, or a directory.
     Entry(Entry),
     /// A directory that exists only because it contains a database.
-    ImpliedFolder,
+    ImpliedDirectory,
     /// A database whose state cannot be found in the backup, and why.
     Damaged(String),
 }
 
 impl Item {
-    pub fn is_folder(&self) -> bool {
-        matches!(self, Self::ImpliedFolder)
-            || matches!(self, Self::Entry(entry) if entry.is_folder())
+    pub fn is_directory(&self) -> bool {
+        matches!(self, Self::ImpliedDirectory)
+            || matches!(self, Self::Entry(entry) if entry.is_directory())
     }
 
     pub fn entry(&self) -> Option<&Entry> {
         match self {
             Self::Database(_, _, entry) => entry.as_ref(),
             Self::Entry(entry) => Some(entry),
-            Self::ImpliedFolder | Self::Damaged(_) => None,
+            Self::ImpliedDirectory | Self::Damaged(_) => None,
         }
     }
 
@@ -106,7 +106,7 @@ impl Contents {
         }
         contents.items.extend(damage.into_iter().map(|(path, why)| (path, Item::Damaged(why))));
         if !contents.items.is_empty() && !root.as_os_str().is_empty() {
-            contents.items.entry(root.to_owned()).or_insert(Item::ImpliedFolder);
+            contents.items.entry(root.to_owned()).or_insert(Item::ImpliedDirectory);
         }
         Ok(contents)
     }
@@ -151,10 +151,10 @@ impl Contents {
 
     fn new(root: &Path, tree: Option<TreeCopy>, joint: JointPlan) -> Result<Self> {
         let mut parents = BTreeMap::new();
-        for folder in root.ancestors().skip(1) {
-            let entry = tree.as_ref().map(|tree| tree.entry(folder)).transpose();
-            let entry = entry?.flatten().filter(Entry::is_folder);
-            parents.extend(entry.map(|entry| (folder.to_owned(), entry)));
+        for directory in root.ancestors().skip(1) {
+            let entry = tree.as_ref().map(|tree| tree.entry(directory)).transpose();
+            let entry = entry?.flatten().filter(Entry::is_directory);
+            parents.extend(entry.map(|entry| (directory.to_owned(), entry)));
         }
         Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint })
     }
@@ -197,10 +197,11 @@ impl Contents {
                 self.items.remove(&companion);
             }
         }
-        let is_within =
-            |folder: &&Path| folder.starts_with(&self.root) && !folder.as_os_str().is_empty();
-        for folder in path.ancestors().skip(1).filter(is_within) {
-            self.items.entry(folder.to_owned()).or_insert(Item::ImpliedFolder);
+        let is_within = |directory: &&Path| {
+            directory.starts_with(&self.root) && !directory.as_os_str().is_empty()
+        };
+        for directory in path.ancestors().skip(1).filter(is_within) {
+            self.items.entry(directory.to_owned()).or_insert(Item::ImpliedDirectory);
         }
         let entry =
             self.items.get(&path).and_then(Item::entry).filter(|entry| entry.is_file()).cloned();
@@ -215,14 +216,14 @@ impl Contents {
         };
         let items = std::mem::take(&mut self.items).into_iter();
         self.items = items.map(|(path, item)| (moved(path), item)).collect();
-        self.items.entry(root.clone()).or_insert(Item::ImpliedFolder);
+        self.items.entry(root.clone()).or_insert(Item::ImpliedDirectory);
         self.root = root;
     }
 
     /// The ordinary files and symbolic links, each with all of its names.
     pub(super) fn files(&self) -> Vec<(&Entry, Vec<&Path>)> {
         let mut files = BTreeMap::new();
-        for (path, item) in self.items.iter().filter(|(_, item)| !item.is_folder()) {
+        for (path, item) in self.items.iter().filter(|(_, item)| !item.is_directory()) {
             if let Item::Entry(entry) = item {
                 files.entry(entry.id).or_insert((entry, Vec::new())).1.push(path.as_path());
             }
@@ -244,8 +245,8 @@ impl Contents {
         self.joint.exclude.iter().any(|pattern| fits(pattern, &path))
     }
 
-    pub fn is_folder(&self) -> bool {
-        self.items.get(&self.root).is_none_or(Item::is_folder)
+    pub fn is_directory(&self) -> bool {
+        self.items.get(&self.root).is_none_or(Item::is_directory)
     }
 
     /// Returns the tree, from which every `Item::Entry` comes.

@@ -27,11 +27,13 @@ pub fn copy_out(
     force: bool,
 ) -> Result<Outcome> {
     let is_empty = || fs::read_dir(to).is_ok_and(|mut names| names.next().is_none());
-    if contents.is_folder() && to.symlink_metadata().is_ok() && !is_empty() {
+    if contents.is_directory() && to.symlink_metadata().is_ok() && !is_empty() {
         return Err(RestoreError::NotEmpty(to.to_owned()));
     }
-    let folder = staging.path().join("result");
-    remove(&folder).and_then(|()| fs::create_dir(&folder)).map_err(cannot("make", &folder))?;
+    let directory = staging.path().join("result");
+    remove(&directory)
+        .and_then(|()| fs::create_dir(&directory))
+        .map_err(cannot("make", &directory))?;
     let mut small_bytes = 0;
     for (entry, _) in contents.files() {
         let extents = contents.tree_copy()?.extents(entry)?;
@@ -42,11 +44,11 @@ pub fn copy_out(
     let mut downloads = Downloads::new(source, contents, staging);
     downloads.fetch(|_| true, small_bytes)?;
     downloads.sync()?;
-    let assembly = Assembly { contents, downloads: &downloads, top: folder.join("copy") };
-    assembly.make_folders()?;
+    let assembly = Assembly { contents, downloads: &downloads, top: directory.join("copy") };
+    assembly.make_directories()?;
     assembly.add_files(&source.progress("writing", small_bytes))?;
     assembly.add_databases()?;
-    assembly.finish(to, force || contents.is_folder())?;
+    assembly.finish(to, force || contents.is_directory())?;
     Ok(Outcome {
         resumed_bytes: downloads.resumed_bytes,
         skipped: downloads.damage,
@@ -74,11 +76,11 @@ impl Assembly<'_> {
             .map_err(cannot("set the extended attributes of", place))
     }
 
-    fn make_folders(&self) -> Result<()> {
+    fn make_directories(&self) -> Result<()> {
         if self.contents.root.as_os_str().is_empty() {
             DirBuilder::new().mode(0o700).create(&self.top).map_err(cannot("make", &self.top))?;
         }
-        for (path, item) in self.contents.items.iter().filter(|(_, item)| item.is_folder()) {
+        for (path, item) in self.contents.items.iter().filter(|(_, item)| item.is_directory()) {
             let place = self.place(path);
             let mode = item.entry().map_or(0o777, |_| 0o700);
             DirBuilder::new().mode(mode).create(&place).map_err(cannot("make", &place))?;
@@ -138,7 +140,7 @@ impl Assembly<'_> {
         let Contents { items, root, .. } = self.contents;
         // A read-only directory can be neither filled nor moved. So modes are set last, and the root's after its rename.
         for (path, item) in items.iter().rev().filter(|(path, _)| *path != root) {
-            finish_folder(item, &self.place(path))?;
+            finish_directory(item, &self.place(path))?;
         }
         for suffix in JOURNALS.into_iter().chain([""]) {
             let from = beside(&self.top, suffix);
@@ -146,7 +148,7 @@ impl Assembly<'_> {
                 give_name(&from, &beside(to, suffix), replaces)?;
             }
         }
-        finish_folder(items.get(root).unwrap_or(&Item::ImpliedFolder), to)
+        finish_directory(items.get(root).unwrap_or(&Item::ImpliedDirectory), to)
     }
 }
 
@@ -161,8 +163,8 @@ fn give_name(from: &Path, to: &Path, replaces: bool) -> Result<()> {
     named.and_then(|()| durable::sync_parent(to)).map_err(cannot("make", to))
 }
 
-fn finish_folder(item: &Item, path: &Path) -> Result<()> {
-    if !item.is_folder() {
+fn finish_directory(item: &Item, path: &Path) -> Result<()> {
+    if !item.is_directory() {
         return Ok(());
     }
     sync(path)?;

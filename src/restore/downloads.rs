@@ -100,7 +100,7 @@ pub fn has_data(file: &File, range: std::ops::Range<u64>) -> bool {
 pub struct Downloads<'a> {
     source: &'a Source,
     contents: &'a Contents,
-    folder: PathBuf,
+    directory: PathBuf,
     /// The copy of each database, and of each file that has blocks. Hard links share one. Other files are in the tree.
     copies: BTreeMap<&'a Path, PathBuf>,
     pub damage: Damage,
@@ -109,11 +109,11 @@ pub struct Downloads<'a> {
 
 impl<'a> Downloads<'a> {
     pub fn new(source: &'a Source, contents: &'a Contents, workspace: &Workspace) -> Self {
-        let folder = workspace.path().join("downloads");
+        let directory = workspace.path().join("downloads");
         Self {
             source,
             contents,
-            folder,
+            directory,
             copies: BTreeMap::new(),
             damage: Damage::new(),
             resumed_bytes: 0,
@@ -135,7 +135,7 @@ impl<'a> Downloads<'a> {
                 Item::Damaged(why) => _ = self.damage.insert(path.clone(), why.clone()),
                 _ if !is_wanted(path) || self.copies.contains_key(path.as_path()) => {}
                 Item::Database(name, plan, _) => {
-                    let copy = self.folder.join(name_for(&name.as_str()));
+                    let copy = self.directory.join(name_for(&name.as_str()));
                     sizes.insert(copy.clone(), plan.bytes());
                     jobs.push(Job::Database(plan, copy.clone()));
                     self.copies.insert(path, copy);
@@ -146,19 +146,19 @@ impl<'a> Downloads<'a> {
                         // Nothing checks the holes of a copy, so they are part of its name.
                         let ranges: Vec<_> =
                             extents.iter().map(|extent| (extent.offset, extent.len)).collect();
-                        let copy = self.folder.join(name_for(&(entry.id, ranges)));
+                        let copy = self.directory.join(name_for(&(entry.id, ranges)));
                         sizes.insert(copy.clone(), extents.iter().map(|extent| extent.len).sum());
                         files.insert(copy.clone(), (entry.size, extents));
                         self.copies.insert(path, copy);
                     }
                 }
-                Item::ImpliedFolder => {}
+                Item::ImpliedDirectory => {}
             }
         }
-        self.remove_unused().map_err(cannot("use", &self.folder))?;
+        self.remove_unused().map_err(cannot("use", &self.directory))?;
         let there = |copy: &Path| copy.metadata().map_or(0, |found| found.blocks() * 512);
         let needed: u64 = sizes.iter().map(|(copy, bytes)| bytes.saturating_sub(there(copy))).sum();
-        check_room(&self.folder, needed + more_bytes)?;
+        check_room(&self.directory, needed + more_bytes)?;
         jobs.extend(self.begin_files(files)?);
         self.run(&jobs)?;
         self.source.accept(&self.damage)
@@ -166,9 +166,9 @@ impl<'a> Downloads<'a> {
 
     /// An earlier attempt may have been for another time. A database's bookmark has its name and an extension.
     fn remove_unused(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.folder)?;
+        fs::create_dir_all(&self.directory)?;
         let used: BTreeSet<_> = self.copies.values().collect();
-        for found in fs::read_dir(&self.folder)? {
+        for found in fs::read_dir(&self.directory)? {
             let path = found?.path();
             if !used.contains(&path.with_extension("")) {
                 remove(&path)?;

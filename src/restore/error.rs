@@ -42,7 +42,7 @@ pub enum RestoreError {
     #[error("{} is there already; name a new or an empty directory", .0.display())]
     NotEmpty(PathBuf),
     #[error("{} is not a directory any more; move it away, or restore it as a whole", .0.display())]
-    NoFolder(PathBuf),
+    NoDirectory(PathBuf),
     #[error("another restore to the same place is using {}; wait for it", .0.display())]
     UnderWay(PathBuf),
     #[error("{} cannot be backed up first ({source}), and stays; --force replaces it for good", path.display())]
@@ -56,10 +56,10 @@ pub enum RestoreError {
 impl RestoreError {
     /// Whether another attempt is likely, and could use what this one has downloaded.
     pub fn can_resume(&self) -> bool {
-        use BackupError::{Io, NoFolder, Storage};
+        use BackupError::{Io, NoDirectory, Storage};
         matches!(
             self,
-            Self::Backup(Io { .. } | NoFolder { .. } | Storage { .. })
+            Self::Backup(Io { .. } | NoDirectory { .. } | Storage { .. })
                 | Self::Damaged { .. }
                 | Self::Incomplete { .. }
                 | Self::NoUndo { .. }

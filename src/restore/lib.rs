@@ -26,7 +26,7 @@ pub use in_place::{InPlace, Mount, Options, Undo};
 pub use new_cluster::NewCluster;
 pub use progress::Observer;
 pub use source::{Source, block_from};
-pub use workspace::{Workspace, name_for, private_folder};
+pub use workspace::{Workspace, name_for, private_directory};
 
 /// How many files are restored at a time. Each thread holds a block of up to 4 MiB in memory, and a copy of it.
 const THREADS: usize = 8;

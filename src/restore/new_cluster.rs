@@ -16,7 +16,7 @@ use litefs_py_blocks::{BlockError, BlockStore};
 use litefs_py_files::TreeCopy;
 
 pub struct NewCluster {
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     pub joint: JointPlan,
     pub claims: Claims,
     /// These databases are left out, and these files lack a block.
@@ -25,8 +25,8 @@ pub struct NewCluster {
 }
 
 impl NewCluster {
-    /// Chooses the state, and checks that its databases fit into `folder`. It writes nothing.
-    pub fn plan(source: &Source, at_ms: Option<i64>, folder: PathBuf) -> Result<Self> {
+    /// Chooses the state, and checks that its databases fit into `directory`. It writes nothing.
+    pub fn plan(source: &Source, at_ms: Option<i64>, directory: PathBuf) -> Result<Self> {
         let (joint, damage) = source.joint_plan(at_ms, &|_| true)?;
         if joint.plans.is_empty() && damage.is_empty() {
             return Err(source.lacks(Path::new(""), at_ms));
@@ -36,22 +36,22 @@ impl NewCluster {
         let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &|_| true);
         let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
         let claims = Claims::of_original(source.catalog.summary.claim, restored_ms);
-        let new = Self { folder, joint, claims, damage, block_bytes: 0 };
+        let new = Self { directory, joint, claims, damage, block_bytes: 0 };
         let there = |name| new.file(name).metadata().map_or(0, |file| file.len());
         let needed =
             new.joint.plans.iter().map(|(name, plan)| plan.bytes().saturating_sub(there(name)));
-        let disk = new.folder.ancestors().find(|path| path.exists()).unwrap_or(&new.folder);
+        let disk = new.directory.ancestors().find(|path| path.exists()).unwrap_or(&new.directory);
         check_room(disk, needed.sum())?;
         Ok(new)
     }
 
     pub fn file(&self, database: &DatabaseName) -> PathBuf {
-        self.folder.join(name_for(&database.as_str()))
+        self.directory.join(name_for(&database.as_str()))
     }
 
     /// Downloads what an earlier attempt has not left in the directory and in `blocks`.
     pub fn download(&mut self, source: &Source, blocks: &BlockStore) -> Result<()> {
-        std::fs::create_dir_all(&self.folder).map_err(cannot("make", &self.folder))?;
+        std::fs::create_dir_all(&self.directory).map_err(cannot("make", &self.directory))?;
         self.download_databases(source)?;
         if self.joint.plans.contains_key(&DatabaseName::of_tree()) {
             self.download_blocks(source, blocks)?;
@@ -88,7 +88,7 @@ impl NewCluster {
             if store.confirm(block).is_err() {
                 match unless_damaged(read_block(&source.target, block))? {
                     Ok(content) => {
-                        store.put(block, &content).map_err(cannot("fill", store.folder()))?;
+                        store.put(block, &content).map_err(cannot("fill", store.directory()))?;
                     }
                     Err(why) => return Ok(Some((block.id, why))),
                 }

@@ -29,30 +29,30 @@ pub fn is_staging_name(name: &OsStr) -> bool {
 }
 
 /// Returns a directory that only this user can read.
-pub fn private_folder() -> Result<PathBuf> {
+pub fn private_directory() -> Result<PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     // /tmp is often in memory.
     let on_disk = Path::new("/var/tmp");
     let is_chosen = std::env::var_os("TMPDIR").is_some() || !on_disk.is_dir();
     let parent = if is_chosen { std::env::temp_dir() } else { on_disk.to_owned() };
-    let folder = parent.join(format!("litefs-py-restore-{user}"));
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-    made.map_err(cannot("make", &folder))?;
-    if !is_own_folder(&folder) {
-        return Err(cannot("use", &folder)("it belongs to somebody else; set TMPDIR"));
+    let directory = parent.join(format!("litefs-py-restore-{user}"));
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+    made.map_err(cannot("make", &directory))?;
+    if !is_own_directory(&directory) {
+        return Err(cannot("use", &directory)("it belongs to somebody else; set TMPDIR"));
     }
-    Ok(folder)
+    Ok(directory)
 }
 
-fn is_own_folder(path: &Path) -> bool {
+fn is_own_directory(path: &Path) -> bool {
     let user = rustix::process::geteuid().as_raw();
     path.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == user)
 }
 
 /// Removes whatever is at a path, if anything is.
 pub fn remove(path: &Path) -> io::Result<()> {
-    let is_folder = path.symlink_metadata().is_ok_and(|found| found.is_dir());
-    match if is_folder { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+    let is_directory = path.symlink_metadata().is_ok_and(|found| found.is_dir());
+    match if is_directory { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
@@ -68,7 +68,7 @@ pub struct Workspace {
 impl Workspace {
     /// A workspace in the private directory.
     pub fn private(key: &impl Hash) -> Result<Self> {
-        Self::open(private_folder()?.join(name_for(key)))
+        Self::open(private_directory()?.join(name_for(key)))
     }
 
     /// A workspace on the file system of a destination.
@@ -78,7 +78,7 @@ impl Workspace {
 
     fn open(path: PathBuf) -> Result<Self> {
         match DirBuilder::new().mode(0o700).create(&path) {
-            Err(_) if is_own_folder(&path) => {}
+            Err(_) if is_own_directory(&path) => {}
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 return Err(cannot("use", &path)("it belongs to somebody else; remove it"));
             }

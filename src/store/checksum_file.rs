@@ -43,11 +43,11 @@ fn header(page_size: u32) -> Vec<u8> {
 }
 
 /// Reads the checksums of the first `pages` pages. Returns `None` if there is no usable file.
-pub fn load(folder: &Path, page_size: u32, pages: u32) -> Option<ChecksumTable> {
+pub fn load(directory: &Path, page_size: u32, pages: u32) -> Option<ChecksumTable> {
     if pages < PAGES_MIN {
         return None;
     }
-    let bytes = std::fs::read(folder.join(NAME)).ok()?;
+    let bytes = std::fs::read(directory.join(NAME)).ok()?;
     let sums = bytes.strip_prefix(header(page_size).as_slice())?;
     let (sums, _) = sums.as_chunks::<8>();
     let mut sums: Vec<u64> = sums.iter().map(|sum| u64::from_le_bytes(*sum)).collect();
@@ -84,13 +84,13 @@ impl ChecksumFile {
     /// The file system reports an error. The file is then removed.
     pub fn adopt(
         &mut self,
-        folder: &dyn Fn() -> PathBuf,
+        directory: &dyn Fn() -> PathBuf,
         table: &ChecksumTable,
         preview: &Preview,
         is_resized: bool,
     ) -> io::Result<()> {
         let is_small = table.pages() < PAGES_MIN;
-        let path = || folder().join(NAME);
+        let path = || directory().join(NAME);
         let file = match std::mem::take(self) {
             Self::Missing if is_small => return Ok(()),
             _ if is_small => return remove_if_there(&path()),

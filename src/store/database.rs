@@ -92,17 +92,17 @@ impl Database {
     /// they are needed.
     pub(super) fn open(
         id: u64,
-        folder: &Path,
+        directory: &Path,
         generation: u64,
         record: Record,
     ) -> Result<Self, StoreError> {
-        Self::open_at(id, folder, generation, record, None)
+        Self::open_at(id, directory, generation, record, None)
     }
 
     /// Like [`Self::open`]. `applied` is set if the file is ahead of the record, and says how far.
     pub(super) fn open_at(
         id: u64,
-        folder: &Path,
+        directory: &Path,
         generation: u64,
         record: Record,
         applied: Option<AppliedState>,
@@ -117,14 +117,14 @@ impl Database {
             Some(progress) => (progress.incarnation, progress.page_size, progress.head),
             None => (record.incarnation, record.page_size, recorded),
         };
-        let at = folder.join("database");
+        let at = directory.join("database");
         let main = open_files::open(&at)?;
         // Pages beyond that size belong to transactions that the log will replay.
         let len = u64::from(page_size) * u64::from(head.pages);
         if file_len(&main, &at)? > len {
             main.set_len(len).map_err(io_at("truncating", &at))?;
         }
-        let loaded = checksum_file::load(folder, page_size, head.pages);
+        let loaded = checksum_file::load(directory, page_size, head.pages);
         let checksums_from_file = loaded.is_some();
         let table = match loaded {
             Some(table) => table,
@@ -134,7 +134,7 @@ impl Database {
         let mode = open_files::journal_mode(&main).map_err(io_at("reading", &at))?;
         let closed = Closed { mode, len: file_len(&main, &at)? };
         let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
-        let location = Location::new(record.name.clone(), folder);
+        let location = Location::new(record.name.clone(), directory);
         let state = State {
             table,
             sums,
@@ -266,8 +266,8 @@ impl Database {
     }
 
     /// The directory of its files.
-    pub fn folder(&self) -> PathBuf {
-        self.location.folder()
+    pub fn directory(&self) -> PathBuf {
+        self.location.directory()
     }
 
     /// `None` until the first commit.
@@ -388,11 +388,11 @@ impl Database {
     }
 
     pub fn saved_commit_time(&self) -> Option<CommitTime> {
-        CommitTime::load(&self.folder())
+        CommitTime::load(&self.directory())
     }
 
     pub fn save_commit_time(&self, time: CommitTime) -> Result<(), StoreError> {
-        time.save(&self.folder())
+        time.save(&self.directory())
     }
 
     /// Replaces the wal-index by a copy. `stop_writes` returns a guard that keeps the daemon from writing, or `None` if
@@ -443,7 +443,7 @@ impl Database {
             .invalid("it is behind the position that it had when a snapshot of it was skipped")
     }
 
-    pub(super) fn moved_to(&self, folder: PathBuf) {
-        self.location.moved_to(folder);
+    pub(super) fn moved_to(&self, directory: PathBuf) {
+        self.location.moved_to(directory);
     }
 }

@@ -74,7 +74,7 @@ impl FileHandles {
             return Err(self.location.invalid("it was deleted"));
         }
         files.generation += 1;
-        let open = Arc::new(OpenFiles::open(&self.location.folder(), files.generation - 1)?);
+        let open = Arc::new(OpenFiles::open(&self.location.directory(), files.generation - 1)?);
         files.open = Some(Arc::clone(&open));
         Ok(open)
     }
@@ -104,7 +104,7 @@ impl FileHandles {
     /// Bytes of the database file.
     pub(crate) fn database_len(&self) -> Result<u64, StoreError> {
         match self.files_if_open() {
-            Ok(files) => file_len(&files.main, &self.location.folder().join("database")),
+            Ok(files) => file_len(&files.main, &self.location.directory().join("database")),
             Err(closed) => Ok(closed.len),
         }
     }
@@ -112,7 +112,7 @@ impl FileHandles {
     /// Bytes of the WAL file.
     pub fn wal_len(&self) -> Result<u64, StoreError> {
         match self.files_if_open() {
-            Ok(files) => file_len(&files.wal, &self.location.folder().join("wal")),
+            Ok(files) => file_len(&files.wal, &self.location.directory().join("wal")),
             Err(_) => Ok(0),
         }
     }
@@ -200,7 +200,7 @@ impl FileHandles {
         if Arc::strong_count(open) > 1 || open.shm.is_used() {
             return Ok(None);
         }
-        let path = self.location.folder().join("database");
+        let path = self.location.directory().join("database");
         let view = open.shm.view().map_err(io_at("mapping the wal-index", open.shm.path()))?;
         let live = wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?;
         if live.max_frame != 0 {
@@ -221,7 +221,7 @@ impl FileHandles {
         let mut files = self.files.lock();
         let Some(old) = files.open.clone() else { return Ok(None) };
         files.generation += 1;
-        let new = OpenFiles::open(&self.location.folder(), files.generation - 1)?;
+        let new = OpenFiles::open(&self.location.directory(), files.generation - 1)?;
         old.shm.move_to(&new.shm).map_err(io_at("copying the wal-index to", new.shm.path()))?;
         files.open = Some(Arc::new(new));
         Ok(Some(old))

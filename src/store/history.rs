@@ -205,7 +205,7 @@ impl History {
         self.see_published(&mut state);
         self.check_published(&state)?;
         self.check_base(&state, preview.base)?;
-        state.adopt_sums(&|| self.location.folder(), preview);
+        state.adopt_sums(&|| self.location.directory(), preview);
         state.take_incarnation(entry);
         state.head = HistoryPoint {
             entry,
@@ -259,7 +259,7 @@ impl History {
         snapshot_of: Option<Incarnation>,
         tip: Option<WalTip>,
     ) {
-        state.adopt_sums(&|| self.location.folder(), preview);
+        state.adopt_sums(&|| self.location.directory(), preview);
         match snapshot_of {
             Some(incarnation) => state.incarnation = Some(incarnation),
             None => state.take_incarnation(entry),
@@ -273,7 +273,7 @@ impl History {
     pub(crate) fn adopt_sums(&self, changes: &Changes, header: &Header) -> Preview {
         let mut state = self.state.lock();
         let preview = state.table.preview(changes, header.base(), header.max_txid);
-        state.adopt_sums(&|| self.location.folder(), &preview);
+        state.adopt_sums(&|| self.location.directory(), &preview);
         preview
     }
 
@@ -400,7 +400,7 @@ impl History {
             // The database file holds every transaction.
             state.head.tip = None;
             state.visible.tip = None;
-            save_applied(&self.location.folder(), &state)?;
+            save_applied(&self.location.directory(), &state)?;
             if matches!(state.sums, ChecksumFile::Open(_)) {
                 state.sums = ChecksumFile::Closed;
             }

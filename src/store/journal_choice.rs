@@ -40,7 +40,7 @@ pub struct JournalChoice {
 
 impl JournalChoice {
     pub(crate) fn new(handles: Arc<FileHandles>, history: Arc<History>) -> Self {
-        let wal_left = AtomicBool::new(left_wal::was_left(&handles.location().folder()));
+        let wal_left = AtomicBool::new(left_wal::was_left(&handles.location().directory()));
         Self {
             location: Arc::clone(handles.location()),
             handles,
@@ -77,7 +77,7 @@ impl JournalChoice {
     /// # Errors
     /// The file system reports an error.
     pub fn keep(&self) -> Result<(), StoreError> {
-        left_wal::keep(&self.location.folder(), self.is_wal_left())
+        left_wal::keep(&self.location.directory(), self.is_wal_left())
     }
 
     /// Whether programs of this node see a WAL.

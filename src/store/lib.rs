@@ -6,7 +6,7 @@
 //!
 //! | module | what it has |
 //! |---|---|
-//! | [`folder`] | [`Store`]: all databases of a node, and those that were set aside |
+//! | [`directory`] | [`Store`]: all databases of a node, and those that were set aside |
 //! | `database` | [`Database`]: one database, which owns the parts below |
 //! | `location`, `ports` | its name and directory, and what it needs from the crates above ([`Ports`]) |
 //! | `file_handles`, `live_wal` | [`FileHandles`] opens and closes its files, and [`LiveWal`] works on the wal-index |
@@ -56,11 +56,11 @@ mod checksum_file;
 mod checksums;
 mod commit_time;
 mod database;
+mod directory;
 mod error;
 mod external;
 mod file_handles;
 mod files;
-mod folder;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod history;
@@ -91,6 +91,10 @@ pub use checkpoint::durability::Checkpoints;
 pub use checksums::{ChangeError, Preview};
 pub use commit_time::CommitTime;
 pub use database::Database;
+pub use directory::{
+    Aside, AsideDatabase, AsideGroup, ForeignDatabase, PagesAside, Recovered, Start,
+    StoppedDatabase, Store, make_slot, move_into_slot,
+};
 pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
@@ -106,10 +110,6 @@ pub use files::open_files::OpenFiles;
 pub use files::page_file::PageFile;
 pub use files::periodic_sync::PeriodicSync;
 pub use files::restart_file::Inherited;
-pub use folder::{
-    Aside, AsideDatabase, AsideGroup, ForeignDatabase, PagesAside, Recovered, Start,
-    StoppedDatabase, Store, make_slot, move_into_slot,
-};
 pub use history::History;
 pub use journal_choice::JournalChoice;
 pub use live_wal::LiveWal;

@@ -15,12 +15,12 @@ use litefs_py_logic::sqlite::IndexError;
 /// or set aside.
 pub struct Location {
     name: DatabaseName,
-    folder: Mutex<PathBuf>,
+    directory: Mutex<PathBuf>,
 }
 
 impl Location {
-    pub fn new(name: DatabaseName, folder: &Path) -> Self {
-        Self { name, folder: Mutex::new(folder.to_owned()) }
+    pub fn new(name: DatabaseName, directory: &Path) -> Self {
+        Self { name, directory: Mutex::new(directory.to_owned()) }
     }
 
     pub fn name(&self) -> &DatabaseName {
@@ -28,23 +28,23 @@ impl Location {
     }
 
     /// The directory of its files.
-    pub fn folder(&self) -> PathBuf {
-        self.folder.lock().clone()
+    pub fn directory(&self) -> PathBuf {
+        self.directory.lock().clone()
     }
 
     /// Call this after the directory was renamed.
-    pub fn moved_to(&self, folder: PathBuf) {
-        *self.folder.lock() = folder;
+    pub fn moved_to(&self, directory: PathBuf) {
+        *self.directory.lock() = directory;
     }
 
     /// The pinned file that belongs to the record of this log index.
     pub fn pinned_path(&self, index: u64) -> PathBuf {
-        self.folder().join(format!("pinned-{index}.ltx"))
+        self.directory().join(format!("pinned-{index}.ltx"))
     }
 
     /// Like [`Self::pinned_path`], for a snapshot that came as a file of pages.
     pub fn pinned_pages_path(&self, index: u64) -> PathBuf {
-        self.folder().join(format!("pinned-{index}.pages"))
+        self.directory().join(format!("pinned-{index}.pages"))
     }
 
     pub fn diverged(&self, what: &'static str, expected: Position, found: Position) -> StoreError {
@@ -52,7 +52,7 @@ impl Location {
     }
 
     pub fn io_error(&self, what: &'static str, file: &str, source: io::Error) -> StoreError {
-        StoreError::Io { what, path: self.folder().join(file), source }
+        StoreError::Io { what, path: self.directory().join(file), source }
     }
 
     pub fn index_error(&self, source: IndexError) -> StoreError {

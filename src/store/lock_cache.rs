@@ -39,7 +39,7 @@ impl<'a> LockCacheFiles<'a> {
     }
 
     fn path(&self, handle: u64, owner: u64) -> PathBuf {
-        self.location.folder().join(format!("{LOCK_CACHE}{handle}-{owner}"))
+        self.location.directory().join(format!("{LOCK_CACHE}{handle}-{owner}"))
     }
 
     /// Creates a lock cache. Also returns its file, which the caller passes to the kernel.
@@ -53,14 +53,14 @@ impl<'a> LockCacheFiles<'a> {
 
     /// Opens the lock caches that the previous daemon left.
     pub fn inherited(&self) -> Result<Vec<LockCache>, StoreError> {
-        let folder = self.location.folder();
+        let directory = self.location.directory();
         let mut caches = Vec::new();
         let parse = |name: &str| {
             let (handle, owner) = name.strip_prefix(LOCK_CACHE)?.split_once('-')?;
             handle.parse().ok().zip(owner.parse().ok())
         };
-        for entry in fs::read_dir(&folder).map_err(io_at("listing", &folder))? {
-            let entry = entry.map_err(io_at("listing", &folder))?;
+        for entry in fs::read_dir(&directory).map_err(io_at("listing", &directory))? {
+            let entry = entry.map_err(io_at("listing", &directory))?;
             if let Some((handle, owner)) = entry.file_name().to_str().and_then(parse) {
                 let view = Shm::reopen(&entry.path()).and_then(|shm| shm.view());
                 caches.push(LockCache {

@@ -41,15 +41,15 @@ impl AppliedState {
     }
 
     /// Reads the progress of a database whose files the previous daemon had closed.
-    pub fn of_closed(folder: &Path) -> Option<Self> {
-        postcard::from_bytes(&fs::read(folder.join(APPLIED)).ok()?).ok()
+    pub fn of_closed(directory: &Path) -> Option<Self> {
+        postcard::from_bytes(&fs::read(directory.join(APPLIED)).ok()?).ok()
     }
 }
 
 /// # Errors
 /// The file system reports an error.
-pub fn forget_applied(folder: &Path) -> Result<(), StoreError> {
-    let path = folder.join(APPLIED);
+pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
+    let path = directory.join(APPLIED);
     remove_if_there(&path).map_err(io_at("removing", &path))
 }
 
@@ -57,14 +57,14 @@ pub fn forget_applied(folder: &Path) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// The file system reports an error.
-pub fn save_applied(folder: &Path, state: &State) -> Result<(), StoreError> {
+pub fn save_applied(directory: &Path, state: &State) -> Result<(), StoreError> {
     let written = match postcard::to_allocvec(&AppliedState::of(state)) {
-        Ok(bytes) => fs::write(folder.join(APPLIED), bytes),
+        Ok(bytes) => fs::write(directory.join(APPLIED), bytes),
         Err(error) => Err(std::io::Error::other(error)),
     };
     if let Err(error) = written {
-        tracing::debug!(?folder, %error, "the next start replays the log into this database");
-        return forget_applied(folder);
+        tracing::debug!(?directory, %error, "the next start replays the log into this database");
+        return forget_applied(directory);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! The mount lives as long as some process holds its descriptors. So when the next daemon starts, applications may have
 //! a database open, its wal-index mapped, and locks on it. The next daemon resumes with the same files
-//! (`folder/resume.rs`), because these applications read the WAL and the wal-index. Other starts discard those, since
+//! (`directory/resume.rs`), because these applications read the WAL and the wal-index. Other starts discard those, since
 //! their old frames could hide newer pages (Rule 9).
 //!
 //! The files are exactly as the previous daemon left them, because only a process has ended, not the machine. The

@@ -22,7 +22,7 @@ impl RollbackJournal {
 
     /// Opens the journal that a writer had under the previous daemon, if there is one.
     pub(crate) fn reopen(&self) {
-        let path = self.location.folder().join("journal");
+        let path = self.location.directory().join("journal");
         let journal = File::options().read(true).write(true).open(path);
         *self.file.lock() = journal.ok().map(Arc::new);
     }
@@ -31,7 +31,7 @@ impl RollbackJournal {
     pub fn file(&self, create: bool) -> Result<Option<Arc<File>>, StoreError> {
         let mut journal = self.file.lock();
         if journal.is_none() && create {
-            let path = self.location.folder().join("journal");
+            let path = self.location.directory().join("journal");
             let file = File::options()
                 .read(true)
                 .write(true)
@@ -47,7 +47,7 @@ impl RollbackJournal {
     /// Removes the rollback journal, if there is one.
     pub fn remove(&self) -> Result<(), StoreError> {
         let mut journal = self.file.lock();
-        let path = self.location.folder().join("journal");
+        let path = self.location.directory().join("journal");
         remove_if_there(&path).map_err(io_at("removing the journal", &path))?;
         *journal = None;
         Ok(())

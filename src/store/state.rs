@@ -50,12 +50,12 @@ impl State {
         self.head.entry == self.visible.entry
     }
 
-    /// Applies a transaction to the checksums. `folder` returns the directory of the checksum file.
-    pub fn adopt_sums(&mut self, folder: &dyn Fn() -> PathBuf, preview: &Preview) {
+    /// Applies a transaction to the checksums. `directory` returns the directory of the checksum file.
+    pub fn adopt_sums(&mut self, directory: &dyn Fn() -> PathBuf, preview: &Preview) {
         let is_resized = self.table.page_size() != preview.page_size;
         self.table.adopt(preview);
         self.watches.note(preview.sums());
-        if let Err(error) = self.sums.adopt(folder, &self.table, preview, is_resized) {
+        if let Err(error) = self.sums.adopt(directory, &self.table, preview, is_resized) {
             tracing::warn!(
                 database = %self.record.name, %error,
                 "could not write the checksum file; the next start reads the whole database"

@@ -82,7 +82,7 @@ impl Store {
             why: why.to_string(),
         };
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
-        durable::make_folder(directory).map_err(failed)?;
+        durable::make_directory(directory).map_err(failed)?;
         let lock = File::open(directory).map_err(failed)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => StoreError::InUse(directory.to_owned()),

@@ -249,16 +249,16 @@ impl Group for LogGroup {
     }
 }
 
-/// The nodes, each mounted in a folder of its own. Unmounted when dropped.
+/// The nodes, each mounted in a directory of its own. Unmounted when dropped.
 pub struct Cluster {
     pub log: Arc<Log>,
     pub nodes: Vec<Arc<Node>>,
-    pub folder: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
 }
 
 impl Cluster {
     pub fn start(count: u64, settings: Settings) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let leadership = Leadership { term: 1, leader: Some(NodeId(1)), ready: true };
         let log = Arc::new(Log {
             inner: Mutex::new(Inner {
@@ -279,22 +279,22 @@ impl Cluster {
         });
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let nodes: Vec<Arc<Node>> =
-            ids.iter().map(|id| Self::node(*id, &ids, &log, folder.path(), settings)).collect();
+            ids.iter().map(|id| Self::node(*id, &ids, &log, directory.path(), settings)).collect();
         for node in &nodes {
             log.inner.lock().unwrap().nodes.insert(node.id, Arc::clone(node));
         }
-        Self { log, nodes, folder }
+        Self { log, nodes, directory }
     }
 
     fn node(
         id: NodeId,
         ids: &[NodeId],
         log: &Arc<Log>,
-        folder: &std::path::Path,
+        directory: &std::path::Path,
         settings: Settings,
     ) -> Arc<Node> {
-        let data = folder.join(format!("n{}/data", id.0));
-        let path = folder.join(format!("n{}/mount", id.0));
+        let data = directory.join(format!("n{}/data", id.0));
+        let path = directory.join(format!("n{}/mount", id.0));
         for made in [&data, &path, &data.join("staged")] {
             std::fs::create_dir_all(made).unwrap();
         }
@@ -375,7 +375,7 @@ impl Cluster {
     /// A node that begins with nothing, and that nobody uses yet: it gets the log's entries by `more`.
     pub fn newcomer(&self, settings: Settings) -> Newcomer {
         let id = NodeId(99);
-        let data = self.folder.path().join("n99/data");
+        let data = self.directory.path().join("n99/data");
         std::fs::create_dir_all(data.join("staged")).unwrap();
         let (_, databases, arbiter) = Self::databases(id, &[id], &self.log, &data, settings);
         Newcomer {

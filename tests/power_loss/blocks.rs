@@ -27,16 +27,16 @@ impl Subject for Store {
     /// The id of a block that the node has acknowledged.
     type Note = i64;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, i64>) {
-        let store = BlockStore::new(folder.join("blocks"));
+    fn work(&self, directory: &Path, notes: Notes<'_, i64>) {
+        let store = BlockStore::new(directory.join("blocks"));
         for (block, content) in samples() {
             store.put(&block, &content).unwrap();
             notes(block.id);
         }
     }
 
-    fn start(&self, folder: &Path, known: &[i64], mut go_on: Option<Notes<'_, i64>>) {
-        let store = BlockStore::new(folder.join("blocks"));
+    fn start(&self, directory: &Path, known: &[i64], mut go_on: Option<Notes<'_, i64>>) {
+        let store = BlockStore::new(directory.join("blocks"));
         for (block, content) in samples() {
             match store.read(&block) {
                 Ok(read) => assert_eq!(read.chunks, content.chunks),

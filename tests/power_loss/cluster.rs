@@ -1,4 +1,4 @@
-//! Three daemons, each with its data folder on a forgetting disk, and stock SQLite clients on their mounts.
+//! Three daemons, each with its data directory on a forgetting disk, and stock SQLite clients on their mounts.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -91,7 +91,7 @@ struct Writer {
 
 pub struct Node {
     pub name: String,
-    folder: PathBuf,
+    directory: PathBuf,
     api: SocketAddr,
     pub disk: Inserted,
     daemon: Option<Running>,
@@ -112,7 +112,7 @@ pub struct Cluster {
     /// How many files the last check found that were acknowledged.
     pub files: usize,
     pub rack: Rack,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 /// Ports that nobody listens on, below those that the kernel gives to outgoing connections.
@@ -129,7 +129,7 @@ pub fn program() -> String {
 
 impl Cluster {
     pub fn new(rack: Rack, passthrough: Passthrough) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let ports = free_ports(6);
         let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let names = ["n1", "n2", "n3"];
@@ -143,17 +143,17 @@ impl Cluster {
         let mut nodes = Vec::new();
         for (id, name) in (1..).zip(names) {
             let api = at(ports[id as usize + 2]);
-            let folder = folder.path().join(name);
-            let tls = folder.join("tls");
-            for part in [&folder, &tls, &folder.join("mount")] {
+            let directory = directory.path().join(name);
+            let tls = directory.join("tls");
+            for part in [&directory, &tls, &directory.join("mount")] {
                 fs::create_dir(part).unwrap();
             }
             ca.issue(name).unwrap().write(&tls).unwrap();
             fs::write(tls.join("ca.crt"), ca.certificate_pem()).unwrap();
             let mut config = Config::new("power", id, members.clone());
             config.bootstrap = id == 1;
-            config.data_dir = folder.join("disk/data");
-            config.mount.path = folder.join("mount");
+            config.data_dir = directory.join("disk/data");
+            config.mount.path = directory.join("mount");
             config.mount.passthrough = passthrough;
             config.mount.files = Some(true);
             config.mesh.listen = at(ports[id as usize - 1]);
@@ -161,16 +161,16 @@ impl Cluster {
             config.mesh.tls.cert = tls.join("node.crt");
             config.mesh.tls.key = tls.join("node.key");
             config.api.listen = api;
-            config.api.socket = folder.join("api.sock");
+            config.api.socket = directory.join("api.sock");
             // So that the log is purged every few seconds, and large transactions are staged.
             config.raft.log_purge_bytes = 1 << 20;
             config.raft.staged_above = 32 << 10;
             config.check().unwrap();
-            fs::write(folder.join("config.yml"), show(&config).unwrap()).unwrap();
+            fs::write(directory.join("config.yml"), show(&config).unwrap()).unwrap();
             let disk = rack.insert(Disk::default());
             nodes.push(Node {
                 name: name.into(),
-                folder,
+                directory,
                 api,
                 disk,
                 daemon: None,
@@ -180,7 +180,7 @@ impl Cluster {
                 lives: 0,
             });
         }
-        Self { nodes, logs: Vec::new(), told: Vec::new(), files: 0, rack, folder }
+        Self { nodes, logs: Vec::new(), told: Vec::new(), files: 0, rack, directory }
     }
 
     /// Cuts the power of a node. `tear` decides which unsynced data its disk keeps.
@@ -254,7 +254,7 @@ impl Cluster {
 
     /// Runs an application with write-behind until some more of its steps are promised to last. Returns its node.
     pub fn run_application(&mut self) -> usize {
-        let logs = self.folder.path().to_owned();
+        let logs = self.directory.path().to_owned();
         let before = durable_steps(&logs).len();
         until("steps of the application", SOON, || {
             self.nodes.iter_mut().for_each(|node| node.keep_guard(&logs));
@@ -271,7 +271,7 @@ impl Cluster {
     /// Each instance has found a prefix of the application's history with all that was promised, and so does each node.
     pub fn check_application(&mut self) -> String {
         self.nodes.iter_mut().for_each(|node| node.guard = None);
-        let logs = self.folder.path().to_str().unwrap();
+        let logs = self.directory.path().to_str().unwrap();
         self.nodes.iter().map(|node| node.python(&[HISTORY, "check", logs], "history")).collect()
     }
 
@@ -377,7 +377,7 @@ impl Cluster {
         let begun: HashSet<String> = self.answers('?').into_iter().map(|(row, _)| row).collect();
         let mut first: Option<Vec<String>> = None;
         for node in &self.nodes {
-            let files = node.python(&[FILES, "check", self.folder.path().to_str().unwrap()], "");
+            let files = node.python(&[FILES, "check", self.directory.path().to_str().unwrap()], "");
             self.files = files.trim().parse().unwrap();
             let read = node.python(&["-c", READ], DATABASE);
             let mut lines = read.lines().map(str::to_owned);
@@ -413,11 +413,11 @@ fn durable_steps(logs: &Path) -> Vec<String> {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        let mount = self.folder.join("mount");
+        let mount = self.directory.join("mount");
         let _ = litefs_py_node::end_by_force(&mount);
         self.end();
-        if let Ok(folder) = File::open(&mount) {
-            let _ = rustix::fs::ioctl_setflags(folder, rustix::fs::IFlags::empty());
+        if let Ok(directory) = File::open(&mount) {
+            let _ = rustix::fs::ioctl_setflags(directory, rustix::fs::IFlags::empty());
         }
     }
 }
@@ -425,12 +425,13 @@ impl Drop for Node {
 impl Node {
     pub fn start(&mut self) {
         self.lives += 1;
-        let link = self.folder.join("disk");
+        let link = self.directory.join("disk");
         let _ = fs::remove_file(&link);
         std::os::unix::fs::symlink(self.disk.path(), &link).unwrap();
-        let log = File::options().create(true).append(true).open(self.folder.join("log")).unwrap();
+        let log =
+            File::options().create(true).append(true).open(self.directory.join("log")).unwrap();
         let mut command = dies_with_us(&program());
-        command.args(["node", "--config"]).arg(self.folder.join("config.yml"));
+        command.args(["node", "--config"]).arg(self.directory.join("config.yml"));
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.daemon = Some(Running(command.spawn().unwrap()));
     }
@@ -439,11 +440,12 @@ impl Node {
         if self.guard.as_mut().is_some_and(|guard| guard.ended().is_none()) {
             return;
         }
-        let log = File::options().create(true).append(true).open(self.folder.join("log")).unwrap();
+        let log =
+            File::options().create(true).append(true).open(self.directory.join("log")).unwrap();
         let mut command = dies_with_us(&program());
         command.args(["run", "history", "--write-behind", "--lease", "2s", "--config"]);
         command
-            .arg(self.folder.join("config.yml"))
+            .arg(self.directory.join("config.yml"))
             .args(["--", "python3", HISTORY, "run"])
             .arg(logs);
         command.stdout(log.try_clone().unwrap()).stderr(log);
@@ -461,7 +463,7 @@ impl Node {
     }
 
     /// Kills its clients before its mount goes: one that is just about to open the database would make
-    /// it anew in the bare folder. They may end only after that.
+    /// it anew in the bare directory. They may end only after that.
     fn stop_writers(&mut self) {
         self.guard = None;
         for writer in &mut self.writers {
@@ -474,7 +476,7 @@ impl Node {
         if let Some(mut daemon) = self.daemon.take() {
             let _ = daemon.0.kill();
             // Without passthrough, the dying daemon waits for an answer from its own mount.
-            let _ = litefs_py_node::end_by_force(&self.folder.join("mount"));
+            let _ = litefs_py_node::end_by_force(&self.directory.join("mount"));
             daemon.kill();
         }
         self.end_writers()
@@ -493,14 +495,15 @@ impl Node {
 
     fn write(&mut self) {
         if self.writers.is_empty() {
-            let log = self.folder.join(format!("files-{}-{:x}", self.name, rand::random::<u32>()));
+            let log =
+                self.directory.join(format!("files-{}-{:x}", self.name, rand::random::<u32>()));
             let mut command = dies_with_us("python3");
-            command.args([FILES, "write"]).arg(&log).arg(self.folder.join("mount"));
+            command.args([FILES, "write"]).arg(&log).arg(self.directory.join("mount"));
             self.writers.push(Writer { process: Running(command.spawn().unwrap()), log });
         }
         while self.writers.len() < 3 {
             let who = format!("{}-{}-{}", self.name, self.lives, self.writers.len());
-            let log = self.folder.join(who.as_str());
+            let log = self.directory.join(who.as_str());
             let mut command = dies_with_us("python3");
             command.arg(CLIENT).arg("write").arg(self.database());
             command.args(["5", &who]).arg(&log).args(["0.005", INSERT]);
@@ -510,16 +513,16 @@ impl Node {
     }
 
     fn database(&self) -> PathBuf {
-        self.folder.join("mount").join(DATABASE)
+        self.directory.join("mount").join(DATABASE)
     }
 
     /// Runs Python on a path of the mount.
     fn python(&self, arguments: &[&str], path: &str) -> String {
-        let out = self.folder.join("out");
+        let out = self.directory.join("out");
         let mut command = dies_with_us("python3");
         command
             .args(arguments)
-            .arg(self.folder.join("mount").join(path))
+            .arg(self.directory.join("mount").join(path))
             .stdout(File::create(&out).unwrap());
         let mut process = Running(command.spawn().unwrap());
         let status = until("an answer of Python", SOON, || process.ended());
@@ -529,7 +532,7 @@ impl Node {
 
     /// The end of the daemon's log.
     pub fn said(&self) -> String {
-        let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
+        let text = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let tail = lines[lines.len().saturating_sub(25)..].join("\n");
         format!("{} | {tail}", self.name)

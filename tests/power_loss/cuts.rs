@@ -24,11 +24,11 @@ pub trait Subject {
     type Note: Clone;
 
     /// The first run, in an empty directory.
-    fn work(&self, folder: &Path, notes: Notes<'_, Self::Note>);
+    fn work(&self, directory: &Path, notes: Notes<'_, Self::Note>);
 
     /// A later start. Panics unless everything that was acknowledged is there, and no torn data is accepted. With
     /// `go_on`, it then does more work, and acknowledges that.
-    fn start(&self, folder: &Path, known: &[Self::Note], go_on: Option<Notes<'_, Self::Note>>);
+    fn start(&self, directory: &Path, known: &[Self::Note], go_on: Option<Notes<'_, Self::Note>>);
 }
 
 /// How many cases are tried.
@@ -104,7 +104,8 @@ impl Failures {
 pub fn everywhere<S: Subject>(name: &'static str, subject: &S, effort: Effort) {
     let rack = Rack::new();
     println!("{name}: seed {}", effort.seed);
-    let (ops, notes) = record(&rack, Disk::default(), |folder, notes| subject.work(folder, notes));
+    let (ops, notes) =
+        record(&rack, Disk::default(), |directory, notes| subject.work(directory, notes));
     let mut failures = Failures { name, found: Vec::new(), cuts: 0 };
     let mut disk = Disk::default();
     for at in 0..=ops.len() {
@@ -148,7 +149,7 @@ pub fn everywhere<S: Subject>(name: &'static str, subject: &S, effort: Effort) {
 }
 
 fn is_of_a_file(disk: &Disk, op: &Op) -> bool {
-    matches!(op, Op::Sync { node } if !disk.is_folder(*node))
+    matches!(op, Op::Sync { node } if !disk.is_directory(*node))
 }
 
 /// An operation without its bytes.
@@ -216,11 +217,11 @@ fn twice<S: Subject>(
     place: &dyn Fn() -> String,
 ) {
     let first = disk.after_power_loss(Tear::Some(seed));
-    let (ops, notes) = record(rack, first.clone(), |folder, notes| {
+    let (ops, notes) = record(rack, first.clone(), |directory, notes| {
         for note in known {
             notes(note.clone());
         }
-        subject.start(folder, known, Some(notes));
+        subject.start(directory, known, Some(notes));
     });
     let mut disk = first;
     for at in 0..=ops.len() {

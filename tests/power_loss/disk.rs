@@ -1,11 +1,11 @@
-//! A disk that forgets: what a file system may leave of a folder tree when the power goes.
+//! A disk that forgets: what a file system may leave of a directory tree when the power goes.
 //!
 //! The model is as harsh as POSIX allows a journaling file system to be:
 //! - Bytes, and the length of a file, are durable after a sync of that file. Before it each write and
 //!   each change of length may be kept, dropped or torn by sectors, in any order.
-//! - A name is durable after a sync of its folder; a sync of the file does not make it so. Before it
+//! - A name is durable after a sync of its directory; a sync of the file does not make it so. Before it
 //!   each change of names may be kept or dropped. Only changes of the same name or of the same file
-//!   keep their order, and a rename happens in both folders or in neither.
+//!   keep their order, and a rename happens in both directories or in neither.
 //! - After a sync that failed, the bytes can still be read and count as written (as Linux leaves them
 //!   in its page cache, marked clean), but no later sync makes them durable unless they are written
 //!   again.
@@ -31,26 +31,26 @@ pub const SECTOR: usize = 512;
 /// The id of a file or a directory. It is never reused.
 pub type Node = usize;
 
-/// The folder that all others are in.
+/// The directory that all others are in.
 pub const ROOT: Node = 0;
 
 /// One operation that changes the disk.
 #[derive(Debug, Clone)]
 pub enum Op {
-    /// A new file or folder, of the next number, and its name.
+    /// A new file or directory, of the next number, and its name.
     Make {
-        folder: Node,
+        directory: Node,
         name: String,
-        is_folder: bool,
+        is_directory: bool,
     },
     Remove {
-        folder: Node,
+        directory: Node,
         name: String,
     },
     Rename {
-        folder: Node,
+        directory: Node,
         name: String,
-        to_folder: Node,
+        to_directory: Node,
         to_name: String,
     },
     Write {
@@ -63,7 +63,7 @@ pub enum Op {
         file: Node,
         len: usize,
     },
-    /// Makes a file's bytes durable, or a folder's names.
+    /// Makes a file's bytes durable, or a directory's names.
     Sync {
         node: Node,
     },
@@ -114,7 +114,7 @@ struct File {
 type Names = BTreeMap<String, Node>;
 
 #[derive(Debug, Clone, Default)]
-struct Folder {
+struct Directory {
     live: Names,
     durable: Names,
 }
@@ -122,26 +122,26 @@ struct Folder {
 #[derive(Debug, Clone)]
 enum Inode {
     File(File),
-    Folder(Folder),
+    Directory(Directory),
 }
 
-/// A change of names that is not durable: of one file or folder, in one place or in two.
+/// A change of names that is not durable: of one file or directory, in one place or in two.
 #[derive(Debug, Clone)]
 struct NameChange {
     subject: Node,
-    /// Folder, name, and what it stands for from then on.
+    /// Directory, name, and what it stands for from then on.
     places: Vec<(Node, String, Option<Node>)>,
 }
 
 impl NameChange {
-    fn touches(&self, folder: Node) -> bool {
-        self.places.iter().any(|(at, ..)| *at == folder)
+    fn touches(&self, directory: Node) -> bool {
+        self.places.iter().any(|(at, ..)| *at == directory)
     }
 
     /// Whether this one must not overtake `earlier`.
     fn follows(&self, earlier: &NameChange) -> bool {
-        let same_name = |(folder, name, _): &(Node, String, Option<Node>)| {
-            earlier.places.iter().any(|(at, known, _)| at == folder && known == name)
+        let same_name = |(directory, name, _): &(Node, String, Option<Node>)| {
+            earlier.places.iter().any(|(at, known, _)| at == directory && known == name)
         };
         self.subject == earlier.subject || self.places.iter().any(same_name)
     }
@@ -153,8 +153,8 @@ pub enum Refused {
     NotFound,
     Exists,
     NotEmpty,
-    IsFolder,
-    NotFolder,
+    IsDirectory,
+    NotDirectory,
 }
 
 #[derive(Debug, Clone)]
@@ -166,7 +166,7 @@ pub struct Disk {
 
 impl Default for Disk {
     fn default() -> Self {
-        Self { nodes: vec![Inode::Folder(Folder::default())], renames: Vec::new() }
+        Self { nodes: vec![Inode::Directory(Directory::default())], renames: Vec::new() }
     }
 }
 
@@ -220,41 +220,41 @@ impl Disk {
     pub fn read(&self, file: Node, offset: usize, len: usize) -> Vec<u8> {
         match &self.nodes[file] {
             Inode::File(file) => file.live.read(offset, len),
-            Inode::Folder(_) => Vec::new(),
+            Inode::Directory(_) => Vec::new(),
         }
     }
 
     pub fn file_len(&self, file: Node) -> usize {
         match &self.nodes[file] {
             Inode::File(file) => file.live.len(),
-            Inode::Folder(_) => 0,
+            Inode::Directory(_) => 0,
         }
     }
 
-    pub fn is_folder(&self, node: Node) -> bool {
-        matches!(self.nodes[node], Inode::Folder(_))
+    pub fn is_directory(&self, node: Node) -> bool {
+        matches!(self.nodes[node], Inode::Directory(_))
     }
 
     pub fn has(&self, node: Node) -> bool {
         node < self.nodes.len()
     }
 
-    pub fn lookup(&self, folder: Node, name: &str) -> Option<Node> {
-        self.names(folder).ok()?.get(name).copied()
+    pub fn lookup(&self, directory: Node, name: &str) -> Option<Node> {
+        self.names(directory).ok()?.get(name).copied()
     }
 
-    pub fn list(&self, folder: Node) -> impl Iterator<Item = (&str, Node)> {
-        let names = self.names(folder).ok();
+    pub fn list(&self, directory: Node) -> impl Iterator<Item = (&str, Node)> {
+        let names = self.names(directory).ok();
         names.into_iter().flatten().map(|(name, node)| (name.as_str(), *node))
     }
 
-    /// The file or folder at a path, by `/`.
+    /// The file or directory at a path, by `/`.
     pub fn find(&self, path: &str) -> Option<Node> {
         let mut parts = path.split('/').filter(|part| !part.is_empty());
-        parts.try_fold(ROOT, |folder, name| self.lookup(folder, name))
+        parts.try_fold(ROOT, |directory, name| self.lookup(directory, name))
     }
 
-    /// The path of a file or folder; `None` if it has no name.
+    /// The path of a file or directory; `None` if it has no name.
     pub fn path(&self, node: Node) -> Option<String> {
         let mut waiting = vec![(String::new(), ROOT)];
         while let Some((path, at)) = waiting.pop() {
@@ -266,17 +266,17 @@ impl Disk {
         None
     }
 
-    fn names(&self, folder: Node) -> Result<&Names, Refused> {
-        match &self.nodes[folder] {
-            Inode::Folder(folder) => Ok(&folder.live),
-            Inode::File(_) => Err(Refused::NotFolder),
+    fn names(&self, directory: Node) -> Result<&Names, Refused> {
+        match &self.nodes[directory] {
+            Inode::Directory(directory) => Ok(&directory.live),
+            Inode::File(_) => Err(Refused::NotDirectory),
         }
     }
 
     fn file(&mut self, file: Node) -> Result<&mut File, Refused> {
         match &mut self.nodes[file] {
             Inode::File(file) => Ok(file),
-            Inode::Folder(_) => Err(Refused::IsFolder),
+            Inode::Directory(_) => Err(Refused::IsDirectory),
         }
     }
 
@@ -290,48 +290,48 @@ impl Disk {
     /// Does one operation, or refuses it and changes nothing.
     pub fn apply(&mut self, op: &Op) -> Result<(), Refused> {
         match op {
-            Op::Make { folder, name, is_folder } => {
-                if self.names(*folder)?.contains_key(name) {
+            Op::Make { directory, name, is_directory } => {
+                if self.names(*directory)?.contains_key(name) {
                     return Err(Refused::Exists);
                 }
                 let node = self.nodes.len();
-                let inode = if *is_folder {
-                    Inode::Folder(Folder::default())
+                let inode = if *is_directory {
+                    Inode::Directory(Directory::default())
                 } else {
                     Inode::File(File::default())
                 };
                 self.nodes.push(inode);
-                self.rename(node, vec![(*folder, name.clone(), Some(node))]);
+                self.rename(node, vec![(*directory, name.clone(), Some(node))]);
             }
-            Op::Remove { folder, name } => {
-                let node = self.lookup(*folder, name).ok_or(Refused::NotFound)?;
+            Op::Remove { directory, name } => {
+                let node = self.lookup(*directory, name).ok_or(Refused::NotFound)?;
                 if self.list(node).next().is_some() {
                     return Err(Refused::NotEmpty);
                 }
-                self.rename(node, vec![(*folder, name.clone(), None)]);
+                self.rename(node, vec![(*directory, name.clone(), None)]);
             }
-            Op::Rename { folder, name, to_folder, to_name } => {
-                let node = self.lookup(*folder, name).ok_or(Refused::NotFound)?;
-                if let Some(there) = self.lookup(*to_folder, to_name) {
+            Op::Rename { directory, name, to_directory, to_name } => {
+                let node = self.lookup(*directory, name).ok_or(Refused::NotFound)?;
+                if let Some(there) = self.lookup(*to_directory, to_name) {
                     if there == node {
                         return Ok(());
                     }
-                    if self.is_folder(there) != self.is_folder(node) {
-                        return Err(Refused::IsFolder);
+                    if self.is_directory(there) != self.is_directory(node) {
+                        return Err(Refused::IsDirectory);
                     }
                     if self.list(there).next().is_some() {
                         return Err(Refused::NotEmpty);
                     }
                 }
-                let to = (*to_folder, to_name.clone(), Some(node));
-                self.rename(node, vec![(*folder, name.clone(), None), to]);
+                let to = (*to_directory, to_name.clone(), Some(node));
+                self.rename(node, vec![(*directory, name.clone(), None), to]);
             }
             Op::Write { file, offset, bytes } => {
                 let change = Change::Write { offset: *offset, bytes: Arc::clone(bytes) };
                 self.file(*file)?.change(change);
             }
             Op::Length { file, len } => self.file(*file)?.change(Change::Length(*len)),
-            Op::Sync { node } if self.is_folder(*node) => self.sync_names(*node),
+            Op::Sync { node } if self.is_directory(*node) => self.sync_names(*node),
             Op::Sync { node } => self.file(*node)?.sync(),
             Op::FailedSync { file, seed } => {
                 self.file(*file)?.sync_some(&mut StdRng::seed_from_u64(*seed));
@@ -341,9 +341,9 @@ impl Disk {
     }
 
     fn rename(&mut self, subject: Node, places: Vec<(Node, String, Option<Node>)>) {
-        for (folder, name, node) in &places {
-            if let Inode::Folder(folder) = &mut self.nodes[*folder] {
-                set(&mut folder.live, name, *node);
+        for (directory, name, node) in &places {
+            if let Inode::Directory(directory) = &mut self.nodes[*directory] {
+                set(&mut directory.live, name, *node);
             }
         }
         self.renames.push(NameChange { subject, places });
@@ -365,9 +365,9 @@ impl Disk {
         let changes = std::mem::take(&mut self.renames);
         for (number, change) in changes.into_iter().enumerate() {
             if taken.contains(&number) {
-                for (folder, name, node) in &change.places {
-                    if let Inode::Folder(folder) = &mut self.nodes[*folder] {
-                        set(&mut folder.durable, name, *node);
+                for (directory, name, node) in &change.places {
+                    if let Inode::Directory(directory) = &mut self.nodes[*directory] {
+                        set(&mut directory.durable, name, *node);
                     }
                 }
             } else {
@@ -376,8 +376,8 @@ impl Disk {
         }
     }
 
-    fn sync_names(&mut self, folder: Node) {
-        let taken = self.with_earlier(|_, change| change.touches(folder));
+    fn sync_names(&mut self, directory: Node) {
+        let taken = self.with_earlier(|_, change| change.touches(directory));
         self.make_names_durable(&taken);
     }
 
@@ -397,7 +397,7 @@ impl Disk {
         left.renames.clear();
         for inode in &mut left.nodes {
             match inode {
-                Inode::Folder(folder) => folder.live = folder.durable.clone(),
+                Inode::Directory(directory) => directory.live = directory.durable.clone(),
                 Inode::File(file) => {
                     match tear {
                         Tear::Everything | Tear::Bytes => file.sync(),
@@ -416,8 +416,8 @@ impl Disk {
     fn forget_unreachable(&mut self) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut waiting = vec![ROOT];
-        while let Some(folder) = waiting.pop() {
-            let inside: Vec<Node> = self.list(folder).map(|(_, node)| node).collect();
+        while let Some(directory) = waiting.pop() {
+            let inside: Vec<Node> = self.list(directory).map(|(_, node)| node).collect();
             waiting.extend(inside.into_iter().filter(|node| reached.insert(*node)));
         }
         for (node, inode) in self.nodes.iter_mut().enumerate() {

@@ -61,9 +61,9 @@ impl Install {
 }
 
 impl Install {
-    /// As it comes: beside the databases' folders.
-    fn pages(&self, folder: &Path) -> PageFile {
-        let path = folder.join("40.1.received");
+    /// As it comes: beside the databases' directories.
+    fn pages(&self, directory: &Path) -> PageFile {
+        let path = directory.join("40.1.received");
         std::fs::write(&path, &self.theirs.image).unwrap();
         let pages = (self.theirs.image.len() / PAGE_SIZE as usize) as u32;
         PageFile { path, page_size: PAGE_SIZE, pages, position: self.theirs.position }
@@ -82,19 +82,19 @@ struct Newcomer(Install);
 impl Subject for Newcomer {
     type Note = Note;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, Note>) {
-        let (store, _) = Store::open(folder, SystemTime::UNIX_EPOCH).unwrap();
+    fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
+        let (store, _) = Store::open(directory, SystemTime::UNIX_EPOCH).unwrap();
         notes(Note::Installing);
         let name = DatabaseName::new("a.db").unwrap();
-        let pages = self.0.pages(folder);
+        let pages = self.0.pages(directory);
         let database = store.create_from(&name, &pages, INSTALLED, THEIRS).unwrap();
         connect(&database);
         database.checkpoints().make_durable(INSTALLED, 0).unwrap();
         notes(Note::Installed);
     }
 
-    fn start(&self, folder: &Path, known: &[Note], _: Option<Notes<'_, Note>>) {
-        let (_, recovered) = Store::open(folder, SystemTime::UNIX_EPOCH).expect("it opens");
+    fn start(&self, directory: &Path, known: &[Note], _: Option<Notes<'_, Note>>) {
+        let (_, recovered) = Store::open(directory, SystemTime::UNIX_EPOCH).expect("it opens");
         assert!(recovered.set_aside.is_empty(), "{}", recovered.set_aside[0].1);
         let Some(database) = recovered.databases.first() else {
             let installed = known.iter().any(|note| matches!(note, Note::Installed));
@@ -120,8 +120,8 @@ fn connect(database: &Database) {
 impl Subject for Install {
     type Note = Note;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, Note>) {
-        let (store, _) = Store::open(folder, SystemTime::UNIX_EPOCH).unwrap();
+    fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
+        let (store, _) = Store::open(directory, SystemTime::UNIX_EPOCH).unwrap();
         let database = store.create_slot(&DatabaseName::new("a.db").unwrap()).unwrap();
         connect(&database);
         notes(Note::Logged(1));
@@ -149,11 +149,13 @@ impl Subject for Install {
                 INSTALLED,
                 THEIRS,
             ),
-            (true, true) => {
-                database.snapshot_installer().append_pages(&self.pages(folder), INSTALLED, THEIRS)
-            }
+            (true, true) => database.snapshot_installer().append_pages(
+                &self.pages(directory),
+                INSTALLED,
+                THEIRS,
+            ),
             (false, true) => database.snapshot_installer().install_pages_in_place(
-                &self.pages(folder),
+                &self.pages(directory),
                 INSTALLED,
                 THEIRS,
             ),
@@ -163,8 +165,8 @@ impl Subject for Install {
         notes(Note::Installed);
     }
 
-    fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
-        let (_, recovered) = Store::open(folder, SystemTime::UNIX_EPOCH).expect("it opens");
+    fn start(&self, directory: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
+        let (_, recovered) = Store::open(directory, SystemTime::UNIX_EPOCH).expect("it opens");
         let mut logged = 0;
         let mut durable = 0;
         let mut installing = false;

@@ -1,4 +1,4 @@
-//! Many forgetting disks behind one FUSE mount: disk `n` is the folder `n`.
+//! Many forgetting disks behind one FUSE mount: disk `n` is the directory `n`.
 //!
 //! A disk's number is never used twice, so that the kernel has nothing cached of the disk that a power
 //! loss leaves. There is no writeback cache: each write reaches the disk at once, except what a program
@@ -72,8 +72,8 @@ impl Shelf {
             Refused::NotFound => Errno::ENOENT,
             Refused::Exists => Errno::EEXIST,
             Refused::NotEmpty => Errno::ENOTEMPTY,
-            Refused::IsFolder => Errno::EISDIR,
-            Refused::NotFolder => Errno::ENOTDIR,
+            Refused::IsDirectory => Errno::EISDIR,
+            Refused::NotDirectory => Errno::ENOTDIR,
         })?;
         served.done += 1;
         let failed = matches!(op, Op::FailedSync { .. });
@@ -93,7 +93,7 @@ impl Served {
     /// The operation, or the failure that is planned for it.
     fn or_fails(&mut self, op: Op) -> Op {
         match (&op, &mut self.failing_sync) {
-            (Op::Sync { node }, Some((left, seed))) if !self.disk.is_folder(*node) => {
+            (Op::Sync { node }, Some((left, seed))) if !self.disk.is_directory(*node) => {
                 if let Some(less) = left.checked_sub(1) {
                     *left = less;
                     return op;
@@ -117,7 +117,7 @@ struct Shelves {
 /// The mount. It is gone when this is dropped, and when this process ends.
 pub struct Rack {
     shelves: Arc<Mutex<Shelves>>,
-    folder: TempDir,
+    directory: TempDir,
     session: Option<BackgroundSession>,
 }
 
@@ -136,7 +136,7 @@ impl Rack {
     /// On a machine where this process cannot mount.
     pub fn new() -> Self {
         keep_mounts_apart().expect("the tests of power loss need root, for a mount namespace");
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let shelves = Arc::new(Mutex::new(Shelves::default()));
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("forgetting-disks".into())];
@@ -144,9 +144,9 @@ impl Rack {
         config.n_threads = Some(2);
         config.clone_fd = true;
         let files = Files(Arc::clone(&shelves));
-        let session = fuser::spawn_mount(files, folder.path(), &config)
+        let session = fuser::spawn_mount(files, directory.path(), &config)
             .expect("the tests of power loss need /dev/fuse");
-        Self { shelves, folder, session: Some(session) }
+        Self { shelves, directory, session: Some(session) }
     }
 
     /// Puts a disk into the rack.
@@ -157,14 +157,14 @@ impl Rack {
         let number = shelves.next;
         shelves.next += 1;
         shelves.all.insert(number, Arc::clone(&shelf));
-        let path = self.folder.path().join(number.to_string());
+        let path = self.directory.path().join(number.to_string());
         Inserted { number, path, shelf, shelves: Arc::clone(&self.shelves) }
     }
 }
 
 impl Drop for Rack {
     fn drop(&mut self) {
-        let _ = unmount(self.folder.path(), UnmountFlags::FORCE | UnmountFlags::DETACH);
+        let _ = unmount(self.directory.path(), UnmountFlags::FORCE | UnmountFlags::DETACH);
         if let Some(session) = self.session.take() {
             let _ = session.umount_and_join();
         }
@@ -256,7 +256,7 @@ fn number(disk: u32, node: Node) -> INodeNo {
     INodeNo((u64::from(disk) + 1) << 32 | (node as u64 + 1))
 }
 
-fn attributes(number: INodeNo, is_folder: bool, len: usize) -> FileAttr {
+fn attributes(number: INodeNo, is_directory: bool, len: usize) -> FileAttr {
     FileAttr {
         ino: number,
         size: len as u64,
@@ -265,9 +265,9 @@ fn attributes(number: INodeNo, is_folder: bool, len: usize) -> FileAttr {
         mtime: SystemTime::UNIX_EPOCH,
         ctime: SystemTime::UNIX_EPOCH,
         crtime: SystemTime::UNIX_EPOCH,
-        kind: if is_folder { FileType::Directory } else { FileType::RegularFile },
-        perm: if is_folder { 0o755 } else { 0o644 },
-        nlink: if is_folder { 2 } else { 1 },
+        kind: if is_directory { FileType::Directory } else { FileType::RegularFile },
+        perm: if is_directory { 0o755 } else { 0o644 },
+        nlink: if is_directory { 2 } else { 1 },
         uid: 0,
         gid: 0,
         rdev: 0,
@@ -304,7 +304,7 @@ impl Files {
             if !disk.has(node) {
                 return Err(Errno::ENOENT);
             }
-            Ok(attributes(ino, disk.is_folder(node), disk.file_len(node)))
+            Ok(attributes(ino, disk.is_directory(node), disk.file_len(node)))
         })
     }
 
@@ -315,20 +315,20 @@ impl Files {
             self.shelf(disk)?;
             return Ok(attributes(number(disk, ROOT), true, 0));
         }
-        let (shelf, disk, folder) = self.find(parent)?;
-        let node = shelf.read(|disk| disk.lookup(folder, &name).ok_or(Errno::ENOENT))?;
+        let (shelf, disk, directory) = self.find(parent)?;
+        let node = shelf.read(|disk| disk.lookup(directory, &name).ok_or(Errno::ENOENT))?;
         self.attributes(number(disk, node))
     }
 
-    fn make(&self, parent: INodeNo, name: &OsStr, is_folder: bool) -> Result<FileAttr, Errno> {
-        let (shelf, _, folder) = self.find(parent)?;
-        shelf.change(Op::Make { folder, name: text(name)?, is_folder })?;
+    fn make(&self, parent: INodeNo, name: &OsStr, is_directory: bool) -> Result<FileAttr, Errno> {
+        let (shelf, _, directory) = self.find(parent)?;
+        shelf.change(Op::Make { directory, name: text(name)?, is_directory })?;
         self.lookup(parent, name)
     }
 
     fn remove(&self, parent: INodeNo, name: &OsStr) -> Result<(), Errno> {
-        let (shelf, _, folder) = self.find(parent)?;
-        shelf.change(Op::Remove { folder, name: text(name)? })
+        let (shelf, _, directory) = self.find(parent)?;
+        shelf.change(Op::Remove { directory, name: text(name)? })
     }
 
     fn change(&self, ino: INodeNo, op: impl FnOnce(Node) -> Op) -> Result<(), Errno> {
@@ -337,17 +337,17 @@ impl Files {
     }
 
     fn list(&self, ino: INodeNo) -> Result<Vec<(INodeNo, FileType, String)>, Errno> {
-        let folder = |ino, name: &str| (ino, FileType::Directory, name.to_owned());
-        let mut found = vec![folder(ino, "."), folder(ino, "..")];
+        let directory = |ino, name: &str| (ino, FileType::Directory, name.to_owned());
+        let mut found = vec![directory(ino, "."), directory(ino, "..")];
         if ino == INodeNo::ROOT {
             let shelves = self.0.lock().unwrap();
-            found.extend(shelves.all.keys().map(|n| folder(number(*n, ROOT), &n.to_string())));
+            found.extend(shelves.all.keys().map(|n| directory(number(*n, ROOT), &n.to_string())));
             return Ok(found);
         }
         let (shelf, disk, node) = self.find(ino)?;
         shelf.read(|tree| {
             for (name, node) in tree.list(node) {
-                let kind = attributes(ino, tree.is_folder(node), 0).kind;
+                let kind = attributes(ino, tree.is_directory(node), 0).kind;
                 found.push((number(disk, node), kind, name.to_owned()));
             }
             Ok(found)
@@ -436,14 +436,14 @@ impl fuser::Filesystem for Files {
         reply: ReplyEmpty,
     ) {
         let result = || {
-            let (shelf, disk, folder) = self.find(parent)?;
-            let (_, to_disk, to_folder) = self.find(to)?;
+            let (shelf, disk, directory) = self.find(parent)?;
+            let (_, to_disk, to_directory) = self.find(to)?;
             if disk != to_disk || !flags.is_empty() {
                 return Err(Errno::EXDEV);
             }
             let name = text(name)?;
             let to_name = text(to_name)?;
-            shelf.change(Op::Rename { folder, name, to_folder, to_name })
+            shelf.change(Op::Rename { directory, name, to_directory, to_name })
         };
         answer!(reply, result(), done);
     }

@@ -14,7 +14,7 @@ use litefs_py_logic::cluster::{Command, Commit, Effect, Payload, State};
 use litefs_py_mesh::{Ca, Identity, Mesh, MeshConfig, Peer};
 use litefs_py_raft::{
     Applied, Compaction, IncomingDatabase, LogConfig, Member, RaftConfig, RaftNode, Replica,
-    SnapshotDatabase, StagedFiles, StagedFolder, stage,
+    SnapshotDatabase, StagedDirectory, StagedFiles, stage,
 };
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
@@ -152,12 +152,12 @@ struct Life<'a> {
 }
 
 impl Group {
-    async fn begin(&self, folder: &Path, durable: (usize, EntryId)) -> Life<'_> {
-        // As the node's data folder does at each start.
+    async fn begin(&self, directory: &Path, durable: (usize, EntryId)) -> Life<'_> {
+        // As the node's data directory does at each start.
         for part in ["raft", "staged"] {
-            std::fs::create_dir_all(folder.join(part)).unwrap();
+            std::fs::create_dir_all(directory.join(part)).unwrap();
         }
-        std::fs::File::open(folder).unwrap().sync_all().unwrap();
+        std::fs::File::open(directory).unwrap().sync_all().unwrap();
         let me = Peer { id: ME, name: "n1".into(), address: "127.0.0.1:1".into() };
         let member = Member { name: me.name.clone(), address: me.address.clone() };
         let mesh = Mesh::new(MeshConfig {
@@ -168,7 +168,8 @@ impl Group {
             ca_pem: self.ca_pem.clone(),
         })
         .unwrap();
-        let staged = StagedFolder::open(&folder.join("staged")).expect("the staged files open");
+        let staged =
+            StagedDirectory::open(&directory.join("staged")).expect("the staged files open");
         let staged: Arc<dyn StagedFiles> = Arc::new(staged.keeping(Duration::ZERO));
         let replica = Arc::new(Transactions {
             staged: Arc::clone(&staged),
@@ -182,7 +183,7 @@ impl Group {
             log: LogConfig { segment: 2048, background: false, ..LogConfig::default() },
             compaction: Compaction { after: 1 << 30, keep: 300, most: 3000 },
             on_fatal: Arc::new(|_| {}),
-            ..RaftConfig::new(ME, folder.join("raft"))
+            ..RaftConfig::new(ME, directory.join("raft"))
         };
         let started =
             RaftNode::start(config, mesh, Arc::clone(&replica) as _, Arc::clone(&staged)).await;
@@ -244,11 +245,11 @@ impl Life<'_> {
 impl Subject for Group {
     type Note = Note;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, Note>) {
+    fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
         live(|| async {
             let mut durable = (0, EntryId::default());
             for _ in 0..3 {
-                let life = self.begin(folder, durable).await;
+                let life = self.begin(directory, durable).await;
                 notes(Note::Led(life.term));
                 for _ in 0..5 {
                     life.commit(notes).await;
@@ -263,7 +264,7 @@ impl Subject for Group {
         });
     }
 
-    fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
+    fn start(&self, directory: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
         let mut committed = 0;
         let mut led = 0;
         let mut durable = (0, EntryId::default());
@@ -275,7 +276,7 @@ impl Subject for Group {
             }
         }
         live(|| async {
-            let life = self.begin(folder, durable).await;
+            let life = self.begin(directory, durable).await;
             let count = life.count();
             assert!(count >= committed, "{count} transactions of {committed} committed ones");
             let state = life.node.state();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litefs_py_raft::{StagedFiles, StagedFolder, StagedName, stage};
+use litefs_py_raft::{StagedDirectory, StagedFiles, StagedName, stage};
 use sha2::{Digest, Sha256};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
@@ -34,8 +34,10 @@ fn content(number: usize) -> Vec<u8> {
         .collect()
 }
 
-fn open(folder: &Path) -> Arc<dyn StagedFiles> {
-    Arc::new(StagedFolder::open(&folder.join("staged")).expect("it opens").keeping(Duration::ZERO))
+fn open(directory: &Path) -> Arc<dyn StagedFiles> {
+    Arc::new(
+        StagedDirectory::open(&directory.join("staged")).expect("it opens").keeping(Duration::ZERO),
+    )
 }
 
 fn put(files: &Arc<dyn StagedFiles>, number: usize, notes: &mut dyn FnMut(Note)) -> StagedName {
@@ -48,11 +50,11 @@ fn put(files: &Arc<dyn StagedFiles>, number: usize, notes: &mut dyn FnMut(Note))
 impl Subject for Staged {
     type Note = Note;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, Note>) {
-        // The node makes the folder, durably.
-        std::fs::create_dir(folder.join("staged")).unwrap();
-        std::fs::File::open(folder).unwrap().sync_all().unwrap();
-        let files = open(folder);
+    fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
+        // The node makes the directory, durably.
+        std::fs::create_dir(directory.join("staged")).unwrap();
+        std::fs::File::open(directory).unwrap().sync_all().unwrap();
+        let files = open(directory);
         let names: Vec<_> = (0..4).map(|number| put(&files, number, notes)).collect();
         notes(Note::Unnamed(1));
         let named = [0, 2, 3].map(|number| names[number].sha256);
@@ -63,14 +65,14 @@ impl Subject for Staged {
         put(&files, 4, notes);
     }
 
-    fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
-        if !folder.join("staged").exists() {
+    fn start(&self, directory: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
+        if !directory.join("staged").exists() {
             assert!(known.is_empty());
             return;
         }
-        // As the node's data folder does at each start.
-        std::fs::File::open(folder).unwrap().sync_all().unwrap();
-        let files = open(folder);
+        // As the node's data directory does at each start.
+        std::fs::File::open(directory).unwrap().sync_all().unwrap();
+        let files = open(directory);
         let mut there = BTreeMap::new();
         for note in known {
             match note {

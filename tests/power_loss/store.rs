@@ -162,8 +162,8 @@ impl Life<'_> {
 impl Subject for Databases {
     type Note = Note;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, Note>) {
-        let (store, _) = Store::open(folder, SystemTime::UNIX_EPOCH).unwrap();
+    fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
+        let (store, _) = Store::open(directory, SystemTime::UNIX_EPOCH).unwrap();
         let mut life = Life { of: self, store, log: Vec::new(), serving: true, notes };
         for name in [WAL, ROLLBACK, DELETED, ASIDE] {
             life.commit(name);
@@ -197,8 +197,8 @@ impl Subject for Databases {
         life.make_durable();
     }
 
-    fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
-        let (store, recovered) = Store::open(folder, SystemTime::UNIX_EPOCH).expect("it opens");
+    fn start(&self, directory: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
+        let (store, recovered) = Store::open(directory, SystemTime::UNIX_EPOCH).expect("it opens");
         let damaged: Vec<_> = recovered.set_aside.iter().map(|(_, why)| why.to_string()).collect();
         assert!(damaged.is_empty(), "set aside: {damaged:?}");
         let mut log = Vec::new();
@@ -293,7 +293,7 @@ impl Life<'_> {
                 assert_eq!(usize::from(there) + asides.len(), 1, "in one place");
                 assert!(!(there && gone), "it is back");
                 for aside in asides {
-                    let file = fs::read(aside.folder.join("database")).unwrap();
+                    let file = fs::read(aside.directory.join("database")).unwrap();
                     assert!(file == self.of.histories[ASIDE][1].image, "set aside, but not whole");
                 }
             } else {

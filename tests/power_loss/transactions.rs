@@ -34,8 +34,8 @@ pub struct Transaction {
 
 /// What SQLite makes of some statements, one transaction each.
 pub fn history(page_size: u32, wal: bool, statements: &[&str]) -> Vec<Transaction> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("origin");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("origin");
     let connection = rusqlite::Connection::open(&path).unwrap();
     let settings = format!("PRAGMA page_size={page_size}; PRAGMA journal_mode=MEMORY");
     connection.execute_batch(&settings).unwrap();

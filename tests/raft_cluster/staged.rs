@@ -70,7 +70,7 @@ async fn large_commit_without_a_node() -> (World, NodeId, NodeId) {
 }
 
 fn staged_files(world: &World, id: NodeId) -> usize {
-    std::fs::read_dir(world.folder(id).join("staged")).unwrap().count()
+    std::fs::read_dir(world.directory(id).join("staged")).unwrap().count()
 }
 
 async fn until_nothing_is_staged(world: &World) {

@@ -20,7 +20,7 @@ use litefs_py_mesh::{
     Ca, Handlers, Listening, Mesh, MeshConfig, NoJoins, NoStreams, Peer, PeerEventKind,
 };
 use litefs_py_raft::{
-    Compaction, LogConfig, Member, ProposeError, RaftConfig, RaftNode, StagedFiles, StagedFolder,
+    Compaction, LogConfig, Member, ProposeError, RaftConfig, RaftNode, StagedDirectory, StagedFiles,
 };
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
@@ -44,7 +44,7 @@ pub struct Running {
 pub struct World {
     ca: Ca,
     peers: Vec<Peer>,
-    folders: BTreeMap<NodeId, TempDir>,
+    directories: BTreeMap<NodeId, TempDir>,
     pub running: BTreeMap<NodeId, Running>,
     durable: BTreeMap<NodeId, BTreeMap<DatabaseName, Database>>,
     pub compaction: Compaction,
@@ -92,10 +92,10 @@ impl World {
             address: free_address(),
         });
         let peers: Vec<_> = peers.collect();
-        let folders = peers.iter().map(|peer| (peer.id, tempfile::tempdir().unwrap()));
+        let directories = peers.iter().map(|peer| (peer.id, tempfile::tempdir().unwrap()));
         Self {
             ca,
-            folders: folders.collect(),
+            directories: directories.collect(),
             newcomers: peers.iter().map(|peer| peer.id).collect(),
             peers,
             running: BTreeMap::new(),
@@ -159,9 +159,10 @@ impl World {
             ca_pem: self.ca.certificate_pem().into(),
         })
         .unwrap();
-        let folder = self.folders[&id].path();
-        let staged: Arc<dyn StagedFiles> =
-            Arc::new(StagedFolder::open(&folder.join("staged")).unwrap().keeping(self.retention));
+        let directory = self.directories[&id].path();
+        let staged: Arc<dyn StagedFiles> = Arc::new(
+            StagedDirectory::open(&directory.join("staged")).unwrap().keeping(self.retention),
+        );
         let durable = self.durable.get(&id).cloned().unwrap_or_default();
         let replica = Arc::new(TestReplica::new(durable, Arc::clone(&staged)));
         let members = self.peers.iter().take(self.first);
@@ -178,7 +179,7 @@ impl World {
             compaction: self.compaction,
             election: self.election,
             on_fatal: Arc::new(|why| println!("FATAL: {why}")),
-            ..RaftConfig::new(id, folder)
+            ..RaftConfig::new(id, directory)
         };
         let node =
             RaftNode::start(config, mesh.clone(), Arc::clone(&replica) as _, Arc::clone(&staged))
@@ -217,20 +218,20 @@ impl World {
         events.abort();
         listening.stop().await;
         drop(mesh);
-        // Only so that the folder can be opened again in the same process.
+        // Only so that the directory can be opened again in the same process.
         node.stop().await;
         drop(node);
         let inner = replica.inner.lock().unwrap();
         self.durable.insert(id, inner.durable.clone());
     }
 
-    pub fn folder(&self, id: NodeId) -> &std::path::Path {
-        self.folders[&id].path()
+    pub fn directory(&self, id: NodeId) -> &std::path::Path {
+        self.directories[&id].path()
     }
 
     /// Its disk is lost, and it gets an empty one.
     pub fn wipe(&mut self, id: NodeId) {
-        self.folders.insert(id, tempfile::tempdir().unwrap());
+        self.directories.insert(id, tempfile::tempdir().unwrap());
         self.durable.remove(&id);
     }
 

@@ -74,8 +74,8 @@ fn asked() -> Result<Asked, ArgumentError> {
 
 fn base() -> PathBuf {
     let shm = PathBuf::from("/dev/shm");
-    let folder = if shm.is_dir() { shm } else { std::env::temp_dir() };
-    folder.join(format!("litefs-py-simulation-{}", std::process::id()))
+    let directory = if shm.is_dir() { shm } else { std::env::temp_dir() };
+    directory.join(format!("litefs-py-simulation-{}", std::process::id()))
 }
 
 pub fn main() {

@@ -138,7 +138,7 @@ impl History {
         block_on(files.names.rename(from, to, Renaming::Replace, (0, 0))).ok()?;
         self.finish_step(files).ok()?;
         match app::chance().below(6) {
-            0 => block_on(files.names.sync_folder(self.directory)).ok()?,
+            0 => block_on(files.names.sync_directory(self.directory)).ok()?,
             1 => {
                 _ = connection
                     .execute("insert into steps values (?)", [step.cast_signed()])

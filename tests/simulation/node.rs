@@ -366,15 +366,16 @@ fn run(sim: &Arc<Sim>, life: Life) {
 async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let plan = &sim.plan;
     let me = sim.net.id_of(life.node);
-    let folder = plan.base.join(format!("n{}", life.node));
+    let directory = plan.base.join(format!("n{}", life.node));
     let has_inherited_mount = sim.kernels.lock().unwrap().contains_key(&life.node);
-    let (store, recovered) =
-        wiring::open_store(&folder, has_inherited_mount, |why| sim.give_up_mount(life.node, why))?;
+    let (store, recovered) = wiring::open_store(&directory, has_inherited_mount, |why| {
+        sim.give_up_mount(life.node, why);
+    })?;
     for (aside, why) in &recovered.set_aside {
-        let why = format!("n{}: {}: {why}", life.node, aside.folder.display());
+        let why = format!("n{}: {}: {why}", life.node, aside.directory.display());
         sim.ledger.lock().unwrap().damaged(life.node, &why);
     }
-    let staged = wiring::open_staged(&folder)?;
+    let staged = wiring::open_staged(&directory)?;
     let links = Arc::new(NetLinks { net: sim.net.clone(), me: life });
     let ids: Vec<NodeId> = (1..=plan.nodes as u64).map(NodeId).collect();
     let group = Arc::new(SimGroup {
@@ -385,7 +386,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         leadership: watch::Sender::new(Leadership::default()),
     });
     let wiring = Wiring {
-        data_dir: &folder,
+        data_dir: &directory,
         boot: Boot(life.life),
         settings: plan.settings,
         group: group.clone(),
@@ -414,7 +415,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         on_fatal: Arc::new(move |why| {
             fatal.send_replace(Some(why));
         }),
-        ..RaftConfig::new(me, folder.join("raft"))
+        ..RaftConfig::new(me, directory.join("raft"))
     };
     let replica = Arc::new(Observed {
         databases: Arc::clone(&databases),
@@ -446,7 +447,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let files = Files::load(
         Arc::clone(&databases),
         blocks,
-        folder.join("files"),
+        directory.join("files"),
         crate::files::PERMISSIONS,
         crate::files::TIMING,
         false,

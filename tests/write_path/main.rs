@@ -272,7 +272,7 @@ fn a_deleted_database_stays_on_disk_until_the_commit_mark_is_durable() {
     with_cluster(1, Settings { turn_to_wal: false, ..Settings::default() }, |cluster| {
         let path = cluster.path(1, "app.db");
         assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
-        let file = cluster.database(1, "app.db").store().folder().join("database");
+        let file = cluster.database(1, "app.db").store().directory().join("database");
         let syncs = || cluster.log.mark_syncs.load(Ordering::SeqCst);
         let slow_disk = cluster.log.mark.lock().unwrap();
         let before = syncs();
@@ -303,14 +303,14 @@ fn a_new_database_is_switched_to_wal() {
 /// No COMMIT is acknowledged that reaches no node. If only the database file is bound elsewhere, SQLite would create
 /// the WAL there.
 #[test]
-fn a_file_without_its_folder_is_refused() {
+fn a_file_without_its_directory_is_refused() {
     with_cluster(2, Settings::default(), |cluster| {
         let path = cluster.path(1, "app.db");
         assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
         eventually("it is in WAL mode", || {
             sqlite(&path, "pragma journal_mode") == Ok("wal".into())
         });
-        let elsewhere = cluster.folder.path().join("elsewhere");
+        let elsewhere = cluster.directory.path().join("elsewhere");
         std::fs::create_dir(&elsewhere).unwrap();
         std::fs::write(elsewhere.join("app.db"), "").unwrap();
         let bound = |sql: &str| {

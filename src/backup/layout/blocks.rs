@@ -9,12 +9,12 @@ use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_blocks::{Block, BlockId, Content, PIECE_BYTES};
 
-fn folder() -> String {
+fn directory() -> String {
     format!("{}/blocks", DatabaseName::TREE)
 }
 
 fn path_of(name: &str) -> String {
-    format!("{}/{name}", folder())
+    format!("{}/{name}", directory())
 }
 
 /// The name of an encrypted block does not show its hash, by which somebody could confirm a guess of its content.
@@ -26,7 +26,7 @@ pub fn block_name(target: &Target, block: &Block) -> String {
 
 /// The names of all blocks in the target.
 pub fn stored_blocks(target: &Target) -> Result<BTreeSet<String>, BackupError> {
-    let names = target.storage.list(&folder(), "")?;
+    let names = target.storage.list(&directory(), "")?;
     Ok(names.into_iter().filter(|name| Block::id_in(name).is_some()).collect())
 }
 
@@ -98,7 +98,7 @@ pub struct FirstBlocks {
 
 impl FirstBlocks {
     fn path(line: &LineRecord) -> String {
-        format!("{}/blocks", line.folder(&DatabaseName::of_tree()))
+        format!("{}/blocks", line.directory(&DatabaseName::of_tree()))
     }
 
     pub fn put(&self, target: &Target, line: &LineRecord) -> Result<(), BackupError> {

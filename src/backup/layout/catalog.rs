@@ -15,7 +15,7 @@ use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
 
-pub(super) const FOLDER: &str = ".catalog";
+pub(super) const DIRECTORY: &str = ".catalog";
 
 /// The version of everything in a target. A target without blocks keeps format 1, which version 0.1.0 can write,
 /// too.
@@ -25,7 +25,7 @@ const FORMAT: u32 = 2;
 const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
 
 /// How many directories of a target without a catalog are searched for files of Litestream.
-const FOLDERS_SEARCHED: usize = 20;
+const DIRECTORIES_SEARCHED: usize = 20;
 
 /// What each revision says of the whole backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -218,7 +218,7 @@ impl Catalog {
 }
 
 fn path(number: u64) -> String {
-    format!("{FOLDER}/{number:016x}")
+    format!("{DIRECTORY}/{number:016x}")
 }
 
 fn displaced(target: &Target) -> BackupError {
@@ -226,7 +226,7 @@ fn displaced(target: &Target) -> BackupError {
 }
 
 fn revisions(target: &Target) -> Result<Vec<u64>, BackupError> {
-    let names = target.storage.list(FOLDER, "")?;
+    let names = target.storage.list(DIRECTORY, "")?;
     let names = names.iter().filter(|name| name.len() == 16);
     Ok(names.filter_map(|name| u64::from_str_radix(name, 16).ok()).collect())
 }
@@ -246,9 +246,9 @@ fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> 
 /// Fails if Litestream has written to the target itself, or to a directory for each database.
 fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
     let mut names = target.storage.list("", "")?;
-    for folder in names.clone().iter().take(FOLDERS_SEARCHED) {
+    for directory in names.clone().iter().take(DIRECTORIES_SEARCHED) {
         // Somebody else's directory, such as lost+found, need not be readable.
-        names.extend(target.storage.list(folder, "").unwrap_or_default());
+        names.extend(target.storage.list(directory, "").unwrap_or_default());
     }
     let version = names.iter().find_map(|name| match name.as_str() {
         "generations" => Some("0.3"),

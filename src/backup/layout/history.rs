@@ -35,7 +35,7 @@ pub struct LineRecord {
 }
 
 impl LineRecord {
-    pub fn folder(&self, database: &DatabaseName) -> String {
+    pub fn directory(&self, database: &DatabaseName) -> String {
         format!("{database}/{}", self.name)
     }
 }

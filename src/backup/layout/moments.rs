@@ -10,7 +10,7 @@ use std::io::Cursor;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{Catalog, FOLDER};
+use super::catalog::{Catalog, DIRECTORY};
 use crate::error::{BackupError, io_at};
 use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
@@ -51,8 +51,8 @@ struct Record {
     exclude: Vec<String>,
 }
 
-fn hours_folder() -> String {
-    format!("{FOLDER}/moments")
+fn hours_directory() -> String {
+    format!("{DIRECTORY}/moments")
 }
 
 fn hour_of(time_ms: i64) -> String {
@@ -69,12 +69,12 @@ pub struct MomentWriter {
 impl MomentWriter {
     pub fn write(&mut self, target: &Target, moment: &Moment) -> Result<(), BackupError> {
         let Moment { time_ms, index, positions: all, missing, exclude } = moment.clone();
-        let folder = format!("{}/{}", hours_folder(), hour_of(time_ms));
-        self.base.take_if(|(path, _)| !path.starts_with(&folder));
+        let directory = format!("{}/{}", hours_directory(), hour_of(time_ms));
+        self.base.take_if(|(path, _)| !path.starts_with(&directory));
         let mut positions = difference(self.base.as_ref().map(|(_, base)| base), &all);
         // A new base costs its size once, and a long difference costs its size with each moment.
         if positions.len() > WITHOUT_BASE_MAX.max(4 * all.len().isqrt()) {
-            let path = format!("{folder}/base-{:016x}", rand::random::<u64>());
+            let path = format!("{directory}/base-{:016x}", rand::random::<u64>());
             put(target, &path, &all, time_ms)?;
             positions.clear();
             self.base = Some((path, all));
@@ -82,7 +82,7 @@ impl MomentWriter {
         let suffix = if missing.is_empty() { "" } else { PARTIAL };
         let base = self.base.as_ref().map(|(path, _)| path.clone());
         let record = Record { time_ms, index, base, positions, missing, exclude };
-        put(target, &format!("{folder}/{time_ms:015}-{index}{suffix}"), &record, time_ms)
+        put(target, &format!("{directory}/{time_ms:015}-{index}{suffix}"), &record, time_ms)
     }
 }
 
@@ -124,9 +124,9 @@ impl Moment {
             hour.parse().is_ok_and(|hour| (since_ms / HOUR_MS..=until_ms / HOUR_MS).contains(&hour))
         };
         let mut partial_read = 0;
-        for hour in target.storage.list(&hours_folder(), "")?.iter().filter(is_within).rev() {
-            let folder = format!("{}/{hour}", hours_folder());
-            let names = target.storage.list(&folder, "")?;
+        for hour in target.storage.list(&hours_directory(), "")?.iter().filter(is_within).rev() {
+            let directory = format!("{}/{hour}", hours_directory());
+            let names = target.storage.list(&directory, "")?;
             let is_wanted = |name: &&String| {
                 time_of(name).is_some_and(|ms| (since_ms..=until_ms).contains(&ms))
             };
@@ -136,7 +136,7 @@ impl Moment {
                 if is_partial && partial_read > PARTIAL_READ_MAX {
                     continue;
                 }
-                let record: Record = read(target, &format!("{folder}/{name}"))?;
+                let record: Record = read(target, &format!("{directory}/{name}"))?;
                 if !record.missing.iter().any(is_needed) {
                     return Self::of(target, record).map(Some);
                 }
@@ -167,10 +167,10 @@ fn time_of(name: &str) -> Option<i64> {
 
 /// Removes the moments that no restore to `horizon_ms` or later needs. The last hour before that stays.
 pub fn remove_moments(target: &Target, horizon_ms: i64) -> Result<(), BackupError> {
-    let mut hours = target.storage.list(&hours_folder(), "")?;
+    let mut hours = target.storage.list(&hours_directory(), "")?;
     hours.retain(|hour| hour.parse().is_ok_and(|hour: i64| hour < horizon_ms / HOUR_MS));
     hours.pop();
-    hours
-        .iter()
-        .try_for_each(|hour| target.storage.remove_folder(&format!("{}/{hour}", hours_folder())))
+    hours.iter().try_for_each(|hour| {
+        target.storage.remove_directory(&format!("{}/{hour}", hours_directory()))
+    })
 }

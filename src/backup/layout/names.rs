@@ -52,23 +52,23 @@ impl FileName {
         Some(Self { last: Txid(number(last)?), first: Txid(number(first)?), level })
     }
 
-    /// The path of the file in the target. `folder` is the directory of its line.
-    pub fn path(&self, target: &Target, folder: &str) -> String {
+    /// The path of the file in the target. `directory` is the directory of its line.
+    pub fn path(&self, target: &Target, directory: &str) -> String {
         let level = target.storage.level(self.level);
-        format!("{folder}/{level}/{:016x}-{:016x}.ltx", self.first.0, self.last.0)
+        format!("{directory}/{level}/{:016x}-{:016x}.ltx", self.first.0, self.last.0)
     }
 }
 
 /// The files of a line at one level that begin after a transaction, in the order in which they were made.
 pub fn files_of(
     target: &Target,
-    folder: &str,
+    directory: &str,
     level: u8,
     after: Txid,
 ) -> Result<Vec<FileName>, BackupError> {
     let after = format!("{:016x}", after.0.saturating_add(1));
     let names =
-        target.storage.list(&format!("{folder}/{}", target.storage.level(level)), &after)?;
+        target.storage.list(&format!("{directory}/{}", target.storage.level(level)), &after)?;
     Ok(names.iter().filter_map(|name| FileName::parse(level, name)).collect())
 }
 

@@ -74,8 +74,8 @@ impl Download<'_> {
             self.partial.resize(self.plan.pages).map_err(io_at("writing", self.path))?;
             return Ok(there);
         }
-        let folder = self.path.parent().filter(|folder| folder.is_dir());
-        check_room(folder.unwrap_or(".".as_ref()), self.plan.bytes().saturating_sub(there))?;
+        let directory = self.path.parent().filter(|directory| directory.is_dir());
+        check_room(directory.unwrap_or(".".as_ref()), self.plan.bytes().saturating_sub(there))?;
         if let Ok(json) = fs::read(&self.bookmark_path)
             && let Ok(bookmark) = serde_json::from_slice::<Bookmark>(&json)
             && let Some(at) = self.plan.files.iter().position(|file| *file == bookmark.file)

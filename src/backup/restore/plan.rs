@@ -76,10 +76,10 @@ impl Plan {
         line: &LineRecord,
         wanted: Wanted,
     ) -> Result<Self, BackupError> {
-        let folder = line.folder(database);
-        let files = match chain(target, &folder, line, wanted) {
+        let directory = line.directory(database);
+        let files = match chain(target, &directory, line, wanted) {
             // The listing of a directory may skip a file that is added meanwhile, and show the next (readdir(3)).
-            Err(BackupError::Gap { .. }) => chain(target, &folder, line, wanted),
+            Err(BackupError::Gap { .. }) => chain(target, &directory, line, wanted),
             files => files,
         }?;
         let header = header_of(target, files.last().map_or("", String::as_str))?;
@@ -87,7 +87,7 @@ impl Plan {
         // Files without encryption, and those of version 0.1.0, do not say to which database they belong.
         if position.txid == line.position.txid && position != line.position {
             let why = format!("it results in {position}, and the catalog has {}", line.position);
-            return Err(BackupError::Damaged { place: target.place(&folder), why });
+            return Err(BackupError::Damaged { place: target.place(&directory), why });
         }
         Ok(Self {
             files,
@@ -101,28 +101,28 @@ impl Plan {
 
 fn chain(
     target: &Target,
-    folder: &str,
+    directory: &str,
     line: &LineRecord,
     wanted: Wanted,
 ) -> Result<Vec<String>, BackupError> {
     let is_wanted = |file: &FileName| match wanted {
         Wanted::Newest => Ok(true),
         Wanted::Position(txid, _) => Ok(file.last <= txid),
-        Wanted::At(ms) => Ok(header_of(target, &file.path(target, folder))?.timestamp_ms <= ms),
+        Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
     };
-    let mut chain = vec![FileName::whole(line.whole).path(target, folder)];
+    let mut chain = vec![FileName::whole(line.whole).path(target, directory)];
     let mut reached = line.whole;
     let mut end = line.position.txid;
     let mut goes_on = false;
     for level in (0..LEVELS).rev() {
-        let files = files_of(target, folder, level, reached)?;
+        let files = files_of(target, directory, level, reached)?;
         end = end.max(files.last().map_or(end, |file| file.last));
         let (early, late) = files.split_at(partition_point(&files, is_wanted)?);
         // An upload that seemed to fail is repeated, from the same transaction to a later one.
         let mut begin = reached;
         for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
             if file.follows(reached) {
-                chain.push(file.path(target, folder));
+                chain.push(file.path(target, directory));
                 (begin, reached) = (reached, file.last);
             }
         }
@@ -130,7 +130,7 @@ fn chain(
     }
     let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == reached);
     if reached < end && !goes_on && !is_exact {
-        return Err(BackupError::Gap { place: target.place(folder), after: reached.0 });
+        return Err(BackupError::Gap { place: target.place(directory), after: reached.0 });
     }
     Ok(chain)
 }

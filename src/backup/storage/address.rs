@@ -11,17 +11,17 @@ pub struct Address {
     /// The path of the bucket on the host. It is empty if the host's name has the bucket.
     pub root: String,
     /// Ends in a slash, or is empty.
-    pub folder: String,
+    pub directory: String,
     pub region: String,
 }
 
 impl Address {
-    /// From `s3://bucket/folder?endpoint=…&region=…`.
+    /// From `s3://bucket/directory?endpoint=…&region=…`.
     pub fn of(url: &str) -> Result<Self, BackupError> {
         let wrong = |why: String| BackupError::BucketUrl { url: url.to_owned(), why };
         let rest = url.strip_prefix("s3://").unwrap_or_default();
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
+        let (bucket, directory) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() {
             return Err(BackupError::Url { url: url.to_owned() });
         }
@@ -48,13 +48,13 @@ impl Address {
             return Err(wrong("its endpoint does not begin with https:// and a host".to_owned()));
         };
         let (host, root) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let folder = folder.trim_matches('/');
+        let directory = directory.trim_matches('/');
         Ok(Self {
             origin: format!("{scheme}://{host}"),
             host: host.to_owned(),
             bucket: bucket.to_owned(),
             root: root.to_owned(),
-            folder: if folder.is_empty() { String::new() } else { format!("{folder}/") },
+            directory: if directory.is_empty() { String::new() } else { format!("{directory}/") },
             region: region.to_owned(),
         })
     }

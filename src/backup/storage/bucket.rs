@@ -83,7 +83,7 @@ impl Bucket {
 
     /// The key of a file in the bucket.
     fn key(&self, name: &str) -> String {
-        format!("{}{name}", self.address.folder)
+        format!("{}{name}", self.address.directory)
     }
 
     fn failed(&self, what: &'static str, name: &str, why: &dyn Display) -> BackupError {
@@ -336,10 +336,10 @@ impl Storage for Bucket {
         format!("{level:04x}")
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
-        let prefix = match folder {
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError> {
+        let prefix = match directory {
             "" => self.key(""),
-            folder => self.key(folder) + "/",
+            directory => self.key(directory) + "/",
         };
         let mut names = self.names(&prefix, after, "/")?;
         names.retain(|name| !name.is_empty() && name.as_str() > after);
@@ -413,9 +413,9 @@ impl Storage for Bucket {
         Ok(())
     }
 
-    fn remove_folder(&self, folder: &str) -> Result<(), BackupError> {
-        let names = self.names(&(self.key(folder) + "/"), "", "")?;
-        let names: Vec<String> = names.iter().map(|name| format!("{folder}/{name}")).collect();
+    fn remove_directory(&self, directory: &str) -> Result<(), BackupError> {
+        let names = self.names(&(self.key(directory) + "/"), "", "")?;
+        let names: Vec<String> = names.iter().map(|name| format!("{directory}/{name}")).collect();
         self.remove(&names)
     }
 }

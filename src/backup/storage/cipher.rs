@@ -50,8 +50,8 @@ impl Key {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         let tag =
             |parts: &[&[u8]]| hmac::sign(&key, &parts.concat()).as_ref()[..TAG_BYTES].to_vec();
-        let folder = tag(&[b"folder", random, bound_folder(name).as_bytes()]);
-        [random, &tag(&[b"bound", random]), &folder].concat()
+        let directory = tag(&[b"folder", random, bound_directory(name).as_bytes()]);
+        [random, &tag(&[b"bound", random]), &directory].concat()
     }
 
     /// A name that only the holder of the key can compute from this one.
@@ -61,7 +61,7 @@ impl Key {
     }
 
     /// Fails if a file with this salt was written for another directory.
-    fn check_folder(&self, name: &str, salt: &[u8]) -> io::Result<()> {
+    fn check_directory(&self, name: &str, salt: &[u8]) -> io::Result<()> {
         let expected = self.salt(name, salt.get(..RANDOM_BYTES).unwrap_or_default());
         if salt != expected
             && expected.get(..SALT_BYTES - TAG_BYTES).is_some_and(|mark| salt.starts_with(mark))
@@ -82,9 +82,9 @@ impl Key {
 
 /// The directory that a file is bound to: that of its line. The storage copies a whole copy and its `sums` from one
 /// line to the next, so these are bound to the database. The catalog has no two files of the same name.
-fn bound_folder(name: &str) -> String {
+fn bound_directory(name: &str) -> String {
     let parts: Vec<&str> = name.split('/').collect();
-    let folder = match &parts[..] {
+    let directory = match &parts[..] {
         [".catalog", ..] => &[],
         [database @ .., _, "sums"]
         | [database @ .., _, "ltx", "9", _]
@@ -92,7 +92,7 @@ fn bound_folder(name: &str) -> String {
         [line @ .., "ltx", _, _] | [line @ .., _, _] => line,
         _ => &[],
     };
-    folder.join("/")
+    directory.join("/")
 }
 
 fn failed() -> io::Error {
@@ -177,7 +177,7 @@ impl<R: Read> Opener<R> {
     /// Reads the content from `offset` on. `chunks` begins where [`sealed_range`] says.
     pub fn new(header: &[u8], chunks: R, name: &str, key: &Key, offset: u64) -> io::Result<Self> {
         let salt = header.get(MAGIC.len()..).unwrap_or_default();
-        key.check_folder(name, salt)?;
+        key.check_directory(name, salt)?;
         let key = key.of_file(name, salt)?;
         let number = offset / CHUNK_BYTES;
         let mut opener = Self { chunks, key, number, chunk: io::Cursor::default() };

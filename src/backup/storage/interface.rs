@@ -31,7 +31,7 @@ pub trait Storage: Send + Sync {
     fn level(&self, level: u8) -> String;
 
     /// The sorted names in a directory that come after `after`. The list is empty if there is no such directory.
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError>;
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError>;
 
     /// Writes a file. `time_ms` becomes its time, by which Litestream restores.
     fn put(&self, name: &str, content: &mut dyn Content, time_ms: i64) -> Result<(), BackupError>;
@@ -49,5 +49,5 @@ pub trait Storage: Send + Sync {
     fn remove(&self, names: &[String]) -> Result<(), BackupError>;
 
     /// Removes a directory with everything in it.
-    fn remove_folder(&self, folder: &str) -> Result<(), BackupError>;
+    fn remove_directory(&self, directory: &str) -> Result<(), BackupError>;
 }

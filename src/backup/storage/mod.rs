@@ -4,7 +4,7 @@ mod address;
 mod bucket;
 mod cipher;
 mod credentials;
-mod folder;
+mod directory;
 mod interface;
 mod opened;
 mod retry;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::bucket::Bucket;
 use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
-use super::folder::Folder;
+use super::directory::Directory;
 use super::interface::{ALL, Reader, Storage};
 use super::retry::Patience;
 use crate::error::{BackupError, io_at};
@@ -24,7 +24,7 @@ impl Target {
         let storage: Arc<dyn Storage> = if settings.url.starts_with("s3://") {
             Arc::new(Bucket::of(settings)?)
         } else {
-            Arc::new(Folder::of(&settings.url)?)
+            Arc::new(Directory::of(&settings.url)?)
         };
         Ok(Self { storage, key: settings.key_file.as_deref().map(Key::read).transpose()? })
     }

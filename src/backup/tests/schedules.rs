@@ -304,7 +304,7 @@ fn expired_files_are_removed_and_the_newest_state_stays() {
         world.pass(8 * DAY_MS);
     }
     let (_, catalog) = world.backup();
-    let live: Vec<_> = catalog.live().map(|(name, line)| line.folder(name)).collect();
+    let live: Vec<_> = catalog.live().map(|(name, line)| line.directory(name)).collect();
     let left =
         files(&world).into_keys().filter(|file| !live.iter().any(|line| file.starts_with(line)));
     let (moments, left): (Vec<_>, Vec<_>) = left.partition(|file| is_moment(file));

@@ -97,8 +97,8 @@ impl Storage for Memory {
         level.to_string()
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
-        let prefix = format!("{folder}/").trim_start_matches('/').to_owned();
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError> {
+        let prefix = format!("{directory}/").trim_start_matches('/').to_owned();
         let after = after.to_owned();
         self.request(move |files| {
             let below =
@@ -151,8 +151,8 @@ impl Storage for Memory {
         }
     }
 
-    fn remove_folder(&self, folder: &str) -> Result<(), BackupError> {
-        let prefix = format!("{folder}/");
+    fn remove_directory(&self, directory: &str) -> Result<(), BackupError> {
+        let prefix = format!("{directory}/");
         self.request(move |files| files.retain(|name, _| !name.starts_with(&prefix)))
     }
 }

@@ -15,24 +15,24 @@ use litefs_py_logic::ltx::Header;
 use litefs_py_store::PageSet;
 
 pub struct Base {
-    folder: String,
+    directory: String,
     pub header: Header,
     sums: Vec<u64>,
 }
 
-fn sums_path(folder: &str) -> String {
-    format!("{folder}/sums")
+fn sums_path(directory: &str) -> String {
+    format!("{directory}/sums")
 }
 
 /// Puts the checksums of all pages beside a whole copy.
 pub fn put_sums(
     target: &Target,
-    folder: &str,
+    directory: &str,
     sums: &[u64],
     time_ms: i64,
 ) -> Result<(), BackupError> {
     let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
-    let path = sums_path(folder);
+    let path = sums_path(directory);
     target.storage.put(&path, &mut Cursor::new(target.seal(&path, &bytes)?), time_ms)
 }
 
@@ -43,10 +43,10 @@ impl Base {
         database: &DatabaseName,
         line: &LineRecord,
     ) -> Result<Option<Self>, BackupError> {
-        let folder = line.folder(database);
+        let directory = line.directory(database);
         let read_both = || -> Result<_, BackupError> {
-            let header = header_of(target, &FileName::whole(line.whole).path(target, &folder))?;
-            Ok((header, target.read_all(&sums_path(&folder))?))
+            let header = header_of(target, &FileName::whole(line.whole).path(target, &directory))?;
+            Ok((header, target.read_all(&sums_path(&directory))?))
         };
         let (header, bytes) = match read_both() {
             Err(error) if error.is_damage() => return Ok(None),
@@ -56,7 +56,7 @@ impl Base {
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
         let fits =
             sums.len() == header.commit as usize && total == position_after(&header).checksum;
-        Ok(fits.then_some(Self { folder, header, sums }))
+        Ok(fits.then_some(Self { directory, header, sums }))
     }
 
     /// The pages that differ now. `None`: a new whole copy is the better way, or the only one.
@@ -74,10 +74,14 @@ impl Base {
     }
 
     /// Copies it into the new line.
-    pub fn copy_to(&self, target: &Target, folder: &str) -> Result<(), BackupError> {
+    pub fn copy_to(&self, target: &Target, directory: &str) -> Result<(), BackupError> {
         let file = FileName::whole(self.header.max_txid);
         let time_ms = self.header.timestamp_ms;
-        target.storage.copy(&sums_path(&self.folder), &sums_path(folder), time_ms)?;
-        target.storage.copy(&file.path(target, &self.folder), &file.path(target, folder), time_ms)
+        target.storage.copy(&sums_path(&self.directory), &sums_path(directory), time_ms)?;
+        target.storage.copy(
+            &file.path(target, &self.directory),
+            &file.path(target, directory),
+            time_ms,
+        )
     }
 }

@@ -170,7 +170,7 @@ fn last_header(
     name: &DatabaseName,
     line: &LineRecord,
 ) -> Result<Option<Header>, BackupError> {
-    let folder = line.folder(name);
-    let last = files_of(target, &folder, 0, line.position.txid)?.pop();
-    last.map(|file| header_of(target, &file.path(target, &folder))).transpose()
+    let directory = line.directory(name);
+    let last = files_of(target, &directory, 0, line.position.txid)?.pop();
+    last.map(|file| header_of(target, &file.path(target, &directory))).transpose()
 }

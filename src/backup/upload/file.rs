@@ -30,11 +30,11 @@ pub struct LocalFile {
 }
 
 impl LocalFile {
-    /// A file for the line in `folder`, with the changed pages, or with all.
+    /// A file for the line in `directory`, with the changed pages, or with all.
     pub fn make(
         route: &Route,
         image: &dyn Image,
-        folder: &str,
+        directory: &str,
         name: FileName,
         changed: Option<&PageSet>,
         time_ms: i64,
@@ -52,7 +52,7 @@ impl LocalFile {
         };
         let count = changed.map_or(u64::from(pages), |changed| changed.iter().count() as u64);
         let file = unnamed_file(&route.scratch, count * u64::from(page_size))?;
-        let path = name.path(&route.target, folder);
+        let path = name.path(&route.target, directory);
         let writing = io_at("writing a file in", &route.scratch);
         let encoding = |error| writing(io::Error::other(error));
         let sealer = route.target.sealer(&path, file).map_err(&writing)?;

@@ -54,7 +54,7 @@ impl Job {
                 // Rule 28: however late this runs, it removes no line of a later leader, because those have later times.
                 let mut old =
                     lines.iter().filter(|line| began_ms_of(line).is_some_and(|ms| ms < *before_ms));
-                old.try_for_each(|line| storage.remove_folder(&format!("{database}/{line}")))?;
+                old.try_for_each(|line| storage.remove_directory(&format!("{database}/{line}")))?;
                 if database.is_tree() { remove_unneeded(route, *claim) } else { Ok(()) }
             }
         }

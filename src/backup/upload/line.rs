@@ -38,7 +38,7 @@ impl Level {
 
 pub struct Line {
     database: DatabaseName,
-    folder: String,
+    directory: String,
     /// The target has the blocks that were published up to this number. `None`: the line has no blocks.
     blocks_sent: Option<i64>,
     /// The exceptions to that.
@@ -97,8 +97,9 @@ impl Line {
             has_blocks: list.is_some(),
             lacks_blocks: false,
         };
-        let folder = record.folder(database);
-        let make = |name, changed| LocalFile::make(route, &*image, &folder, name, changed, time_ms);
+        let directory = record.directory(database);
+        let make =
+            |name, changed| LocalFile::make(route, &*image, &directory, name, changed, time_ms);
         let file = match &base {
             None => Some(make(FileName::whole(txid), None)?),
             Some(_) if whole == txid => None,
@@ -107,7 +108,7 @@ impl Line {
         drop(image);
         let discard = |_: &BackupError| {
             // Best effort: retention removes what is left.
-            let _ = target.storage.remove_folder(&folder);
+            let _ = target.storage.remove_directory(&directory);
         };
         let mut skipped = Skipped::new();
         if let Some(list) = &list {
@@ -115,9 +116,9 @@ impl Line {
         }
         file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
         match &base {
-            None => put_sums(target, &folder, &sums, time_ms).inspect_err(discard)?,
+            None => put_sums(target, &directory, &sums, time_ms).inspect_err(discard)?,
             Some((_, base)) => {
-                if let Err(error) = base.copy_to(target, &folder).inspect_err(discard) {
+                if let Err(error) = base.copy_to(target, &directory).inspect_err(discard) {
                     tracing::warn!(%database, %error, "the target does not copy files; uploading the whole database");
                     return Self::begin(route, database, wanted, None, time_ms, &skipped);
                 }
@@ -132,7 +133,7 @@ impl Line {
         Ok((
             Self {
                 database,
-                folder,
+                directory,
                 blocks_sent,
                 skipped,
                 has_failed: false,
@@ -196,7 +197,7 @@ impl Line {
             files.push(LocalFile::make(
                 route,
                 &*image,
-                &self.folder,
+                &self.directory,
                 name,
                 Some(&level.changed),
                 self.time_ms,

@@ -332,8 +332,8 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
         litefs.exec.first().is_none_or(|program| !program.is_empty()),
         "litefs.exec: the first element must name the program",
     );
-    let folder = config.litefs_dir();
-    let parts = [("litefs.data_dir", Some(&folder)), ("litefs.binary", litefs.binary.as_ref())];
+    let directory = config.litefs_dir();
+    let parts = [("litefs.data_dir", Some(&directory)), ("litefs.binary", litefs.binary.as_ref())];
     for (key, path) in parts {
         let Some(path) = path else { continue };
         let shown = path.display();

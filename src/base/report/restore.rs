@@ -90,7 +90,8 @@ pub enum EntryKind {
     Database,
     File,
     Link,
-    Folder,
+    #[serde(rename = "folder")]
+    Directory,
 }
 
 /// Which contents of the backup are asked for.

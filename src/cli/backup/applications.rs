@@ -12,7 +12,7 @@ use crate::target::Target;
 use crate::{Exit, Failure, block_on, file_failure};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
-use litefs_py_restore::{name_for, private_folder};
+use litefs_py_restore::{name_for, private_directory};
 
 /// The applications that were stopped for a restore.
 pub struct Stopped<'a> {
@@ -32,13 +32,13 @@ impl<'a> Stopped<'a> {
     pub fn stop_for(node: &'a Target, mount: &Path, root: &Path) -> Result<Self, Failure> {
         let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
         let mut stopped = Self { node, applications: Vec::new() };
-        let folder = private_folder()?;
+        let marks = private_directory()?;
         for application in status.applications {
             let directory = Path::new(&application.options.directory);
             if directory.starts_with(root) || root.starts_with(directory) {
                 // A mark is void once the application has run again.
                 let key = name_for(&(mount, root, &application.name, application.grants));
-                let mark = folder.join(format!("stopped-{key}"));
+                let mark = marks.join(format!("stopped-{key}"));
                 stopped.stop(application, mark).inspect_err(|_| stopped.take_back())?;
             }
         }

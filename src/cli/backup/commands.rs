@@ -17,7 +17,7 @@ use litefs_py_backup::{BlockCheck, Findings};
 use litefs_py_base::config::parse_duration;
 use litefs_py_base::engine::{BackupRequest, BackupStatus, Status};
 use litefs_py_files::TreeCopy;
-use litefs_py_restore::private_folder;
+use litefs_py_restore::private_directory;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -122,7 +122,7 @@ fn check_complete(status: &Status) -> Result<(), Failure> {
 
 fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let urls = args.urls()?;
-    let scratch = private_folder()?;
+    let scratch = private_directory()?;
     let mut targets = Vec::new();
     let mut failures = Vec::new();
     for url in &urls {

@@ -38,7 +38,7 @@ impl From<RestoreError> for Failure {
             E::Absent { .. } => Exit::NoInput,
             E::PositionOfFiles => Exit::Usage,
             E::File { .. } => Exit::Io,
-            E::Taken(_) | E::NotEmpty(_) | E::NoFolder(_) => Exit::CannotCreate,
+            E::Taken(_) | E::NotEmpty(_) | E::NoDirectory(_) => Exit::CannotCreate,
             E::UnderWay(_) | E::Replace(_) => Exit::TryAgain,
         };
         Self::new(exit, message)
@@ -50,7 +50,7 @@ impl From<BackupError> for Failure {
         use BackupError as E;
         let exit = match error {
             E::Url { .. } | E::BucketUrl { .. } => Exit::Usage,
-            E::NoFolder { .. }
+            E::NoDirectory { .. }
             | E::NoCatalog { .. }
             | E::NoBackup(_)
             | E::Deleted { .. }

@@ -67,7 +67,7 @@ fn list_lines(
             from_ms: line.began_ms,
             until_ms,
             deleted: line.ended_ms.is_some(),
-            url: source.target.place(&line.folder(database)),
+            url: source.target.place(&line.directory(database)),
         }));
     }
     if as_json {
@@ -86,7 +86,7 @@ fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
         let kind = match item {
             Item::Database(..) => EntryKind::Database,
             Item::Entry(entry) if entry.is_file() => EntryKind::File,
-            _ if item.is_folder() => EntryKind::Folder,
+            _ if item.is_directory() => EntryKind::Directory,
             _ => EntryKind::Link,
         };
         let entry = item.entry();
@@ -111,10 +111,7 @@ fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
         // A name may contain control characters, which a terminal would interpret.
         let path = entry.path.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
         [
-            match entry.kind {
-                EntryKind::Folder => "directory".to_owned(),
-                kind => format!("{kind:?}").to_lowercase(),
-            },
+            format!("{:?}", entry.kind).to_lowercase(),
             or_dash(entry.mode.map(|mode| format!("{mode:04o}"))),
             or_dash(entry.uid.zip(entry.gid).map(|(uid, gid)| format!("{uid}:{gid}"))),
             size(entry.bytes),

@@ -13,7 +13,7 @@ use litefs_py_backup::Claims;
 use litefs_py_base::config::{BackupTarget, Config, EngineKind};
 use litefs_py_base::durable;
 use litefs_py_blocks::BlockStore;
-use litefs_py_node::{BLOCKS, DataFolder, FirstDatabase, found_with};
+use litefs_py_node::{BLOCKS, DataDirectory, FirstDatabase, found_with};
 use litefs_py_restore::{NewCluster, as_of};
 
 #[derive(Debug, Default, clap::Args)]
@@ -33,7 +33,7 @@ pub struct RestoreArgs {
 
 /// The downloaded databases, in a subdirectory of the data directory.
 pub struct Downloaded {
-    folder: PathBuf,
+    directory: PathBuf,
     databases: Vec<FirstDatabase>,
     claims: Claims,
 }
@@ -49,9 +49,9 @@ impl RestoreArgs {
         let source = self.secrets.open(BackupTarget::at(url))?.for_restore(self.skip_damaged);
         let mut new = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
         print(&format!("The cluster begins {}\n", as_of(&new.joint)))?;
-        DataFolder::make(&config.data_dir)
+        DataDirectory::make(&config.data_dir)
             .map_err(|error| file_failure("make", &config.data_dir, &error))?;
-        new.download(&source, &BlockStore::new(new.folder.join(BLOCKS))).map_err(with_advice)?;
+        new.download(&source, &BlockStore::new(new.directory.join(BLOCKS))).map_err(with_advice)?;
         let mut databases = Vec::new();
         for (name, plan) in &new.joint.plans {
             print(&format!(
@@ -74,14 +74,14 @@ impl RestoreArgs {
         for line in damage_lines(&new.damage) {
             tell(&format!("warning: {line}"));
         }
-        Ok(Some(Downloaded { folder: new.folder, databases, claims: new.claims }))
+        Ok(Some(Downloaded { directory: new.directory, databases, claims: new.claims }))
     }
 }
 
 impl Downloaded {
     /// Makes the downloads the databases of the new cluster, which may continue to back up to the same target.
     pub fn found(self, config: &Config) -> Result<(), Failure> {
-        let downloaded = self.folder.join(BLOCKS);
+        let downloaded = self.directory.join(BLOCKS);
         let blocks = config.data_dir.join(BLOCKS);
         if downloaded.exists() {
             // An earlier try may have moved its blocks, and may have been interrupted then.
@@ -93,8 +93,8 @@ impl Downloaded {
         found_with(config, &self.databases)
             .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
         Claims::update(&config.data_dir, |claims| *claims = self.claims)?;
-        std::fs::remove_dir_all(&self.folder)
-            .map_err(|error| file_failure("remove", &self.folder, &error))?;
+        std::fs::remove_dir_all(&self.directory)
+            .map_err(|error| file_failure("remove", &self.directory, &error))?;
         if config.backup.targets.is_empty() {
             print(
                 "The new cluster has no backup yet: set backup.targets, to the same URL if the old cluster is gone.\n",

@@ -170,7 +170,7 @@ fn restore(
     warn_of_time(source, &contents.joint, at_ms);
     let (place, outcome) = match destination {
         Destination::Path(staging, to) => {
-            if !contents.is_folder() {
+            if !contents.is_directory() {
                 NewFile::check_name(to, args.force)?;
             }
             (to.clone(), copy_out(source, &contents, staging, to, args.force)?)
@@ -309,17 +309,17 @@ impl Report<'_> {
             Some(Item::Database(..)) => {
                 format!("{database} {as_of}, at {position}: {bytes} in {file}")
             }
-            Some(item) if !item.is_folder() => format!("{database} {as_of}: {bytes} in {file}"),
+            Some(item) if !item.is_directory() => format!("{database} {as_of}: {bytes} in {file}"),
             _ => {
                 let databases = self.databases().len();
-                let files = items.values().filter(|item| !item.is_folder()).count() - databases;
+                let files = items.values().filter(|item| !item.is_directory()).count() - databases;
                 format!(
                     "{database} {as_of}: {databases} databases and {files} files, {bytes} in {file}"
                 )
             }
         }];
         let Outcome { written, later, .. } = self.outcome;
-        if args.in_place && self.contents.is_folder() {
+        if args.in_place && self.contents.is_directory() {
             lines.push(format!(
                 "{written} of them were written, and {later} that were made later were removed"
             ));

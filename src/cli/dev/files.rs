@@ -1,4 +1,4 @@
-//! Small files in the cluster's folder.
+//! Small files in the cluster's directory.
 
 use std::fs;
 use std::path::Path;

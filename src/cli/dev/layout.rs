@@ -240,7 +240,7 @@ fn make(dir: &Path, shape: Shape) -> Result<SavedLayout, Failure> {
         .collect();
     let certificates = dir.join("ca");
     let ca = Ca::create(CLUSTER).map_err(|error| file_failure("fill", &certificates, &error))?;
-    make_folder(&certificates)?;
+    make_directory(&certificates)?;
     ca.write(&certificates).map_err(|error| file_failure("fill", &certificates, &error))?;
     for (id, node) in (1..).zip(&nodes) {
         make_node(node, id, &members, &ca, engine, files)?;
@@ -261,8 +261,8 @@ fn make_node(
 ) -> Result<(), Failure> {
     let tls = node.dir.join("tls");
     let data = node.data();
-    for folder in [&node.dir, &tls, &data, &node.mount()] {
-        make_folder(folder)?;
+    for directory in [&node.dir, &tls, &data, &node.mount()] {
+        make_directory(directory)?;
     }
     let failed = |error: &dyn std::fmt::Display| file_failure("fill", &tls, error);
     let identity = ca.issue(&node.name).map_err(|error| failed(&error))?;
@@ -299,7 +299,7 @@ fn make_node(
     replace(&node.config(), &text.replace("  exec: true\n", ""))
 }
 
-fn make_folder(path: &Path) -> Result<(), Failure> {
+fn make_directory(path: &Path) -> Result<(), Failure> {
     fs::create_dir_all(path).map_err(|error| file_failure("make", path, &error))
 }
 

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_points_are_found_by_their_folder() {
+    fn mount_points_are_found_by_their_directory() {
         let table = b"36 35 98:0 / / rw - ext4 /dev/a rw\n\
             40 36 0:50 / /tmp/my\\040dev/n1/mount rw - fuse a rw\n\
             41 36 0:51 / /tmp/my\\040dev2/n1/mount rw - fuse a rw\n\

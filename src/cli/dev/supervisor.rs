@@ -19,7 +19,7 @@ use crate::client::{Address, Client};
 use crate::supervision::{End, FdStore, Process};
 use crate::{Exit, Failure, file_failure};
 use litefs_py_base::QuorumSet;
-use litefs_py_node::{DataFolder, Hangup};
+use litefs_py_node::{DataDirectory, Hangup};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -86,7 +86,7 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
     result.and(tidy).and(socket)
 }
 
-/// Ends the nodes' mounts, and no other: the cluster's folder may itself be where a disk is mounted.
+/// Ends the nodes' mounts, and no other: the cluster's directory may itself be where a disk is mounted.
 fn detach_all(layout: &Layout) {
     for node in layout.nodes() {
         mounts::detach(&node.mount());
@@ -193,7 +193,7 @@ impl Cluster<'_> {
     }
 
     /// Reports the end of each node once. Programs that use its mount wait for [`KEEP_TIME`]. Then the mount returns
-    /// errors. It stays, because otherwise an application could create a database in the folder below, which nobody
+    /// errors. It stays, because otherwise an application could create a database in the directory below, which nobody
     /// replicates.
     fn report_ends(&mut self) {
         for slot in &mut self.slots {
@@ -424,7 +424,7 @@ async fn ends_by_itself(process: &mut Process, data: Option<&Path>) -> bool {
         if tokio::time::timeout(POLL_INTERVAL, process.wait()).await.is_ok() {
             return true;
         }
-        if data.is_some_and(DataFolder::holder_is_dead) {
+        if data.is_some_and(DataDirectory::holder_is_dead) {
             return false;
         }
     }

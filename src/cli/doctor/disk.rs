@@ -30,22 +30,22 @@ const COPY_ON_WRITE: [(u32, &str); 3] =
 
 pub fn inspect(data: &Path) -> Vec<Check> {
     let name = "data directory";
-    let Some(folder) = existing(data) else {
+    let Some(directory) = existing(data) else {
         let found = format!("{}: none of its parent directories exists", data.display());
         return vec![Check::wrong(name, found, "see data_dir in the configuration")];
     };
-    let shown = if folder == data {
+    let shown = if directory == data {
         data.display().to_string()
     } else {
-        format!("{} will be made in {}", data.display(), folder.display())
+        format!("{} will be made in {}", data.display(), directory.display())
     };
-    match measure(&folder) {
+    match measure(&directory) {
         Ok(Measured { sync, reserves }) => {
-            vec![kind(&folder, shown, reserves), space(&folder), speed(sync)]
+            vec![kind(&directory, shown, reserves), space(&directory), speed(sync)]
         }
-        Err(error) if is_full(&error) => vec![kind(&folder, shown, true), full(&folder)],
+        Err(error) if is_full(&error) => vec![kind(&directory, shown, true), full(&directory)],
         Err(error) => {
-            let found = format!("{}: {error}", folder.display());
+            let found = format!("{}: {error}", directory.display());
             vec![Check::wrong(name, found, "the node's user has to be able to write there")]
         }
     }
@@ -53,7 +53,7 @@ pub fn inspect(data: &Path) -> Vec<Check> {
 
 /// Returns the directory, or its nearest existing ancestor.
 fn existing(data: &Path) -> Option<PathBuf> {
-    data.ancestors().find(|folder| folder.is_dir()).map(Path::to_owned)
+    data.ancestors().find(|directory| directory.is_dir()).map(Path::to_owned)
 }
 
 fn is_full(error: &io::Error) -> bool {
@@ -61,16 +61,16 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// Checks the type of the file system. `reserves` says whether it supports `fallocate`.
-fn kind(folder: &Path, shown: String, reserves: bool) -> Check {
+fn kind(directory: &Path, shown: String, reserves: bool) -> Check {
     // The number is 32 bits wide, in a field that is wider on most machines.
     let number =
-        rustix::fs::statfs(folder).map_or(0, |stat| u32::try_from(stat.f_type).unwrap_or(0));
-    about_kind(number, is_overwritten(folder), shown, reserves)
+        rustix::fs::statfs(directory).map_or(0, |stat| u32::try_from(stat.f_type).unwrap_or(0));
+    about_kind(number, is_overwritten(directory), shown, reserves)
 }
 
 /// Whether copy-on-write is turned off for this directory (`chattr +C`).
-fn is_overwritten(folder: &Path) -> bool {
-    let opened = rustix::fs::open(folder, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+fn is_overwritten(directory: &Path) -> bool {
+    let opened = rustix::fs::open(directory, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     opened.and_then(ioctl_getflags).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
 }
 
@@ -132,8 +132,8 @@ impl Space {
     }
 }
 
-fn space(folder: &Path) -> Check {
-    match Space::of(folder) {
+fn space(directory: &Path) -> Check {
+    match Space::of(directory) {
         Some(space) => about_space(space.free_bytes, space.all_bytes, space.lacks_inodes),
         None => Check::warning(SPACE, SPACE_UNKNOWN, "check it with df"),
     }
@@ -154,8 +154,8 @@ const FULL: &str = "a full disk takes the node out of the cluster, until there i
                     itself";
 
 /// The check for a write that failed although space seems free, because of a quota or the reserve for root.
-fn full(folder: &Path) -> Check {
-    about_full_disk(&Space::of(folder).map_or_else(|| SPACE_UNKNOWN.to_owned(), Space::describe))
+fn full(directory: &Path) -> Check {
+    about_full_disk(&Space::of(directory).map_or_else(|| SPACE_UNKNOWN.to_owned(), Space::describe))
 }
 
 fn about_full_disk(found: &str) -> Check {
@@ -185,8 +185,8 @@ struct Measured {
 }
 
 /// Measures with a file that is used like those of the Raft log: its space is reserved first, and then written.
-fn measure(folder: &Path) -> io::Result<Measured> {
-    let path = folder.join(format!(".doctor-{}", std::process::id()));
+fn measure(directory: &Path) -> io::Result<Measured> {
+    let path = directory.join(format!(".doctor-{}", std::process::id()));
     let mut file = File::options().create_new(true).write(true).open(&path)?;
     // The file is unlinked at once, so that nothing is left if this fails.
     std::fs::remove_file(&path)?;

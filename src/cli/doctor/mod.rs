@@ -2,7 +2,7 @@
 //!
 //! Each check prints a line: what was checked, what was found, and what to do about it. The checks ask the system,
 //! so that they also help when the node does not start or is not set up yet. A running node is asked for its
-//! members and its open files. To measure the disk's speed, a small temporary file is written to the data folder.
+//! members and its open files. To measure the disk's speed, a small temporary file is written to the data directory.
 
 use std::path::{Path, PathBuf};
 

@@ -41,7 +41,7 @@ pub fn fuse() -> Check {
 
 fn in_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 const WITHOUT_PASSTHROUGH: &str = "without it, databases are slower, the native library has no effect, and a restart \

@@ -13,15 +13,15 @@ fn of<'a>(checks: &'a [Check], name: &str) -> &'a Check {
 }
 
 /// A configuration whose files are in this directory, with a certificate for the node's name.
-fn config(folder: &Path) -> Config {
-    let tls = folder.join("tls");
+fn config(directory: &Path) -> Config {
+    let tls = directory.join("tls");
     fs::create_dir_all(&tls).unwrap();
     let ca = litefs_py_mesh::Ca::create("app").unwrap();
     ca.issue("n1").unwrap().write(&tls).unwrap();
     fs::write(tls.join("ca.crt"), ca.certificate_pem()).unwrap();
     let mut config = example();
-    config.data_dir = folder.join("data");
-    config.mount.path = folder.join("mount");
+    config.data_dir = directory.join("data");
+    config.mount.path = directory.join("mount");
     config.mount.immutable = Immutable::Off;
     config.mesh.tls.ca = tls.join("ca.crt");
     config.mesh.tls.cert = tls.join("node.crt");
@@ -38,14 +38,14 @@ fn known(config: &Config) -> Environment {
 
 #[test]
 fn a_correct_setup_passes_the_checks() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let config = config(directory.path());
     let checks = inspect(&known(&config));
     for name in ["data directory", "certificate", "private key", "port of the mesh"] {
         assert_ne!(of(&checks, name).state, State::Wrong, "{checks:?}");
     }
     assert!(!config.data_dir.exists(), "it changes nothing");
-    let left = fs::read_dir(folder.path()).unwrap().count();
+    let left = fs::read_dir(directory.path()).unwrap().count();
     assert_eq!(left, 1, "nothing but tls");
     assert!(checks.iter().all(|check| (check.state == State::Fine) == check.advice.is_none()));
     assert!(shown(&checks).lines().count() > checks.len());
@@ -53,8 +53,8 @@ fn a_correct_setup_passes_the_checks() {
 
 #[test]
 fn what_is_missing_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = config(directory.path());
     fs::remove_file(&config.mesh.tls.cert).unwrap();
     fs::write(&config.mesh.tls.ca, "no certificate").unwrap();
     fs::set_permissions(&config.mesh.tls.key, fs::Permissions::from_mode(0o644)).unwrap();
@@ -68,8 +68,8 @@ fn what_is_missing_is_named() {
 
 #[test]
 fn a_database_in_the_bare_mount_point_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let config = config(directory.path());
     assert_eq!(mount_point::inspect(&config, false).state, State::Fine, "it will be made");
     fs::create_dir(&config.mount.path).unwrap();
     assert_eq!(
@@ -88,8 +88,8 @@ fn a_database_in_the_bare_mount_point_is_named() {
 
 #[test]
 fn ports_and_members() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = config(directory.path());
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     config.mesh.listen = taken.local_addr().unwrap();
     let others = [
@@ -115,7 +115,7 @@ fn the_kernel_version_is_parsed() {
 
 #[test]
 fn a_machine_can_be_checked_before_it_is_set_up() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let target = |config: std::path::PathBuf| Target {
         config,
         api: None,
@@ -123,8 +123,8 @@ fn a_machine_can_be_checked_before_it_is_set_up() {
         dir: None,
         node: None,
     };
-    let mut known = Environment::of(&target(folder.path().join("config.yml"))).unwrap();
-    known.config.data_dir = folder.path().join("data");
+    let mut known = Environment::of(&target(directory.path().join("config.yml"))).unwrap();
+    known.config.data_dir = directory.path().join("data");
     let checks = inspect(&known);
     assert!(of(&checks, "configuration").found.ends_with("config.yml is not there yet"));
     assert!(!checks.iter().any(|check| check.name.contains("certificate")), "{checks:?}");
@@ -134,11 +134,11 @@ fn a_machine_can_be_checked_before_it_is_set_up() {
 /// The configuration file has only the members from the time when it was written.
 #[test]
 fn the_members_come_from_the_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = config(directory.path());
     config.mesh.listen.set_port(1);
     config.api.listen.set_port(2);
-    let path = folder.path().join("config.yml");
+    let path = directory.path().join("config.yml");
     fs::write(&path, litefs_py_base::config::show(&config).unwrap()).unwrap();
     fs::create_dir(&config.data_dir).unwrap();
     let members = r#"{"members": {"1": {"name": "n1", "address": "127.0.0.1:1"},

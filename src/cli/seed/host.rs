@@ -16,7 +16,7 @@ use litefs_py_base::config::Config;
 use litefs_py_base::engine::MemberStatus;
 use litefs_py_base::members::{MemberChange, Told};
 use litefs_py_mesh::SharedTls;
-use litefs_py_node::DataFolder;
+use litefs_py_node::DataDirectory;
 use litefs_py_seed::exchange::{self, Host, State};
 use litefs_py_seed::{Machine, Seed};
 
@@ -123,7 +123,7 @@ impl Host for OwnMachine {
             };
             return (cluster == self.seed.cluster).then_some(State::Member).ok_or_else(other);
         }
-        match DataFolder::whose(data_dir).map_err(|it| it.to_string())? {
+        match DataDirectory::whose(data_dir).map_err(|it| it.to_string())? {
             None => Ok(State::Blank),
             Some(_) => Err(format!(
                 "{} has a node's data but no configuration; restore {}, or empty {}",

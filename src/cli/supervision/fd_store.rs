@@ -25,17 +25,18 @@ pub struct FdStore {
     /// The socket to which the node sends its descriptors. The path leads through the open directory, because the path
     /// of a socket must be short.
     pub address: PathBuf,
-    _folder: std::fs::File,
+    _directory: std::fs::File,
     stored: Arc<Mutex<Vec<OwnedFd>>>,
 }
 
 impl FdStore {
-    /// Creates the socket in `folder`, and listens on it.
-    pub fn start(folder: &Path) -> io::Result<Self> {
+    /// Creates the socket in `directory`, and listens on it.
+    pub fn start(directory: &Path) -> io::Result<Self> {
         let options = libc::O_PATH | libc::O_DIRECTORY;
-        let folder = std::fs::File::options().read(true).custom_flags(options).open(folder)?;
+        let directory =
+            std::fs::File::options().read(true).custom_flags(options).open(directory)?;
         let address = PathBuf::from(format!("/proc/{}/fd", std::process::id()))
-            .join(folder.as_raw_fd().to_string())
+            .join(directory.as_raw_fd().to_string())
             .join("notify.sock");
         match std::fs::remove_file(&address) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -50,7 +51,7 @@ impl FdStore {
                 take(&message, sent, &mut all.lock());
             }
         })?;
-        Ok(Self { address, _folder: folder, stored })
+        Ok(Self { address, _directory: directory, stored })
     }
 
     pub fn has_mount(&self) -> bool {

@@ -31,10 +31,11 @@ enum Request {
 /// # Errors
 /// The node's own failure.
 pub fn run(config: &Path) -> Result<(), Failure> {
-    let folder = load_config(config)?.data_dir;
-    std::fs::create_dir_all(&folder).map_err(|error| file_failure("make", &folder, &error))?;
-    let fd_store = FdStore::start(&folder).map_err(|error| {
-        Failure::new(Exit::OsError, format!("cannot listen in {}: {error}", folder.display()))
+    let directory = load_config(config)?.data_dir;
+    std::fs::create_dir_all(&directory)
+        .map_err(|error| file_failure("make", &directory, &error))?;
+    let fd_store = FdStore::start(&directory).map_err(|error| {
+        Failure::new(Exit::OsError, format!("cannot listen in {}: {error}", directory.display()))
     })?;
     let program = NodeProgram::node(config, None);
     block_on(supervise(&program, &fd_store))

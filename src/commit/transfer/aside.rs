@@ -39,7 +39,7 @@ pub fn keep_aside(catalog: &Catalog, database: &Database, why: &str) -> Result<(
 fn report(catalog: &Catalog, database: &Database, aside: &Aside, why: &str) {
     count(&catalog.shared().counters.set_aside);
     tracing::warn!(
-        database = %database.name, kept = %aside.folder.display(), why,
+        database = %database.name, kept = %aside.directory.display(), why,
         "another history takes the database's place; what was here is set aside"
     );
 }

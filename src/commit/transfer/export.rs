@@ -15,7 +15,7 @@ use litefs_py_base::transfer::{Export, TransferError};
 use litefs_py_store::{Image, JournalMode};
 
 /// Begins to read a database in one read transaction. In WAL mode, writers go on. With a rollback journal, they
-/// would have to wait for the whole download, so the database is first copied into `folder`, and they wait only for
+/// would have to wait for the whole download, so the database is first copied into `directory`, and they wait only for
 /// that. Blocks.
 ///
 /// # Errors
@@ -23,7 +23,7 @@ use litefs_py_store::{Image, JournalMode};
 pub fn export(
     catalog: &Arc<Catalog>,
     name: &DatabaseName,
-    folder: &Path,
+    directory: &Path,
     timeout: Duration,
 ) -> Result<Export, TransferError> {
     if !Visibility::new(catalog).wait_for_fold_of(name, timeout) {
@@ -45,18 +45,22 @@ pub fn export(
     });
     let image = begun.map_err(|error| TransferError::Unavailable(error.to_string()))??;
     if image.mode != JournalMode::Wal {
-        return copied(name, image, folder);
+        return copied(name, image, directory);
     }
     let position = Some(image.position);
     let bytes = image.bytes();
     Ok(Export { position, bytes, file: Box::new(image) })
 }
 
-fn copied(name: &DatabaseName, mut image: Image, folder: &Path) -> Result<Export, TransferError> {
+fn copied(
+    name: &DatabaseName,
+    mut image: Image,
+    directory: &Path,
+) -> Result<Export, TransferError> {
     let position = image.position;
     let bytes = image.bytes();
     let mut copy = || {
-        let path = folder.join(format!("export-{}", rand::random::<u64>()));
+        let path = directory.join(format!("export-{}", rand::random::<u64>()));
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
         // The file is unlinked at once, so that it disappears when it is closed, whatever happens.
         fs::remove_file(&path)?;

@@ -55,7 +55,7 @@ pub trait Intake: Send + Sync + 'static {
 
 /// Uploads to this node.
 pub struct Uploads {
-    folder: PathBuf,
+    directory: PathBuf,
     intake: Arc<dyn Intake>,
     known: Mutex<HashMap<UploadId, Arc<Known>>>,
 }
@@ -80,17 +80,17 @@ impl Uploads {
     ///
     /// # Errors
     /// It cannot be made.
-    pub fn open(folder: &Path, intake: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
-        fs::create_dir_all(folder)?;
+    pub fn open(directory: &Path, intake: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
+        fs::create_dir_all(directory)?;
         let known = Mutex::default();
-        let uploads = Arc::new(Self { folder: folder.to_owned(), intake, known });
+        let uploads = Arc::new(Self { directory: directory.to_owned(), intake, known });
         uploads.remove_old()?;
         Ok(uploads)
     }
 
     /// The directory, which also serves for temporary files.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Begins an upload, or finds the one of the same bytes. Blocks.
@@ -114,13 +114,13 @@ impl Uploads {
         let failed = |error: io::Error| disk(&upload.database, &error);
         self.remove_old().map_err(failed)?;
         let _one = known.writing.lock();
-        let folder = self.folder_of(&id);
-        fs::create_dir_all(&folder).map_err(failed)?;
+        let directory = self.directory_of(&id);
+        fs::create_dir_all(&directory).map_err(failed)?;
         let text = serde_json::to_vec(upload).map_err(|error| failed(error.into()))?;
-        fs::write(folder.join("upload"), text).map_err(failed)?;
-        let data = open_data(&folder).map_err(failed)?;
+        fs::write(directory.join("upload"), text).map_err(failed)?;
+        let data = open_data(&directory).map_err(failed)?;
         let received = data.metadata().map_err(failed)?.len().min(upload.bytes);
-        let free = free_bytes(&folder).map_err(failed)?;
+        let free = free_bytes(&directory).map_err(failed)?;
         let wanted = upload.bytes.saturating_mul(SPACE_FACTOR) - received;
         if free < wanted {
             if received == 0 {
@@ -149,7 +149,7 @@ impl Uploads {
         let _one = known.writing.lock();
         let upload = self.read(id)?;
         let failed = |error: io::Error| disk(&upload.database, &error);
-        let data = open_data(&self.folder_of(id)).map_err(failed)?;
+        let data = open_data(&self.directory_of(id)).map_err(failed)?;
         let received = data.metadata().map_err(failed)?.len();
         let end = offset.saturating_add(piece.len() as u64);
         if matches!(*known.outcome.borrow(), Outcome::AtWork) {
@@ -230,7 +230,7 @@ impl Uploads {
         id: &UploadId,
         upload: Upload,
     ) -> Result<Imported, TransferError> {
-        let data = self.folder_of(id).join("data");
+        let data = self.directory_of(id).join("data");
         let received = fs::metadata(&data).map_or(0, |data| data.len());
         let result = if received == upload.bytes {
             Arc::clone(&self.intake).take_in(id.clone(), upload, data).await
@@ -255,18 +255,18 @@ impl Uploads {
         Arc::clone(known.entry(id.clone()).or_insert_with(|| Arc::new(new())))
     }
 
-    fn folder_of(&self, id: &UploadId) -> PathBuf {
-        self.folder.join(id.as_str())
+    fn directory_of(&self, id: &UploadId) -> PathBuf {
+        self.directory.join(id.as_str())
     }
 
     fn read(&self, id: &UploadId) -> Result<Upload, TransferError> {
-        let text = fs::read(self.folder_of(id).join("upload")).ok();
+        let text = fs::read(self.directory_of(id).join("upload")).ok();
         let upload = text.and_then(|text| serde_json::from_slice(&text).ok());
         upload.ok_or_else(|| TransferError::Missing("there is no such upload; begin it".to_owned()))
     }
 
     fn remove(&self, id: &UploadId) {
-        if let Err(error) = fs::remove_dir_all(self.folder_of(id))
+        if let Err(error) = fs::remove_dir_all(self.directory_of(id))
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(upload = id.as_str(), %error, "cannot remove the files of an upload");
@@ -275,7 +275,7 @@ impl Uploads {
 
     /// Removes abandoned uploads.
     fn remove_old(&self) -> io::Result<()> {
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.directory)? {
             let path = entry?.path();
             let changed = fs::metadata(path.join("data")).and_then(|data| data.modified());
             // An upload without `data` is just being created or removed.
@@ -289,13 +289,13 @@ impl Uploads {
     }
 }
 
-fn open_data(folder: &Path) -> io::Result<File> {
+fn open_data(directory: &Path) -> io::Result<File> {
     let options = File::options().read(true).write(true).create(true).truncate(false).clone();
-    options.open(folder.join("data"))
+    options.open(directory.join("data"))
 }
 
-fn free_bytes(folder: &Path) -> io::Result<u64> {
-    let found = rustix::fs::statvfs(folder)?;
+fn free_bytes(directory: &Path) -> io::Result<u64> {
+    let found = rustix::fs::statvfs(directory)?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 

@@ -28,7 +28,7 @@ pub const LOCAL: PieceId = -1;
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Where the drafts of a node are kept.
-pub struct DraftFolder {
+pub struct DraftDirectory {
     path: PathBuf,
     slots: Slots,
 }
@@ -45,7 +45,7 @@ pub struct Draft {
     pub(crate) split_append: Option<(u32, Instant)>,
     /// The thread that wrote last, and the generation of the node's locks for which its guards were noted.
     pub(crate) guarded: Option<(u32, u64)>,
-    folder: Arc<DraftFolder>,
+    directory: Arc<DraftDirectory>,
     instance: Instance,
     serial: u64,
     /// The tree's format when the draft began.
@@ -58,7 +58,7 @@ pub struct Draft {
 
 impl Draft {
     pub fn new(
-        folder: &Arc<DraftFolder>,
+        directory: &Arc<DraftDirectory>,
         format: Format,
         instance: Instance,
         entry: Entry,
@@ -77,7 +77,7 @@ impl Draft {
             changed_at: None,
             split_append: None,
             guarded: None,
-            folder: Arc::clone(folder),
+            directory: Arc::clone(directory),
             instance,
             serial: 0,
             format,
@@ -87,14 +87,14 @@ impl Draft {
     }
 
     /// Loads the drafts that the previous daemon left. `is_resumed` says that programs still use its mount.
-    pub fn load_all(path: &Path, is_resumed: bool) -> io::Result<(Arc<DraftFolder>, Vec<Self>)> {
+    pub fn load_all(path: &Path, is_resumed: bool) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
         let (slots, records) = Slots::load(path, is_resumed)?;
-        let folder = Arc::new(DraftFolder { path: path.to_owned(), slots });
+        let directory = Arc::new(DraftDirectory { path: path.to_owned(), slots });
         let load = |(instance, serial, format), state, pieces| Self {
             state,
             base: None,
             serial,
-            ..Self::new(&folder, format, instance, Entry::default(), pieces)
+            ..Self::new(&directory, format, instance, Entry::default(), pieces)
         };
         let mut drafts = Vec::new();
         for name in Spool::list(path)? {
@@ -122,7 +122,7 @@ impl Draft {
             }
             is_replaced
         });
-        Ok((folder, drafts))
+        Ok((directory, drafts))
     }
 
     pub fn instance(&self) -> Instance {
@@ -131,7 +131,7 @@ impl Draft {
 
     /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
     pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
-        let mut new = Self::new(&self.folder, self.format, self.instance, entry, pieces);
+        let mut new = Self::new(&self.directory, self.format, self.instance, entry, pieces);
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
@@ -181,7 +181,7 @@ impl Draft {
 
     fn clear_slot(&mut self) {
         if let Some(slot) = self.slot.take() {
-            self.folder.slots.clear(slot);
+            self.directory.slots.clear(slot);
         }
     }
 
@@ -190,7 +190,7 @@ impl Draft {
             spool
         } else {
             let name = (self.instance, self.serial, self.format);
-            let spool = Spool::open(&self.folder.path, name, true)?;
+            let spool = Spool::open(&self.directory.path, name, true)?;
             spool.write_pieces(0, &self.pieces)?;
             spool.write_state(&self.state.encode()?)?;
             self.clear_slot();
@@ -208,7 +208,7 @@ impl Draft {
             let state = state.clone();
             let pieces = self.pieces.clone();
             let record = SlotContent { file, number, serial, has_blocks, state, pieces };
-            if self.folder.slots.write(&mut self.slot, &record)? {
+            if self.directory.slots.write(&mut self.slot, &record)? {
                 return Ok(());
             }
         }
@@ -311,7 +311,7 @@ impl Draft {
 
     /// Makes pieces local. Each comes with its index and its present content.
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
-        check_reserve(&self.folder.path, FREE_BYTES_MIN)?;
+        check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
             // A node of version 0.3 or earlier may have appended to the last piece since the version of this draft.
             let offset = *index as u64 * PIECE_BYTES;

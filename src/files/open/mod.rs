@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::instance::Instance;
 
-pub use draft::{Draft, DraftFolder, LOCAL};
+pub use draft::{Draft, DraftDirectory, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
 pub use state::{Change, DraftState, Opener};
 

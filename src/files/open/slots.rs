@@ -38,10 +38,10 @@ pub struct Slots {
 
 impl Slots {
     /// With `is_resumed`, it also returns the records of the previous daemon, each with its slot.
-    pub fn load(folder: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
+    pub fn load(directory: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(!is_resumed);
-        let mut file = options.open(folder.join(NAME))?;
+        let mut file = options.open(directory.join(NAME))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         let mut records = Vec::new();

@@ -36,12 +36,12 @@ fn prefix(format: Format) -> &'static str {
 
 impl Spool {
     pub fn open(
-        folder: &Path,
+        directory: &Path,
         (instance, serial, format): (Instance, u64, Format),
         is_new: bool,
     ) -> io::Result<Self> {
         let Instance { file, number } = instance;
-        let path = folder.join(format!("{}{file}-{number}-{serial}", prefix(format)));
+        let path = directory.join(format!("{}{file}-{number}-{serial}", prefix(format)));
         Ok(Self {
             file: File::options()
                 .read(true)
@@ -55,7 +55,7 @@ impl Spool {
     }
 
     /// Lists the spools in a directory, in ascending order.
-    pub fn list(folder: &Path) -> io::Result<Vec<(Instance, u64, Format)>> {
+    pub fn list(directory: &Path) -> io::Result<Vec<(Instance, u64, Format)>> {
         let parse = |name: &str| {
             let mut formats = [Format::One, Format::Two].into_iter();
             let format = formats.find(|format| name.starts_with(prefix(*format)))?;
@@ -65,7 +65,7 @@ impl Spool {
             Some((instance, parts.next()?.parse().ok()?, format))
         };
         let mut found = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(directory)? {
             found.extend(entry?.file_name().to_str().and_then(parse));
         }
         found.sort_unstable();

@@ -52,12 +52,12 @@ impl Journal {
     /// directories (`no_fsyncdir`, fs/fuse/dir.c), so no change may wait for one. `directory_in` gives the directory of
     /// this node's grant with an epoch.
     pub fn open(
-        folder: &Path,
+        directory: &Path,
         is_resumed: bool,
         directory_in: impl Fn(u64) -> Option<String>,
     ) -> io::Result<Option<(Self, Vec<OwnRecord>)>> {
-        let path = folder.join(NAME);
-        let new_names = match fs::read(folder.join(NEW_NAMES)) {
+        let path = directory.join(NAME);
+        let new_names = match fs::read(directory.join(NEW_NAMES)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             bytes => Some(bytes?),
         };
@@ -84,7 +84,7 @@ impl Journal {
                 journal.append(&record)?;
                 records.push(record);
             }
-            fs::remove_file(folder.join(NEW_NAMES))?;
+            fs::remove_file(directory.join(NEW_NAMES))?;
         }
         Ok(Some((journal, records)))
     }

@@ -88,11 +88,11 @@ pub struct OwnRecords {
 impl OwnRecords {
     /// Loads what the previous daemon left. [`Journal::open`] explains the arguments.
     pub fn load(
-        folder: &Path,
+        directory: &Path,
         is_resumed: bool,
         directory_in: impl Fn(u64) -> Option<String>,
     ) -> io::Result<Self> {
-        let (journal, records) = Journal::open(folder, is_resumed, directory_in)?.unzip();
+        let (journal, records) = Journal::open(directory, is_resumed, directory_in)?.unzip();
         let mut by_writer = BTreeMap::<_, VecDeque<_>>::new();
         for record in records.into_iter().flatten() {
             by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));

@@ -61,19 +61,20 @@ fn numbers(records: &OwnRecords) -> Vec<i64> {
     records.after(|_| 0).iter().flat_map(|it| &it.records).map(|it| it.number).collect()
 }
 
-fn load(folder: &tempfile::TempDir, is_resumed: bool) -> OwnRecords {
-    OwnRecords::load(folder.path(), is_resumed, |epoch| (epoch == 7).then(|| "web".into())).unwrap()
+fn load(directory: &tempfile::TempDir, is_resumed: bool) -> OwnRecords {
+    OwnRecords::load(directory.path(), is_resumed, |epoch| (epoch == 7).then(|| "web".into()))
+        .unwrap()
 }
 
 /// Rule 131: a killed daemon must not forget a change whose call it has answered.
 #[test]
 fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("records");
-    let records = load(&folder, false);
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("records");
+    let records = load(&directory, false);
     (1..=3).for_each(|number| records.add(own(number, make(number, "f"))).unwrap());
     let earlier = fs::read(&path).unwrap();
-    assert_eq!(numbers(&load(&folder, true)), [1, 2, 3]);
+    assert_eq!(numbers(&load(&directory, true)), [1, 2, 3]);
     let mut marks = Marks::default();
     marks.raise(NODE, "web", 3);
     records.drop_folded(NODE, &marks);
@@ -81,28 +82,28 @@ fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal()
     let later = fs::read(&path).unwrap();
     for cut in 0..later.len() {
         fs::write(&path, [&earlier[..cut], &later[cut..]].concat()).unwrap();
-        let found = numbers(&load(&folder, false));
+        let found = numbers(&load(&directory, false));
         assert!([1, 2, 3].starts_with(&found) || found == [4, 5, 6], "{cut}: {found:?}");
     }
 }
 
 #[test]
 fn the_new_names_of_version_0_3_become_records() {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(!load(&folder, true).has_journal(), "the mount of version 0.2.0");
+    let directory = tempfile::tempdir().unwrap();
+    assert!(!load(&directory, true).has_journal(), "the mount of version 0.2.0");
     // The file 9, "f" in the root directory, of the epoch 7.
     let released = [1, 18, 18, 2, 1, b'f', 164, 131, 2, 0, 0, 0, 10, 10, 18, 0, 7];
-    fs::write(folder.path().join("new-names"), released).unwrap();
-    drop(load(&folder, true));
-    let batch = load(&folder, true).after(|_| 0)[0].batch();
+    fs::write(directory.path().join("new-names"), released).unwrap();
+    drop(load(&directory, true));
+    let batch = load(&directory, true).after(|_| 0)[0].batch();
     assert_eq!(Record::decode_all(&batch.records).unwrap(), [record(9, make(9, "f"))]);
 }
 
 /// Rule 132: a batch that dies with a leader must leave no gap.
 #[test]
 fn a_batch_has_all_records_that_the_log_may_lack() {
-    let folder = tempfile::tempdir().unwrap();
-    let records = load(&folder, false);
+    let directory = tempfile::tempdir().unwrap();
+    let records = load(&directory, false);
     (1..=3).for_each(|number| records.add(own(number, make(number, "f"))).unwrap());
     let batch = records.after(|_| 1)[0].batch();
     let sent: Vec<_> =

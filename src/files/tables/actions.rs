@@ -221,7 +221,7 @@ impl<'a> Actions<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
     use crate::tables::{ROOT, TOMBSTONE};
 
     fn make(id: FileId, name: Name, permissions: Permissions, stamp: i64) -> Action {
@@ -234,7 +234,7 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let errno = |action| tables.perform(action).err().map(|error| error.errno());
         let remove = |name, as_directory| Action::Remove { name, as_directory, last_of: None };
-        assert_eq!(errno(make(10, Name::new(ROOT, b"d"), FOLDER, 0)), None);
+        assert_eq!(errno(make(10, Name::new(ROOT, b"d"), DIRECTORY, 0)), None);
         assert_eq!(errno(make(11, Name::new(10, b"db"), FILE, TOMBSTONE)), None);
         assert_eq!(errno(make(12, Name::new(10, b"a"), FILE, 0)), None);
         assert_eq!(errno(remove(Name::new(ROOT, b"d"), true)), Some(libc::ENOTEMPTY));

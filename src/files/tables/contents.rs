@@ -122,22 +122,22 @@ impl<'a> Contents<'a> {
         owner: Permissions,
     ) -> Result<String> {
         let permissions = Permissions { mode: libc::S_IFDIR | 0o700, ..owner };
-        let (folders, name) =
+        let (directories, name) =
             path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1));
         let end = &name[name.len().saturating_sub(200)..];
         let name = [format!("{:016x}-", version.stamp ^ version.version).as_bytes(), end].concat();
         // The path may be too long, or somebody's file may have the name of one of the directories.
-        let within = join(ASIDE, folders);
+        let within = join(ASIDE, directories);
         let places = [&within[..], ASIDE]
             .into_iter()
             .filter(|place| place.len() + name.len() < PATH_BYTES_MAX);
-        let folder = places
-            .map(|place| self.entries.make_folders(place, permissions))
+        let directory = places
+            .map(|place| self.entries.make_directories(place, permissions))
             .find_map(Result::ok)
             .unwrap_or(ROOT);
-        let mut entry = match self.entries.child(folder, &name)?.filter(Entry::is_file) {
+        let mut entry = match self.entries.child(directory, &name)?.filter(Entry::is_file) {
             Some(entry) => entry,
-            None => self.entries.insert(folder, &name, version.permissions, b"")?,
+            None => self.entries.insert(directory, &name, version.permissions, b"")?,
         };
         entry.mtime_ns = version.mtime_ns;
         self.set(&mut entry, pieces, version.size)?;

@@ -10,7 +10,7 @@ use crate::error::Result;
 use litefs_py_blocks::PIECE_BYTES;
 
 /// A directory with more directories in it than this has the link count 1, as on ext4 beyond its own limit.
-const SUBFOLDERS_COUNTED_MAX: u32 = 1000;
+const SUBDIRECTORIES_COUNTED_MAX: u32 = 1000;
 
 /// The mode of a row that is only a further name of a file. As on ext4, a file has at most 65,000 names.
 const HARD_LINK: u32 = 0;
@@ -105,7 +105,7 @@ impl<'a> Entries<'a> {
     pub fn at(&self, path: &[u8]) -> Result<Option<Entry>> {
         let mut found: Option<Entry> = None;
         for name in path.split(|byte| *byte == b'/') {
-            found = self.child(found.map_or(ROOT, |folder| folder.id), name)?;
+            found = self.child(found.map_or(ROOT, |directory| directory.id), name)?;
             if found.is_none() {
                 break;
             }
@@ -127,16 +127,16 @@ impl<'a> Entries<'a> {
 
     /// Its own name, its `.`, and the `..` of each directory in it. Programs take 1 for "not counted" (ext4(5),
     /// `dir_nlink`).
-    pub fn links_of_folder(&self, folder: FileId) -> u32 {
+    pub fn links_of_directory(&self, directory: FileId) -> u32 {
         let query = "SELECT count(*) FROM (
             SELECT 1 FROM entries INDEXED BY subfolders WHERE parent = ? AND mode & 61440 = 16384 LIMIT ?)";
         // A tree that version 0.1.0 changed last lacks the index.
         let count = self
             .transaction
-            .value::<u32>(query, params![folder, SUBFOLDERS_COUNTED_MAX + 1])
+            .value::<u32>(query, params![directory, SUBDIRECTORIES_COUNTED_MAX + 1])
             .ok()
             .flatten();
-        count.filter(|count| *count <= SUBFOLDERS_COUNTED_MAX).map_or(1, |count| count + 2)
+        count.filter(|count| *count <= SUBDIRECTORIES_COUNTED_MAX).map_or(1, |count| count + 2)
     }
 
     fn announce(&self, subjects: &[Subject<'_>]) {
@@ -199,12 +199,12 @@ impl<'a> Entries<'a> {
 
     /// The permissions that a new entry gets in a directory. inode(7): the set-group-ID bit of a directory.
     pub fn inherit(&self, parent: FileId, mut permissions: Permissions) -> Result<Permissions> {
-        if let Some(folder) =
-            self.get(parent)?.filter(|folder| folder.permissions.mode & libc::S_ISGID != 0)
+        if let Some(directory) =
+            self.get(parent)?.filter(|directory| directory.permissions.mode & libc::S_ISGID != 0)
         {
-            let is_folder = permissions.mode & libc::S_IFMT == libc::S_IFDIR;
-            permissions.gid = folder.permissions.gid;
-            permissions.mode |= if is_folder { libc::S_ISGID } else { 0 };
+            let is_directory = permissions.mode & libc::S_IFMT == libc::S_IFDIR;
+            permissions.gid = directory.permissions.gid;
+            permissions.mode |= if is_directory { libc::S_ISGID } else { 0 };
         }
         Ok(permissions)
     }
@@ -299,10 +299,10 @@ impl<'a> Entries<'a> {
     }
 
     /// The directory of this path. Those that are missing are made.
-    pub fn make_folders(&self, path: &[u8], permissions: Permissions) -> Result<FileId> {
+    pub fn make_directories(&self, path: &[u8], permissions: Permissions) -> Result<FileId> {
         let mut names = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         names.try_fold(ROOT, |parent, name| match self.child(parent, name)? {
-            Some(entry) if entry.is_folder() => Ok(entry.id),
+            Some(entry) if entry.is_directory() => Ok(entry.id),
             Some(_) => Err(Errno(libc::ENOTDIR)),
             None => Ok(self.insert(parent, name, permissions, b"")?.id),
         })
@@ -338,20 +338,20 @@ impl<'a> Entries<'a> {
             .map(drop)
     }
 
-    fn touch(&self, folder: FileId) -> Result<()> {
-        self.announce(&[Subject::Listing(folder)]);
+    fn touch(&self, directory: FileId) -> Result<()> {
+        self.announce(&[Subject::Listing(directory)]);
         self.transaction
             .run(
                 "UPDATE entries SET mtime_ns = ?1, ctime_ns = ?1 WHERE id = ?2",
-                [self.transaction.now_ns(), folder],
+                [self.transaction.now_ns(), directory],
             )
             .map(drop)
     }
 
-    /// `as_folder` is the kind that the caller expects. Its kernel may have cached another entry of that name.
-    pub fn remove(&self, entry: &Entry, as_folder: bool) -> Result<()> {
-        if entry.is_folder() != as_folder {
-            return Err(Errno(if as_folder { libc::ENOTDIR } else { libc::EISDIR }));
+    /// `as_directory` is the kind that the caller expects. Its kernel may have cached another entry of that name.
+    pub fn remove(&self, entry: &Entry, as_directory: bool) -> Result<()> {
+        if entry.is_directory() != as_directory {
+            return Err(Errno(if as_directory { libc::ENOTDIR } else { libc::EISDIR }));
         }
         if self.any_child(entry.id)?.is_some() {
             return Err(Errno(libc::ENOTEMPTY));
@@ -410,7 +410,7 @@ impl<'a> Entries<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
 
     /// Rule 31: each of these changes was valid for the kernel that asked for it.
     #[test]
@@ -418,7 +418,7 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let [a, b] =
-            [b"a", b"b"].map(|name| tables.entries().insert(ROOT, name, FOLDER, b"").unwrap());
+            [b"a", b"b"].map(|name| tables.entries().insert(ROOT, name, DIRECTORY, b"").unwrap());
         assert_eq!(
             tables.entries().insert(ROOT, b"a", FILE, b"").unwrap_err().errno(),
             libc::EEXIST

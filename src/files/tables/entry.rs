@@ -56,7 +56,7 @@ impl Entry {
         self.permissions.mode & libc::S_IFMT
     }
 
-    pub fn is_folder(&self) -> bool {
+    pub fn is_directory(&self) -> bool {
         self.kind() == libc::S_IFDIR
     }
 
@@ -112,8 +112,8 @@ impl Subject<'_> {
 }
 
 /// The path of a name in a directory. That of the root directory is empty.
-pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::{EXPIRY, ExpiryTimers, Format, Permissions, Tables};
 
 pub const FILE: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
-pub const FOLDER: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };
+pub const DIRECTORY: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };
 
 pub fn tree() -> Connection {
     let sql = Connection::open_in_memory().unwrap();

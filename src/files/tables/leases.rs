@@ -67,7 +67,7 @@ impl<'a> LeaseTable<'a> {
 
 #[cfg(test)]
 mod tests {
-    use crate::tables::fixtures::{FILE, FOLDER, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
     use crate::tables::{Entry, Locker, ROOT, Tables};
     use litefs_py_base::ports::{ByteRange, LockKind};
 
@@ -96,9 +96,9 @@ mod tests {
     fn only_locks_outside_a_nodes_own_grants_need_a_lease() {
         let sql = tree();
         let tables = on(&sql, 1, 0);
-        let guarded = tables.entries().insert(ROOT, b"app", FOLDER, b"").unwrap();
+        let guarded = tables.entries().insert(ROOT, b"app", DIRECTORY, b"").unwrap();
         let [inside, outside] = [guarded.id, ROOT]
-            .map(|folder| tables.entries().insert(folder, b"lock", FILE, b"").unwrap());
+            .map(|directory| tables.entries().insert(directory, b"lock", FILE, b"").unwrap());
         let lock = |node, file: &Entry| {
             let locker = Locker { file: file.id, is_flock: true, owner: 9 };
             on(&sql, node, 0)

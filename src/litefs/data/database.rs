@@ -19,39 +19,39 @@ pub struct LitefsDatabase {
     pub position: Position,
     /// The part of the WAL that the last LTX file was made from.
     pub(super) wal: WalSpan,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl LitefsDatabase {
     /// Lists the databases that are not empty, sorted by name.
     ///
     /// # Errors
-    /// `folder` is not a data directory of LiteFS, or it cannot be read.
-    pub fn list(folder: &Path) -> Result<Vec<Self>, SqliteFileError> {
-        let dbs = folder.join("dbs");
+    /// `directory` is not a data directory of LiteFS, or it cannot be read.
+    pub fn list(directory: &Path) -> Result<Vec<Self>, SqliteFileError> {
+        let dbs = directory.join("dbs");
         let listing = match fs::read_dir(&dbs) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let why = "it is not a data directory of LiteFS: it has no dbs".to_owned();
-                return Err(SqliteFileError::Damaged { path: folder.to_owned(), why });
+                return Err(SqliteFileError::Damaged { path: directory.to_owned(), why });
             }
             listing => listing.map_err(SqliteFileError::io("list", &dbs))?,
         };
         let mut found = Vec::new();
         for entry in listing {
-            let folder = entry.map_err(SqliteFileError::io("list", &dbs))?.path();
-            found.extend(Self::in_folder(folder)?);
+            let directory = entry.map_err(SqliteFileError::io("list", &dbs))?.path();
+            found.extend(Self::in_directory(directory)?);
         }
         found.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
     }
 
     /// The database in this directory. `None`: it was deleted, or nothing was ever committed to it.
-    pub(super) fn in_folder(folder: PathBuf) -> Result<Option<Self>, SqliteFileError> {
-        let damaged = |why: String| SqliteFileError::Damaged { path: folder.clone(), why };
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    pub(super) fn in_directory(directory: PathBuf) -> Result<Option<Self>, SqliteFileError> {
+        let damaged = |why: String| SqliteFileError::Damaged { path: directory.clone(), why };
+        let name = directory.file_name().unwrap_or_default().to_string_lossy();
         let name = DatabaseName::new(name).map_err(|error| damaged(error.to_string()))?;
-        let Some(ends) = last_ltx(&folder.join("ltx"))? else {
-            let database = folder.join("database");
+        let Some(ends) = last_ltx(&directory.join("ltx"))? else {
+            let database = directory.join("database");
             let empty = fs::metadata(&database).map_or(true, |found| found.len() == 0);
             let why = "it has no LTX file, so it is damaged or was not written by LiteFS";
             return if empty { Ok(None) } else { Err(damaged(why.to_owned())) };
@@ -59,12 +59,12 @@ impl LitefsDatabase {
         if ends.commit == 0 {
             return Ok(None);
         }
-        Ok(Some(Self { name, position: ends.position, wal: ends.wal, folder }))
+        Ok(Some(Self { name, position: ends.position, wal: ends.wal, directory }))
     }
 
     /// The paths of the database file, its WAL and its journal. Not all of them need exist.
     pub(super) fn parts(&self) -> [PathBuf; 3] {
-        ["database", "wal", "journal"].map(|name| self.folder.join(name))
+        ["database", "wal", "journal"].map(|name| self.directory.join(name))
     }
 
     /// Opens the database and compares its checksum with the last LTX file. Transactions in the WAL
@@ -92,7 +92,7 @@ impl LitefsDatabase {
              directory once, so that it repairs the database; stop it with SIGTERM, and try again",
             found.0, expected.0
         );
-        Err(SqliteFileError::Damaged { path: self.folder.clone(), why })
+        Err(SqliteFileError::Damaged { path: self.directory.clone(), why })
     }
 }
 
@@ -108,8 +108,8 @@ mod tests {
     #[test]
     fn wal_frames_after_the_last_ltx_file_are_ignored() {
         let place = tempfile::tempdir().unwrap();
-        let folder = place.path().join("dbs/a.db");
-        fs::create_dir_all(folder.join("ltx")).unwrap();
+        let directory = place.path().join("dbs/a.db");
+        fs::create_dir_all(directory.join("ltx")).unwrap();
         let made = place.path().join("made");
         let connection = rusqlite::Connection::open(&made).unwrap();
         let run = |sql: &str| connection.execute_batch(sql).unwrap();
@@ -120,8 +120,8 @@ mod tests {
         let none = place.path().join("none");
         let sum = SqliteFile::open_parts(&made, &wal, &none).unwrap().checksum().unwrap();
         run("INSERT INTO t VALUES (2);");
-        fs::copy(&made, folder.join("database")).unwrap();
-        fs::copy(&wal, folder.join("wal")).unwrap();
+        fs::copy(&made, directory.join("database")).unwrap();
+        fs::copy(&wal, directory.join("wal")).unwrap();
         let mut ltx = b"LTX1".to_vec();
         for number in [1_u32, 4096, 2] {
             ltx.extend(number.to_be_bytes());
@@ -133,7 +133,7 @@ mod tests {
         ltx.resize(Header::SIZE, 0);
         ltx.extend(sum.0.to_be_bytes());
         ltx.extend([0; 8]);
-        let file = folder.join(format!("ltx/{:016x}-{:016x}.ltx", 2, 2));
+        let file = directory.join(format!("ltx/{:016x}-{:016x}.ltx", 2, 2));
         fs::write(&file, &ltx).unwrap();
         let open = || LitefsDatabase::list(place.path()).unwrap().remove(0).open();
         let opened = open().unwrap();

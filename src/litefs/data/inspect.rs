@@ -15,8 +15,8 @@ use litefs_py_store::SqliteFileError;
 ///
 /// # Errors
 /// The directory cannot be listed.
-pub fn litefs_positions(folder: &Path) -> Result<BTreeMap<String, Position>, SqliteFileError> {
-    let dbs = folder.join("dbs");
+pub fn litefs_positions(directory: &Path) -> Result<BTreeMap<String, Position>, SqliteFileError> {
+    let dbs = directory.join("dbs");
     let listing = match fs::read_dir(&dbs) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         listing => listing.map_err(SqliteFileError::io("list", &dbs))?,
@@ -46,25 +46,25 @@ pub struct LitefsShape {
 
 /// Reads the shape of one database. `None`: it has no LTX file yet, or cannot be read.
 #[must_use]
-pub fn litefs_shape(folder: &Path, database: &str) -> Option<LitefsShape> {
-    let folder = folder.join("dbs").join(database);
-    let ends = last_ltx(&folder.join("ltx")).ok()??;
+pub fn litefs_shape(directory: &Path, database: &str) -> Option<LitefsShape> {
+    let directory = directory.join("dbs").join(database);
+    let ends = last_ltx(&directory.join("ltx")).ok()??;
     let mut first = [0; header::SIZE];
-    File::open(folder.join("database")).ok()?.read_exact(&mut first).ok()?;
+    File::open(directory.join("database")).ok()?.read_exact(&mut first).ok()?;
     let header = DatabaseHeader::parse(&first).ok()?;
     Some(LitefsShape {
         page_size: header.page_size,
         pages: ends.commit,
         is_wal: header.is_wal(),
-        wal_bytes: fs::metadata(folder.join("wal")).map_or(0, |found| found.len()),
+        wal_bytes: fs::metadata(directory.join("wal")).map_or(0, |found| found.len()),
     })
 }
 
 /// The checksum that a database had after a transaction. `None`: LiteFS has removed the LTX files
 /// that would tell it.
 #[must_use]
-pub fn litefs_checksum_at(folder: &Path, database: &str, txid: Txid) -> Option<Checksum> {
-    let ltx = folder.join("dbs").join(database).join("ltx");
+pub fn litefs_checksum_at(directory: &Path, database: &str, txid: Txid) -> Option<Checksum> {
+    let ltx = directory.join("dbs").join(database).join("ltx");
     for entry in fs::read_dir(ltx).ok()?.flatten() {
         let path = entry.path();
         let Some((min, max)) = txids(&path) else { continue };
@@ -87,20 +87,20 @@ mod tests {
 
     #[test]
     fn positions_and_shapes_are_read_from_the_data_directory() {
-        let folder = fixture();
-        let positions = litefs_positions(&folder).unwrap();
-        let listed = LitefsDatabase::list(&folder).unwrap();
+        let directory = fixture();
+        let positions = litefs_positions(&directory).unwrap();
+        let listed = LitefsDatabase::list(&directory).unwrap();
         assert!(!listed.is_empty());
         for database in &listed {
             let name = database.name.as_str();
             assert_eq!(positions[name], database.position);
-            let shape = litefs_shape(&folder, name).unwrap();
+            let shape = litefs_shape(&directory, name).unwrap();
             assert!(shape.page_size >= 512 && shape.pages > 0, "{shape:?}");
-            let at = |txid| litefs_checksum_at(&folder, name, Txid(txid));
+            let at = |txid| litefs_checksum_at(&directory, name, Txid(txid));
             assert_eq!(at(database.position.txid.0), Some(database.position.checksum));
             assert_eq!(at(database.position.txid.0 + 1), None, "it is not there yet");
         }
-        assert!(litefs_positions(&folder.join("nowhere")).unwrap().is_empty());
-        assert_eq!(litefs_shape(&folder, "nothing"), None);
+        assert!(litefs_positions(&directory.join("nowhere")).unwrap().is_empty());
+        assert_eq!(litefs_shape(&directory, "nothing"), None);
     }
 }

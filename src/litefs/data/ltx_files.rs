@@ -12,14 +12,14 @@ use litefs_py_logic::ltx::{Ends, Header, Trailer};
 use litefs_py_store::SqliteFileError;
 
 /// Reads the ends of the file with the highest transaction. `None`: there is no LTX file.
-pub fn last_ltx(folder: &Path) -> Result<Option<Ends>, SqliteFileError> {
-    let listing = match fs::read_dir(folder) {
+pub fn last_ltx(directory: &Path) -> Result<Option<Ends>, SqliteFileError> {
+    let listing = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        listing => listing.map_err(SqliteFileError::io("list", folder))?,
+        listing => listing.map_err(SqliteFileError::io("list", directory))?,
     };
     let mut last: Option<(u64, PathBuf)> = None;
     for entry in listing {
-        let path = entry.map_err(SqliteFileError::io("list", folder))?.path();
+        let path = entry.map_err(SqliteFileError::io("list", directory))?.path();
         let Some((_, max)) = txids(&path) else { continue };
         if last.as_ref().is_none_or(|(known, _)| max > *known) {
             last = Some((max, path));
@@ -72,10 +72,10 @@ mod tests {
     /// Each file has the checksum before its transaction, so that is known even if the previous file is gone.
     #[test]
     fn the_checksums_of_consecutive_files_form_a_chain() {
-        let folder = fixture();
-        for database in LitefsDatabase::list(&folder).unwrap() {
+        let directory = fixture();
+        for database in LitefsDatabase::list(&directory).unwrap() {
             let name = database.name.as_str();
-            let ltx = folder.join("dbs").join(name).join("ltx");
+            let ltx = directory.join("dbs").join(name).join("ltx");
             let mut files: Vec<PathBuf> =
                 fs::read_dir(&ltx).unwrap().map(|entry| entry.unwrap().path()).collect();
             files.sort();

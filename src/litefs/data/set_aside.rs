@@ -15,14 +15,14 @@ use litefs_py_store::{ForeignDatabase, Stamp, play_back};
 /// # Errors
 /// A file could not be copied, or changed during the copy. Nothing is left in `aside` then.
 pub fn set_litefs_aside(
-    folder: &Path,
+    directory: &Path,
     database: &DatabaseName,
     position: Position,
     aside: &Path,
     why: &str,
     seconds: u64,
 ) -> io::Result<Option<PathBuf>> {
-    let from = folder.join("dbs").join(database.as_str());
+    let from = directory.join("dbs").join(database.as_str());
     let foreign = ForeignDatabase { name: database, position, why, seconds };
     foreign.set_aside(aside, |to| {
         // LiteFS checkpoints the WAL and rolls the journal back when it starts and when its role changes (`DB.recover`,
@@ -43,13 +43,13 @@ pub fn set_litefs_aside(
             let name = entry?.file_name();
             copy(&from.join("ltx").join(&name), &to.join("ltx").join(&name))?;
         }
-        durable::sync_folder(&to.join("ltx"))
+        durable::sync_directory(&to.join("ltx"))
     })
 }
 
 /// The stamps of the WAL and the journal. An empty file has none, because readers create and remove empty WALs all the time.
-fn stamps(folder: &Path) -> io::Result<[Option<Stamp>; 2]> {
-    let stamps = [Stamp::of(&folder.join("wal"))?, Stamp::of(&folder.join("journal"))?];
+fn stamps(directory: &Path) -> io::Result<[Option<Stamp>; 2]> {
+    let stamps = [Stamp::of(&directory.join("wal"))?, Stamp::of(&directory.join("journal"))?];
     Ok(stamps.map(|stamp| stamp.filter(|stamp| stamp.bytes > 0)))
 }
 
@@ -75,11 +75,12 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let (store, _) = Store::open(place.path(), std::time::SystemTime::now()).unwrap();
         let aside = place.path().join("aside");
-        let folder = fixture();
-        let database = LitefsDatabase::list(&folder).unwrap().remove(0);
+        let directory = fixture();
+        let database = LitefsDatabase::list(&directory).unwrap().remove(0);
         let name = &database.name;
         let position = database.position;
-        let set = |position| set_litefs_aside(&folder, name, position, &aside, "n2", 1_764_300_000);
+        let set =
+            |position| set_litefs_aside(&directory, name, position, &aside, "n2", 1_764_300_000);
         let kept = set(position).unwrap().unwrap();
         assert!(kept.ends_with(format!("{name}-0-1764300000")), "{}", kept.display());
         assert_eq!(set(position).unwrap(), None);
@@ -100,8 +101,8 @@ mod tests {
     #[test]
     fn an_open_transaction_is_rolled_back_in_the_copy() {
         let place = tempfile::tempdir().unwrap();
-        let folder = place.path().join("dbs/a.db");
-        fs::create_dir_all(folder.join("ltx")).unwrap();
+        let directory = place.path().join("dbs/a.db");
+        fs::create_dir_all(directory.join("ltx")).unwrap();
         let made = place.path().join("made");
         let connection = rusqlite::Connection::open(&made).unwrap();
         let run = |sql: &str| connection.execute_batch(sql).unwrap();
@@ -111,8 +112,8 @@ mod tests {
              WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100) \
              INSERT INTO u SELECT randomblob(3000) FROM n;");
         assert_ne!(fs::read(&made).unwrap(), whole, "it is half in the file");
-        fs::copy(&made, folder.join("database")).unwrap();
-        fs::copy(litefs_py_store::beside(&made, "-journal"), folder.join("journal")).unwrap();
+        fs::copy(&made, directory.join("database")).unwrap();
+        fs::copy(litefs_py_store::beside(&made, "-journal"), directory.join("journal")).unwrap();
         let aside = place.path().join("aside");
         fs::create_dir(&aside).unwrap();
         let name = DatabaseName::new("a.db").unwrap();

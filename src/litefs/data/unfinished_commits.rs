@@ -32,11 +32,11 @@ use litefs_py_store::{SqliteFile, SqliteFileError};
 ///
 /// LiteFS must not run. Each database that is finished is read as a whole, as LiteFS does when it
 /// starts.
-pub fn finish_litefs_commits(folder: &Path) -> Vec<(DatabaseName, Position)> {
-    let Ok(listing) = fs::read_dir(folder.join("dbs")) else { return Vec::new() };
+pub fn finish_litefs_commits(directory: &Path) -> Vec<(DatabaseName, Position)> {
+    let Ok(listing) = fs::read_dir(directory.join("dbs")) else { return Vec::new() };
     let mut finished = Vec::new();
-    for folder in listing.flatten().map(|entry| entry.path()) {
-        match finish(&folder) {
+    for directory in listing.flatten().map(|entry| entry.path()) {
+        match finish(&directory) {
             Ok(Some(done)) => finished.push(done),
             Ok(None) => {}
             Err(error) => {
@@ -47,8 +47,10 @@ pub fn finish_litefs_commits(folder: &Path) -> Vec<(DatabaseName, Position)> {
     finished
 }
 
-fn finish(folder: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileError> {
-    let Some(database) = LitefsDatabase::in_folder(folder.to_owned())? else { return Ok(None) };
+fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileError> {
+    let Some(database) = LitefsDatabase::in_directory(directory.to_owned())? else {
+        return Ok(None);
+    };
     let known = database.wal;
     let end = known.offset.saturating_add(known.size);
     let [main, wal, journal] = database.parts();
@@ -77,7 +79,7 @@ fn finish(folder: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileE
     // LiteFS does not start if an LTX file's checksum differs from the database.
     if after.checksum()? != checksum {
         let why = "the database differs from its last LTX file and its WAL".to_owned();
-        return Err(SqliteFileError::Damaged { path: folder.to_owned(), why });
+        return Err(SqliteFileError::Damaged { path: directory.to_owned(), why });
     }
     let position = Position { txid: Txid(base.txid.0 + 1), checksum };
     let header = Header {
@@ -90,7 +92,7 @@ fn finish(folder: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFileE
         node_id: 0,
         wal: WalSpan { offset: end, size: after.wal_end() - end, ..known },
     };
-    let path = folder.join("ltx").join(ltx_name(position.txid, position.txid));
+    let path = directory.join("ltx").join(ltx_name(position.txid, position.txid));
     write(&path, header, &after, &pages, position)?;
     Ok(Some((database.name, position)))
 }
@@ -164,25 +166,25 @@ mod tests {
             self.sqlite.execute_batch(sql).unwrap();
         }
 
-        fn folder(&self) -> PathBuf {
+        fn directory(&self) -> PathBuf {
             self.dir.path().join("data/dbs/a.db")
         }
 
         fn copy(&self) {
             for (name, to) in [("plain", "database"), ("plain-wal", "wal")] {
-                fs::copy(self.dir.path().join(name), self.folder().join(to)).unwrap();
+                fs::copy(self.dir.path().join(name), self.directory().join(to)).unwrap();
             }
         }
 
         fn opened(&self) -> SqliteFile {
-            let part = |name: &str| self.folder().join(name);
+            let part = |name: &str| self.directory().join(name);
             SqliteFile::open_parts(&part("database"), &part("wal"), &part("journal")).unwrap()
         }
 
         fn make_first_ltx(&self) {
             let now = self.opened();
             let mut salts = [0; 8];
-            fs::File::open(self.folder().join("wal"))
+            fs::File::open(self.directory().join("wal"))
                 .unwrap()
                 .read_exact_at(&mut salts, 16)
                 .unwrap();
@@ -205,7 +207,7 @@ mod tests {
             };
             let position = Position { txid: Txid(1), checksum: now.checksum().unwrap() };
             let pages: Vec<u32> = (1..=now.pages()).collect();
-            let path = self.folder().join("ltx/0000000000000001-0000000000000001.ltx");
+            let path = self.directory().join("ltx/0000000000000001-0000000000000001.ltx");
             write(&path, header, &now, &pages, position).unwrap();
         }
 
@@ -250,11 +252,14 @@ mod tests {
         let place = Fixture::new();
         place.run("PRAGMA cache_size = 1; BEGIN; INSERT INTO t VALUES (zeroblob(300000))");
         place.copy();
-        assert!(place.folder().join("wal").metadata().unwrap().len() > 300_000, "it was spilled");
+        assert!(
+            place.directory().join("wal").metadata().unwrap().len() > 300_000,
+            "it was spilled"
+        );
         assert_eq!(place.finish(), []);
         place.run("COMMIT");
         place.copy();
-        let wal = fs::OpenOptions::new().write(true).open(place.folder().join("wal")).unwrap();
+        let wal = fs::OpenOptions::new().write(true).open(place.directory().join("wal")).unwrap();
         let len = wal.metadata().unwrap().len();
         wal.set_len(len - 1).unwrap();
         assert_eq!(place.finish(), [], "its last frame is not whole");
@@ -271,7 +276,7 @@ mod tests {
         let place = Fixture::new();
         place.run("INSERT INTO t VALUES (1)");
         place.copy();
-        let path = place.folder().join("ltx/0000000000000001-0000000000000001.ltx");
+        let path = place.directory().join("ltx/0000000000000001-0000000000000001.ltx");
         let mut ltx = fs::read(&path).unwrap();
         let at = ltx.len() - 16;
         ltx[at + 7] ^= 1;

@@ -20,14 +20,14 @@ const WRITE_BUFFER: usize = 1 << 20;
 /// A file could not be written, or, if `check` is set, SQLite found the database damaged.
 pub fn make_for_litefs(
     database: &SqliteFile,
-    folder: &Path,
+    directory: &Path,
     position: Position,
     timestamp_ms: i64,
     check: bool,
 ) -> Result<Checksum, SqliteFileError> {
-    let ltx = folder.join("ltx");
+    let ltx = directory.join("ltx");
     fs::create_dir_all(&ltx).map_err(SqliteFileError::io("create", &ltx))?;
-    let checksum = database.copy_to(&folder.join("database"), position.checksum, check)?;
+    let checksum = database.copy_to(&directory.join("database"), position.checksum, check)?;
     let path = ltx.join(ltx_name(Txid(1), position.txid));
     let failed = |source| SqliteFileError::Ltx { path: path.clone(), source };
     let header = Header {
@@ -49,8 +49,8 @@ pub fn make_for_litefs(
         .into_inner()
         .map_err(|error| SqliteFileError::io("write", &path)(error.into_error()))?;
     file.sync_all().map_err(SqliteFileError::io("sync", &path))?;
-    for changed in [&ltx, folder] {
-        durable::sync_folder(changed).map_err(SqliteFileError::io("sync", changed))?;
+    for changed in [&ltx, directory] {
+        durable::sync_directory(changed).map_err(SqliteFileError::io("sync", changed))?;
     }
     Ok(checksum)
 }

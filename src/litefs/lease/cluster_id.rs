@@ -29,8 +29,8 @@ impl Litefs {
         if choose(&election, None) != Choice::Node(self.me) {
             return Ok(false);
         }
-        let folder = self.settings.folder.clone();
-        tokio::task::spawn_blocking(move || write_litefs_cluster_id(&folder, &cluster_id))
+        let directory = self.settings.directory.clone();
+        tokio::task::spawn_blocking(move || write_litefs_cluster_id(&directory, &cluster_id))
             .await??;
         Ok(true)
     }

@@ -143,8 +143,8 @@ mod tests {
 
     #[test]
     fn a_leftover_is_killed_but_not_a_process_that_reuses_its_id() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("pid");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("pid");
         let timeout = Duration::from_secs(5);
         end_leftover(&file, timeout).unwrap();
         let mut other = Command::new("sleep").arg("60").spawn().unwrap();

@@ -27,7 +27,7 @@ pub fn find(set: Option<&Path>) -> Result<PathBuf, ProgramError> {
     }
     let relative = |path| std::env::current_exe().ok().map(|me| me.with_file_name(path));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).map(|folder| folder.join("litefs"));
+    let on_path = std::env::split_paths(&path).map(|directory| directory.join("litefs"));
     let mut places = relative("litefs").into_iter().chain(on_path).chain(relative(PACKAGED));
     places.find(|place| place.is_file()).ok_or_else(|| ProgramError::Missing("litefs".into()))
 }

@@ -212,8 +212,8 @@ impl Litefs {
     /// Finishes commits that LiteFS had acknowledged when it ended.
     async fn finish_commits(&self) {
         let mut is_recovered = self.attachment.is_recovered.lock().await;
-        let folder = self.settings.folder.clone();
-        let finish = tokio::task::spawn_blocking(move || finish_litefs_commits(&folder));
+        let directory = self.settings.directory.clone();
+        let finish = tokio::task::spawn_blocking(move || finish_litefs_commits(&directory));
         for (database, position) in finish.await.unwrap_or_default() {
             // nothing-discarded: the primary lacks this commit, so the databases have to be compared again.
             *self.attachment.allowed.lock() = None;
@@ -243,17 +243,18 @@ impl Litefs {
             *self.process.unopenable.lock() = Some(name);
             return Ok(());
         }
-        let folder = self.settings.folder.clone();
+        let directory = self.settings.directory.clone();
         let aside = self.settings.aside.clone();
         let set_aside = tokio::task::spawn_blocking(move || {
             let database = DatabaseName::new(name.clone())?;
             let failed = |source| SetAsideError::Io { name: name.clone(), source };
-            let known = litefs_positions(&folder).unwrap_or_default();
+            let known = litefs_positions(&directory).unwrap_or_default();
             let position = known.get(&name).copied().unwrap_or(Position::EMPTY);
             let why = "LiteFS could not open it, and fetched it again from the primary";
-            let kept = set_litefs_aside(&folder, &database, position, &aside, why, unix_seconds());
+            let kept =
+                set_litefs_aside(&directory, &database, position, &aside, why, unix_seconds());
             let kept = kept.map_err(failed)?;
-            std::fs::remove_dir_all(folder.join("dbs").join(&name)).map_err(failed)?;
+            std::fs::remove_dir_all(directory.join("dbs").join(&name)).map_err(failed)?;
             if let Some(place) = &kept {
                 tracing::error!(database = name, kept = %place.display(), why, "a database was set aside");
             }

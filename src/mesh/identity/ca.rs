@@ -131,19 +131,19 @@ impl Ca {
     }
 
     /// Writes `ca.crt` and `ca.key` (mode 0600) into a directory, durably.
-    pub fn write(&self, folder: &Path) -> Result<(), CaError> {
-        write(folder, CA_KEY, 0o600, &self.issuer.key().serialize_pem())?;
-        write(folder, CA_CERTIFICATE, 0o644, &self.certificate_pem)
+    pub fn write(&self, directory: &Path) -> Result<(), CaError> {
+        write(directory, CA_KEY, 0o600, &self.issuer.key().serialize_pem())?;
+        write(directory, CA_CERTIFICATE, 0o644, &self.certificate_pem)
     }
 
     /// Reads the files of [`Ca::write`].
     ///
     /// # Errors
     /// A file is missing or is not PEM, or the two do not belong together.
-    pub fn read(folder: &Path) -> Result<Ca, CaError> {
-        let place = |what| folder.join(what).display().to_string();
-        let certificate = read(folder, CA_CERTIFICATE)?;
-        let key = read(folder, CA_KEY)?;
+    pub fn read(directory: &Path) -> Result<Ca, CaError> {
+        let place = |what| directory.join(what).display().to_string();
+        let certificate = read(directory, CA_CERTIFICATE)?;
+        let key = read(directory, CA_KEY)?;
         Self::from_pem(certificate, &key, &place(CA_CERTIFICATE), &place(CA_KEY))
     }
 
@@ -193,16 +193,16 @@ impl fmt::Debug for Identity {
 
 impl Identity {
     /// Writes `node.crt` and `node.key` (mode 0600) into a directory, durably.
-    pub fn write(&self, folder: &Path) -> Result<(), CaError> {
-        write(folder, NODE_KEY, 0o600, &self.key_pem)?;
-        write(folder, NODE_CERTIFICATE, 0o644, &self.chain_pem)
+    pub fn write(&self, directory: &Path) -> Result<(), CaError> {
+        write(directory, NODE_KEY, 0o600, &self.key_pem)?;
+        write(directory, NODE_CERTIFICATE, 0o644, &self.chain_pem)
     }
 
     /// Reads the files of [`Identity::write`]. [`crate::Mesh::new`] checks their content.
-    pub fn read(folder: &Path) -> Result<Identity, CaError> {
+    pub fn read(directory: &Path) -> Result<Identity, CaError> {
         Ok(Identity {
-            chain_pem: read(folder, NODE_CERTIFICATE)?,
-            key_pem: read(folder, NODE_KEY)?,
+            chain_pem: read(directory, NODE_CERTIFICATE)?,
+            key_pem: read(directory, NODE_KEY)?,
         })
     }
 
@@ -256,10 +256,10 @@ pub fn write_public(path: &Path, pem: &str) -> std::io::Result<()> {
 }
 
 fn write_at(path: &Path, mode: u32, pem: &str) -> std::io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let name = path.file_name().and_then(|name| name.to_str());
     let name = name.ok_or_else(|| std::io::Error::other("the path has no file name"))?;
-    durable::write_with_mode(folder.unwrap_or(Path::new(".")), name, mode, pem.as_bytes())
+    durable::write_with_mode(directory.unwrap_or(Path::new(".")), name, mode, pem.as_bytes())
 }
 
 fn node_params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
@@ -290,13 +290,13 @@ fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, pem::Error> {
     CertificateDer::from_pem_slice(pem.as_bytes())
 }
 
-fn write(folder: &Path, name: &str, mode: u32, pem: &str) -> Result<(), CaError> {
-    let failed = |source| CaError::File { what: "write", path: folder.join(name), source };
-    durable::write_with_mode(folder, name, mode, pem.as_bytes()).map_err(failed)
+fn write(directory: &Path, name: &str, mode: u32, pem: &str) -> Result<(), CaError> {
+    let failed = |source| CaError::File { what: "write", path: directory.join(name), source };
+    durable::write_with_mode(directory, name, mode, pem.as_bytes()).map_err(failed)
 }
 
-fn read(folder: &Path, name: &str) -> Result<String, CaError> {
-    let path = folder.join(name);
+fn read(directory: &Path, name: &str) -> Result<String, CaError> {
+    let path = directory.join(name);
     fs::read_to_string(&path).map_err(|source| CaError::File { what: "read", path, source })
 }
 
@@ -331,8 +331,8 @@ mod tests {
 
     #[test]
     fn written_files_are_read_back_and_keys_are_private() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path();
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path();
         let ca = Ca::create("Test-1").expect("a CA");
         ca.write(path).expect("written");
         let identity = ca.issue("node1").expect("an identity");
@@ -351,13 +351,17 @@ mod tests {
             let mode = fs::metadata(path.join(key)).expect("there").permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{key}");
         }
-        assert_eq!(fs::read_dir(path).expect("a directory").count(), 4, "no temporary file is left");
+        assert_eq!(
+            fs::read_dir(path).expect("a directory").count(),
+            4,
+            "no temporary file is left"
+        );
     }
 
     #[test]
     fn bad_files_are_errors() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path();
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path();
         assert!(matches!(Ca::read(path), Err(CaError::File { what: "read", .. })));
         Ca::create("test").expect("a CA").write(path).expect("written");
         let other = Ca::create("test").expect("a CA");
@@ -376,9 +380,9 @@ mod tests {
         let ca = Ca::create(&long).expect("a CA");
         assert!(matches!(ca.issue("a.b"), Err(CaError::Name(_))));
         ca.issue(&long).expect("an identity");
-        let folder = tempfile::tempdir().expect("a directory");
-        ca.write(folder.path()).expect("written");
-        assert_eq!(Ca::read(folder.path()).expect("read").cluster(), long);
+        let directory = tempfile::tempdir().expect("a directory");
+        ca.write(directory.path()).expect("written");
+        assert_eq!(Ca::read(directory.path()).expect("read").cluster(), long);
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl Ownership {
         Self { owner: uid, group: gid, mode: mode as u16 & 0o7777, since: SystemTime::UNIX_EPOCH }
     }
 
-    pub(crate) fn folder(&self) -> FileAttr {
+    pub(crate) fn directory(&self) -> FileAttr {
         let enter = (self.mode & READ_BITS) >> 2;
         FileAttr {
             kind: FileType::Directory,
@@ -172,9 +172,9 @@ mod tests {
 
     #[test]
     fn read_permission_also_allows_entering_the_directory() {
-        assert_eq!(ownership(0o660).folder().perm, 0o770);
-        assert_eq!(ownership(0o640).folder().perm, 0o750);
-        assert_eq!(ownership(0o664).folder().perm, 0o775);
+        assert_eq!(ownership(0o660).directory().perm, 0o770);
+        assert_eq!(ownership(0o640).directory().perm, 0o750);
+        assert_eq!(ownership(0o664).directory().perm, 0o775);
     }
 
     #[test]

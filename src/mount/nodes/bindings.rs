@@ -12,17 +12,17 @@ use parking_lot::RwLock;
 use litefs_py_fuse::INodeNo;
 
 pub(crate) struct Bindings {
-    folder: PathBuf,
+    directory: PathBuf,
     slots: RwLock<HashMap<INodeNo, u64>>,
 }
 
 impl Bindings {
-    pub(crate) fn new(folder: PathBuf) -> Self {
-        Self { folder, slots: RwLock::default() }
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory, slots: RwLock::default() }
     }
 
     fn path(&self, inode: INodeNo, slot: u64) -> PathBuf {
-        self.folder.join(format!("{}-{slot}", inode.0))
+        self.directory.join(format!("{}-{slot}", inode.0))
     }
 
     /// Reads the previous daemon's bindings, and returns the inode of each slot.
@@ -33,16 +33,17 @@ impl Bindings {
             Some((INodeNo(inode.parse().ok()?), slot.parse().ok()?))
         };
         let mut slots = self.slots.write();
-        slots.extend(fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(read));
+        slots
+            .extend(fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read));
         slots.iter().map(|(inode, slot)| (*slot, *inode)).collect()
     }
 
     /// Removes all bindings, before a new mount starts.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        if self.folder.exists() {
-            fs::remove_dir_all(&self.folder)?;
+        if self.directory.exists() {
+            fs::remove_dir_all(&self.directory)?;
         }
-        fs::create_dir_all(&self.folder)
+        fs::create_dir_all(&self.directory)
     }
 
     pub(crate) fn slot_of(&self, inode: INodeNo) -> Option<u64> {

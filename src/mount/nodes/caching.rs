@@ -16,7 +16,7 @@ use crate::nodes::names::Part;
 use litefs_py_fuse::FopenFlags;
 
 /// How long the kernel caches the directory's attributes, which do not change.
-pub(crate) const FOLDER_TTL: Duration = Duration::from_secs(1);
+pub(crate) const DIRECTORY_TTL: Duration = Duration::from_secs(1);
 
 /// For all files, because other processes or this daemon may change them at any time. Reads from the page cache do not
 /// ask for attributes.

@@ -19,7 +19,7 @@ const PER_DATABASE: u64 = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inode {
-    Folder,
+    Directory,
     Special(Special),
     Part { slot: u64, part: Part },
 }
@@ -28,7 +28,7 @@ impl Inode {
     /// Returns `None` if the slot is so high that its numbers overflow. No such slot is ever assigned.
     pub(crate) fn number(self) -> Option<INodeNo> {
         match self {
-            Inode::Folder => Some(INodeNo::ROOT),
+            Inode::Directory => Some(INodeNo::ROOT),
             Inode::Special(Special::Primary) => Some(INodeNo(2)),
             Inode::Special(Special::Lag) => Some(INodeNo(3)),
             Inode::Part { slot, part } => {
@@ -39,7 +39,7 @@ impl Inode {
 
     pub(crate) fn of(number: INodeNo) -> Option<Inode> {
         match number.0 {
-            1 => Some(Inode::Folder),
+            1 => Some(Inode::Directory),
             2 => Some(Inode::Special(Special::Primary)),
             3 => Some(Inode::Special(Special::Lag)),
             n => {
@@ -129,6 +129,6 @@ mod tests {
             let inode = Inode::Special(special);
             assert_eq!(inode.number().and_then(Inode::of), Some(inode));
         }
-        assert_eq!(Inode::of(INodeNo::ROOT), Some(Inode::Folder));
+        assert_eq!(Inode::of(INodeNo::ROOT), Some(Inode::Directory));
     }
 }

@@ -8,7 +8,7 @@
 //! Rule 3: in both cases, the daemon has the shm before the first application has it open. A FUSE worker cannot make
 //! the daemon's own open, because it would wait for itself. So another thread makes it, and the application's open is
 //! answered afterwards. That thread's lookup needs the directory's lock, which the application must not hold meanwhile.
-//! Therefore a lookup finds the shm before it exists ([`folder`](crate::folder)), and the kernel sends OPEN
+//! Therefore a lookup finds the shm before it exists ([`directory`](crate::directory)), and the kernel sends OPEN
 //! instead of CREATE.
 
 use std::any::Any;

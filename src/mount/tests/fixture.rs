@@ -17,7 +17,7 @@ pub struct Fixture {
     pub mount: Option<Mount>,
     pub databases: Arc<LocalDatabases>,
     pub path: PathBuf,
-    _folders: tempfile::TempDir,
+    _directories: tempfile::TempDir,
 }
 
 /// Fails the test on a machine where it cannot mount.
@@ -51,19 +51,19 @@ impl Fixture {
 
     pub fn with(passthrough: bool, change: impl FnOnce(&mut MountConfig)) -> Self {
         require_fuse();
-        let folders = tempfile::tempdir().unwrap();
+        let directories = tempfile::tempdir().unwrap();
         // Other users must be able to reach the mount through this directory.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(folders.path(), open).unwrap();
-        let path = folders.path().join("mnt");
-        let data = folders.path().join("data");
+        std::fs::set_permissions(directories.path(), open).unwrap();
+        let path = directories.path().join("mnt");
+        let data = directories.path().join("data");
         std::fs::create_dir(&path).unwrap();
         std::fs::create_dir(&data).unwrap();
         let databases = Arc::new(LocalDatabases::new(&data));
         let mut config = config(&path, &data, passthrough);
         change(&mut config);
         let mount = Mount::start(config, databases.clone()).unwrap();
-        Self { mount: Some(mount), databases, path, _folders: folders }
+        Self { mount: Some(mount), databases, path, _directories: directories }
     }
 
     pub fn file(&self, name: &str) -> String {

@@ -24,7 +24,7 @@ pub struct Counts {
 }
 
 pub struct LocalDatabases {
-    folder: PathBuf,
+    directory: PathBuf,
     pub databases: Mutex<BTreeMap<DatabaseName, Arc<LocalFiles>>>,
     slots: AtomicU64,
     pub primary: Mutex<Option<String>>,
@@ -32,9 +32,9 @@ pub struct LocalDatabases {
 }
 
 impl LocalDatabases {
-    pub fn new(folder: &Path) -> Self {
+    pub fn new(directory: &Path) -> Self {
         Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             databases: Mutex::default(),
             slots: AtomicU64::new(1),
             primary: Mutex::default(),
@@ -69,7 +69,7 @@ impl Databases for LocalDatabases {
             return Ok(there.clone());
         }
         let slot = self.slots.fetch_add(1, Ordering::Relaxed);
-        let files = Arc::new(LocalFiles::new(&self.folder, name.clone(), slot));
+        let files = Arc::new(LocalFiles::new(&self.directory, name.clone(), slot));
         files.make(FileKind::Database)?;
         all.insert(name.clone(), files.clone());
         Ok(files)
@@ -125,9 +125,9 @@ fn errno(error: &io::Error) -> Errno {
 }
 
 impl LocalFiles {
-    fn new(folder: &Path, name: DatabaseName, slot: u64) -> Self {
+    fn new(directory: &Path, name: DatabaseName, slot: u64) -> Self {
         Self {
-            stem: folder.join(format!("{slot}")),
+            stem: directory.join(format!("{slot}")),
             name,
             slot,
             open: Mutex::default(),

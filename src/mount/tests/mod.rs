@@ -3,8 +3,8 @@
 //! These tests need `/dev/fuse` and the permission to mount.
 
 mod cost;
+mod directory;
 mod fixture;
-mod folder;
 mod local;
 mod locks;
 mod session;

@@ -96,9 +96,9 @@ fn an_external_unmount_is_noticed() {
 #[test]
 fn the_mount_of_a_dead_daemon_is_cleared() {
     require_fuse();
-    let folders = tempfile::tempdir().unwrap();
-    let path = folders.path().join("mnt");
-    let data = folders.path().join("data");
+    let directories = tempfile::tempdir().unwrap();
+    let path = directories.path().join("mnt");
+    let data = directories.path().join("data");
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     for _ in 0..2 {
@@ -116,27 +116,27 @@ fn the_mount_of_a_dead_daemon_is_cleared() {
 #[test]
 #[ignore = "runs as the child of another test"]
 fn a_daemon_to_be_killed() {
-    let Some(folder) = std::env::var_os(FOLDER_TTL).map(PathBuf::from) else { return };
-    let mount = start(config(&folder.join("mnt"), &folder.join("data"), false)).unwrap();
+    let Some(directory) = std::env::var_os(DIRECTORY_TTL).map(PathBuf::from) else { return };
+    let mount = start(config(&directory.join("mnt"), &directory.join("data"), false)).unwrap();
     let mut ended = mount.ended();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(ended.wait_for(|ended| *ended)).unwrap();
 }
 
-const FOLDER_TTL: &str = "LITEFS_PY_TEST_DIRECTORY";
+const DIRECTORY_TTL: &str = "LITEFS_PY_TEST_DIRECTORY";
 
 /// The daemon has a file of its own mount open, whose pages an application has changed.
 #[test]
 fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     require_fuse();
-    let folders = tempfile::tempdir().unwrap();
-    let path = folders.path().join("mnt");
-    let data = folders.path().join("data");
+    let directories = tempfile::tempdir().unwrap();
+    let path = directories.path().join("mnt");
+    let data = directories.path().join("data");
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     let mut daemon = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "tests::session::a_daemon_to_be_killed", "--ignored"])
-        .env(FOLDER_TTL, folders.path())
+        .env(DIRECTORY_TTL, directories.path())
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
@@ -168,9 +168,9 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
 #[test]
 fn only_our_own_unresponsive_mount_is_aborted() {
     require_fuse();
-    let folders = tempfile::tempdir().unwrap();
-    let path = folders.path().join("mnt");
-    let data = folders.path().join("data");
+    let directories = tempfile::tempdir().unwrap();
+    let path = directories.path().join("mnt");
+    let data = directories.path().join("data");
     fs::create_dir(&path).unwrap();
     fs::create_dir(&data).unwrap();
     let _other = mount_nobody_serves("other", &path);
@@ -187,19 +187,19 @@ fn only_our_own_unresponsive_mount_is_aborted() {
 #[test]
 fn an_unusable_mount_point_is_refused() {
     require_fuse();
-    let folders = tempfile::tempdir().unwrap();
-    let data = folders.path().join("data");
+    let directories = tempfile::tempdir().unwrap();
+    let data = directories.path().join("data");
     fs::create_dir(&data).unwrap();
-    let at = |name: &str| start(config(&folders.path().join(name), &data, true));
+    let at = |name: &str| start(config(&directories.path().join(name), &data, true));
     assert!(matches!(at("none"), Err(MountError::Missing { .. })));
-    fs::write(folders.path().join("file"), "").unwrap();
-    assert!(matches!(at("file"), Err(MountError::NotAFolder { .. })));
-    fs::create_dir(folders.path().join("full")).unwrap();
-    fs::write(folders.path().join("full/app.db"), "precious").unwrap();
+    fs::write(directories.path().join("file"), "").unwrap();
+    assert!(matches!(at("file"), Err(MountError::NotADirectory { .. })));
+    fs::create_dir(directories.path().join("full")).unwrap();
+    fs::write(directories.path().join("full/app.db"), "precious").unwrap();
     let full = at("full");
     assert!(matches!(&full, Err(MountError::NotEmpty { found, .. }) if found == "\"app.db\""));
     assert!(!full.unwrap_err().to_string().contains('\n'));
-    fs::create_dir(folders.path().join("used")).unwrap();
+    fs::create_dir(directories.path().join("used")).unwrap();
     let first = at("used").unwrap();
     assert!(matches!(at("used"), Err(MountError::InUse { .. })));
     // The previous daemon is just exiting, and the new one waits for that.
@@ -220,8 +220,8 @@ fn the_unmounted_mount_point_is_immutable() {
     fixture.close_own();
     fixture.mount.take().unwrap().stop().unwrap();
     let made = std::fs::write(fixture.path.join("app.db"), "not replicated");
-    let folder = std::fs::File::open(&fixture.path).unwrap();
-    let cleared = rustix::fs::ioctl_setflags(&folder, rustix::fs::IFlags::empty());
+    let directory = std::fs::File::open(&fixture.path).unwrap();
+    let cleared = rustix::fs::ioctl_setflags(&directory, rustix::fs::IFlags::empty());
     assert!(cleared.is_ok(), "this test needs a temporary directory with chattr +i: {cleared:?}");
     assert_eq!(made.unwrap_err().kind(), std::io::ErrorKind::PermissionDenied);
 }

@@ -59,7 +59,7 @@ pub struct DiskWatch {
 impl DiskWatch {
     pub(super) fn new(parts: &Parts) -> Self {
         Self {
-            path: parts.folder.part("identity"),
+            path: parts.directory.part("identity"),
             reserve_bytes: if parts.config.has_files() {
                 RESERVE_BYTES
             } else {

@@ -27,13 +27,13 @@ pub struct SharedState {
 
 impl SharedState {
     pub fn open(parts: &Parts, config: &Arc<RuntimeConfig>) -> Self {
-        let Parts { peers, folder, .. } = parts;
+        let Parts { peers, directory, .. } = parts;
         let data_dir = || parts.config.data_dir.clone();
-        let settings = ClusterSettings::open(folder.part("cluster-settings.json"), config);
+        let settings = ClusterSettings::open(directory.part("cluster-settings.json"), config);
         Self {
             approvals: SharedValue::new(peers, ApprovalsFile { data_dir: data_dir() }),
             claims: SharedValue::new(peers, ClaimsFile { data_dir: data_dir() }),
-            cursors: SharedValue::new(peers, CursorsFile::open(folder.part("webhook-cursors"))),
+            cursors: SharedValue::new(peers, CursorsFile::open(directory.part("webhook-cursors"))),
             settings: SharedValue::new(peers, settings),
         }
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::links::LinkError;
 use crate::log::Log;
 use litefs_py_base::EntryId;
-use litefs_py_base::durable::sync_folder;
+use litefs_py_base::durable::sync_directory;
 use litefs_py_store::off_worker;
 
 const MARK_FILE: &str = "joining";
@@ -60,11 +60,11 @@ pub struct Joining {
 impl Joining {
     /// To be called before the log is opened. Marks an empty directory, unless the node has nothing to
     /// forget: it is alone, or its number was never used before.
-    pub fn open(folder: &Path, empty: bool, nothing_to_forget: bool) -> io::Result<Self> {
-        let mark = folder.join(MARK_FILE);
+    pub fn open(directory: &Path, empty: bool, nothing_to_forget: bool) -> io::Result<Self> {
+        let mark = directory.join(MARK_FILE);
         if empty && !nothing_to_forget {
             File::create(&mark)?.sync_all()?;
-            sync_folder(folder)?;
+            sync_directory(directory)?;
         }
         let phase = if mark.exists() { Phase::Asking } else { Phase::Member };
         Ok(Self { mark, phase: Mutex::new(phase), floor: Mutex::default() })
@@ -126,7 +126,7 @@ impl Joining {
     pub fn joined(&self) -> io::Result<()> {
         off_worker(|| {
             fs::remove_file(&self.mark)?;
-            self.mark.parent().map_or(Ok(()), sync_folder)
+            self.mark.parent().map_or(Ok(()), sync_directory)
         })?;
         self.enter(Phase::Member);
         Ok(())
@@ -155,12 +155,12 @@ mod tests {
 
     #[test]
     fn the_joining_file_stays_until_the_node_has_joined() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(Joining::open(folder.path(), true, true).unwrap().is_member(), "it is alone");
-        assert!(Joining::open(folder.path(), false, false).unwrap().is_member(), "it has a log");
-        assert!(!Joining::open(folder.path(), true, false).unwrap().is_member());
+        let directory = tempfile::tempdir().unwrap();
+        assert!(Joining::open(directory.path(), true, true).unwrap().is_member(), "it is alone");
+        assert!(Joining::open(directory.path(), false, false).unwrap().is_member(), "it has a log");
+        assert!(!Joining::open(directory.path(), true, false).unwrap().is_member());
         // The node restarts with only a part of the log.
-        let joining = Joining::open(folder.path(), false, false).unwrap();
+        let joining = Joining::open(directory.path(), false, false).unwrap();
         assert!(joining.may_vote().is_err());
         assert!(joining.may_append(9).is_err());
         joining.follow(5);
@@ -169,6 +169,6 @@ mod tests {
         assert!(joining.may_vote().is_err());
         joining.joined().unwrap();
         assert!(joining.may_vote().is_ok() && joining.may_append(0).is_ok());
-        assert!(Joining::open(folder.path(), false, false).unwrap().is_member());
+        assert!(Joining::open(directory.path(), false, false).unwrap().is_member());
     }
 }

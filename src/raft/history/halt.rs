@@ -22,14 +22,14 @@ pub struct Halt {
 
 impl Halt {
     /// Fails if the node of this directory has halted.
-    pub fn open(folder: &Path) -> Result<Self, RaftError> {
-        let path = folder.join(FILE);
+    pub fn open(directory: &Path) -> Result<Self, RaftError> {
+        let path = directory.join(FILE);
         match std::fs::read(&path) {
             Ok(message) => Err(RaftError::Halted(String::from_utf8_lossy(&message).into_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Ok(Self { path, message: watch::Sender::default() })
             }
-            Err(source) => Err(RaftError::Folder { path: folder.to_owned(), source }),
+            Err(source) => Err(RaftError::Directory { path: directory.to_owned(), source }),
         }
     }
 
@@ -57,9 +57,9 @@ impl Halt {
 }
 
 /// Lets the node of this directory start again.
-pub fn lift(folder: &Path) -> io::Result<()> {
-    match std::fs::remove_file(folder.join(FILE)) {
+pub fn lift(directory: &Path) -> io::Result<()> {
+    match std::fs::remove_file(directory.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| durable::sync_folder(folder)),
+        removed => removed.and_then(|()| durable::sync_directory(directory)),
     }
 }

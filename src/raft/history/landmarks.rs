@@ -33,8 +33,8 @@ pub struct Landmarks {
 }
 
 impl Landmarks {
-    pub fn open(folder: &Path, log: Log) -> Self {
-        let path = folder.join(FILE);
+    pub fn open(directory: &Path, log: Log) -> Self {
+        let path = directory.join(FILE);
         let stored = match read(&path) {
             Ok(marks) => marks,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

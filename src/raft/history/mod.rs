@@ -41,11 +41,11 @@ pub struct History {
 }
 
 impl History {
-    pub fn open(folder: &Path, log: &Log, links: &Arc<dyn Links>) -> Arc<Self> {
+    pub fn open(directory: &Path, log: &Log, links: &Arc<dyn Links>) -> Arc<Self> {
         Arc::new(Self {
             log: log.clone(),
             links: Arc::clone(links),
-            landmarks: Landmarks::open(folder, log.clone()),
+            landmarks: Landmarks::open(directory, log.clone()),
             forked: Mutex::default(),
         })
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::disk::Disk as _;
-use super::disk::{DiskFile, Folder};
+use super::disk::{Directory, DiskFile};
 use super::tests::{entry, wait};
 use super::*;
 use crate::NoStagedFiles;
@@ -18,8 +18,8 @@ fn median(mut times: Vec<Duration>) -> Duration {
 fn durable_append() {
     const COUNT: u64 = 2_000;
     // The files are on the project's disk, because a sync costs nothing on a file system in memory.
-    let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    let disk = Folder::new(folder.path()).unwrap();
+    let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+    let disk = Directory::new(directory.path()).unwrap();
     let file = disk.create("bare", 16 << 20).unwrap();
     let bare = (0..COUNT).map(|i| {
         let began = Instant::now();
@@ -28,7 +28,7 @@ fn durable_append() {
         began.elapsed()
     });
     let bare = median(bare.collect());
-    let grown = std::fs::File::create(folder.path().join("grown")).unwrap();
+    let grown = std::fs::File::create(directory.path().join("grown")).unwrap();
     let growing = (0..COUNT).map(|i| {
         let began = Instant::now();
         DiskFile::write_all_at(&grown, &[7; 600], i * 600).unwrap();

@@ -26,7 +26,7 @@ pub trait Disk: Send + Sync + 'static {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes created, renamed and removed names durable.
-    fn sync_folder(&self) -> io::Result<()>;
+    fn sync_directory(&self) -> io::Result<()>;
 }
 
 /// One file of a [`Disk`].
@@ -39,9 +39,9 @@ pub trait DiskFile: Send + Sync + 'static {
 }
 
 /// A directory of the file system.
-pub struct Folder(PathBuf);
+pub struct Directory(PathBuf);
 
-impl Folder {
+impl Directory {
     /// Creates the directory durably if it is missing: files synced in it would be lost with its name.
     pub fn new(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
@@ -51,7 +51,7 @@ impl Folder {
     }
 }
 
-impl Disk for Folder {
+impl Disk for Directory {
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.0)? {
@@ -103,7 +103,7 @@ impl Disk for Folder {
         std::fs::remove_file(self.0.join(name))
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         File::open(&self.0)?.sync_all()
     }
 }

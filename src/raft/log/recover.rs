@@ -57,7 +57,7 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
         }
     }
     // Recovery relies on the file names, so they must be durable.
-    disk.sync_folder().map_err(io("sync the directory"))?;
+    disk.sync_directory().map_err(io("sync the directory"))?;
     let mut replay = Replay::default();
     let mut segments = BTreeMap::new();
     let mut active = None;

@@ -193,7 +193,7 @@ impl Janitor {
             };
             // After each file, because a gap between segments counts as damage; and before the file
             // is reused, because its new header must not appear under the old name.
-            self.disk.sync_folder()?;
+            self.disk.sync_directory()?;
             queue.pop_front();
             if is_spare {
                 self.spares.lock().push(spare);

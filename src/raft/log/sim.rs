@@ -97,12 +97,12 @@ impl SimDisk {
     }
 
     /// How many states of the directory a crash can leave.
-    pub fn folders(&self) -> usize {
+    pub fn directories(&self) -> usize {
         self.0.lock().unwrap().histories.len()
     }
 
     /// The disk after the crash.
-    pub fn after_crash(&self, tear: Tear, folder: usize) -> SimDisk {
+    pub fn after_crash(&self, tear: Tear, directory: usize) -> SimDisk {
         let world = self.0.lock().unwrap();
         let mut left = match tear {
             Tear::Bytes(bytes) => bytes,
@@ -131,7 +131,7 @@ impl SimDisk {
                 }
             }
         }
-        let names = world.histories[folder].clone();
+        let names = world.histories[directory].clone();
         let histories = vec![names.clone()];
         let world = World { files, names, histories, operations: 0, crash_at: None };
         SimDisk(Arc::new(Mutex::new(world)))
@@ -187,7 +187,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn sync_folder(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         let mut world = self.0.lock().unwrap();
         world.operation()?;
         world.histories.clear();

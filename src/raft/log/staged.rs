@@ -57,7 +57,7 @@ pub trait StagedWriter: Write + Send {
 const RETENTION: Duration = Duration::from_mins(10);
 
 /// Staged files in a directory.
-pub struct StagedFolder {
+pub struct StagedDirectory {
     path: PathBuf,
     retention: Duration,
     last_asked: Mutex<HashMap<[u8; 32], Instant>>,
@@ -69,7 +69,7 @@ pub struct StagedFolder {
     next_part: AtomicU64,
 }
 
-impl StagedFolder {
+impl StagedDirectory {
     /// Opens the directory, or creates it. Removes files that an earlier process left incomplete.
     ///
     /// # Errors
@@ -127,7 +127,7 @@ fn log_unsynced(error: &io::Error) {
     tracing::error!(%error, "cannot sync the directory of staged files: the file counts as missing");
 }
 
-impl StagedFiles for StagedFolder {
+impl StagedFiles for StagedDirectory {
     fn has(&self, sha256: [u8; 32], len: u64) -> bool {
         off_worker(|| {
             self.note_asked(sha256);
@@ -149,7 +149,7 @@ impl StagedFiles for StagedFolder {
         let file = OpenOptions::new().write(true).create_new(true).open(&part)?;
         let hash = Sha256::new();
         let part = Part { path: part, kept: false };
-        Ok(Box::new(FolderWriter { file, part, target, sha256, left: len, hash }))
+        Ok(Box::new(DirectoryWriter { file, part, target, sha256, left: len, hash }))
     }
 
     fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()> {
@@ -187,7 +187,7 @@ impl Drop for Part {
     }
 }
 
-struct FolderWriter {
+struct DirectoryWriter {
     file: File,
     part: Part,
     target: PathBuf,
@@ -196,7 +196,7 @@ struct FolderWriter {
     hash: Sha256,
 }
 
-impl Write for FolderWriter {
+impl Write for DirectoryWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if bytes.len() as u64 > self.left {
             return Err(io::Error::other("the staged file is longer than announced"));
@@ -212,7 +212,7 @@ impl Write for FolderWriter {
     }
 }
 
-impl StagedWriter for FolderWriter {
+impl StagedWriter for DirectoryWriter {
     fn finish(mut self: Box<Self>) -> io::Result<()> {
         if self.left != 0 {
             return Err(io::Error::other("the staged file is shorter than announced"));
@@ -223,8 +223,8 @@ impl StagedWriter for FolderWriter {
         self.file.sync_all()?;
         std::fs::rename(&self.part.path, &self.target)?;
         self.part.kept = true;
-        let folder = self.target.parent().unwrap_or(Path::new("."));
-        File::open(folder)?.sync_all()
+        let directory = self.target.parent().unwrap_or(Path::new("."));
+        File::open(directory)?.sync_all()
     }
 }
 
@@ -270,8 +270,9 @@ mod tests {
 
     #[test]
     fn a_staged_file_exists_only_when_finished_and_verified() {
-        let folder = tempfile::tempdir().unwrap();
-        let files: Arc<dyn StagedFiles> = Arc::new(StagedFolder::open(folder.path()).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let files: Arc<dyn StagedFiles> =
+            Arc::new(StagedDirectory::open(directory.path()).unwrap());
         let name = stage(&files, b"pages").unwrap();
         assert!(files.has(name.sha256, 5));
         assert!(!files.has(name.sha256, 6));
@@ -289,14 +290,14 @@ mod tests {
         let mut writer = files.receive(name.sha256, 5).unwrap();
         writer.write_all(b"pag").unwrap();
         assert!(writer.finish().is_err(), "too short");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "parts are gone");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "parts are gone");
     }
 
     /// Rule 19: no entry of the log may lose its pages.
     #[test]
     fn a_referenced_or_recent_staged_file_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |stays| StagedFolder::open(folder.path()).unwrap().keeping(stays);
+        let directory = tempfile::tempdir().unwrap();
+        let open = |stays| StagedDirectory::open(directory.path()).unwrap().keeping(stays);
         let files: Arc<dyn StagedFiles> = Arc::new(open(Duration::ZERO));
         let named = stage(&files, b"named").unwrap();
         let new = stage(&files, b"new").unwrap();
@@ -310,8 +311,8 @@ mod tests {
 
     #[test]
     fn a_removal_is_due_once_for_the_files_of_an_earlier_process() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |stays| StagedFolder::open(folder.path()).unwrap().keeping(stays);
+        let directory = tempfile::tempdir().unwrap();
+        let open = |stays| StagedDirectory::open(directory.path()).unwrap().keeping(stays);
         assert!(!open(Duration::ZERO).is_removal_due());
         let name = stage(&(Arc::new(open(RETENTION)) as _), b"pages").unwrap();
         assert!(!open(RETENTION).is_removal_due());

@@ -8,12 +8,12 @@ use openraft::entry::RaftEntry;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::disk::{Disk as _, Folder};
+use super::disk::{Directory, Disk as _};
 use super::memory::Found;
 use super::recover::{Recovered, recover};
 use super::segments::{JanitorJobs, Retired, Segment, file_name, parse_name};
 use super::sim::{SimDisk, Tear};
-use super::staged::{NoStagedFiles, StagedFolder, stage};
+use super::staged::{NoStagedFiles, StagedDirectory, stage};
 use super::*;
 use crate::types::{Proposal, log_id};
 use litefs_py_base::{Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid};
@@ -217,15 +217,16 @@ fn nothing_acknowledged_is_lost_at_any_operation_and_any_byte() {
             let disk = SimDisk::new();
             disk.crash_at(at);
             let run = run(&disk, seed, 25);
-            for folder in 0..disk.folders() {
+            for directory in 0..disk.directories() {
                 let unsynced = disk.unsynced();
                 let tears = (0..=unsynced)
                     .map(Tear::Bytes)
                     .chain((0..4).map(Tear::Sectors))
                     .chain([Tear::Nothing, Tear::Everything]);
                 for tear in tears {
-                    let context = format!("seed {seed}, operation {at}, {tear:?}, folder {folder}");
-                    let crashed = disk.after_crash(tear, folder);
+                    let context =
+                        format!("seed {seed}, operation {at}, {tear:?}, directory {directory}");
+                    let crashed = disk.after_crash(tear, directory);
                     let found = recover(&crashed).unwrap_or_else(|e| panic!("{context}: {e}"));
                     check(&run, &found, &context);
                     recoveries += 1;
@@ -255,7 +256,7 @@ fn the_log_is_writable_after_every_crash() {
             1 => Tear::Bytes(rng.random_range(0..=disk.unsynced())),
             _ => Tear::Everything,
         };
-        let crashed = disk.after_crash(tear, rng.random_range(0..disk.folders()));
+        let crashed = disk.after_crash(tear, rng.random_range(0..disk.directories()));
         let log = open(&crashed).unwrap();
         let before: Vec<_> = log.read(0..u64::MAX, u64::MAX).unwrap();
         let mut expected = before.clone();
@@ -267,7 +268,7 @@ fn the_log_is_writable_after_every_crash() {
             assert!(wait(|done| log.append(vec![new], done)), "seed {seed}");
         }
         log.close();
-        let log = open(&crashed.after_crash(Tear::Nothing, crashed.folders() - 1)).unwrap();
+        let log = open(&crashed.after_crash(Tear::Nothing, crashed.directories() - 1)).unwrap();
         assert_eq!(log.read(0..u64::MAX, u64::MAX).unwrap(), expected, "seed {seed}");
         drop(first);
     }
@@ -287,7 +288,7 @@ fn records_after_a_torn_record_never_reappear() {
         let both = vec![entry(1, 1, 100), entry(1, 2, 100)];
         assert!(!wait(|done| log.append(both, done)));
         log.close();
-        let crashed = disk.after_crash(Tear::Sectors(seed), disk.folders() - 1);
+        let crashed = disk.after_crash(Tear::Sectors(seed), disk.directories() - 1);
         let log = open(&crashed).unwrap();
         if log.last() == Some(EntryId { term: 1, index: 0 }) {
             torn += 1;
@@ -311,7 +312,7 @@ fn damage_is_distinguished_from_a_torn_tail() {
     // This record is the last one, where damage cannot be distinguished from a torn write.
     assert!(wait(|done| log.save_vote(WireVote { term: 2, node: 1, committed: false }, done)));
     log.close();
-    let whole = disk.after_crash(Tear::Nothing, disk.folders() - 1);
+    let whole = disk.after_crash(Tear::Nothing, disk.directories() - 1);
     let names = whole.list().unwrap();
     assert!(names.len() > 2, "{names:?}");
     let mut damaged = 0;
@@ -384,7 +385,7 @@ fn closing_the_log_makes_the_committed_mark_durable() {
     log.close();
     assert!(log.save_committed(mark).is_err(), "it is closed");
     assert!(wait(|done| log.sync_committed(done)));
-    let crashed = disk.after_crash(Tear::Nothing, disk.folders() - 1);
+    let crashed = disk.after_crash(Tear::Nothing, disk.directories() - 1);
     assert_eq!(recover(&crashed).unwrap().memory.committed, mark);
 }
 
@@ -430,7 +431,7 @@ fn a_purge_waits_for_the_state() {
     let flushed =
         runtime.block_on(async { tokio::time::timeout(wait, log.wait_flushed(501)).await });
     assert!(flushed.is_err(), "flushed too early");
-    let crashed = disk.after_crash(Tear::Everything, disk.folders() - 1);
+    let crashed = disk.after_crash(Tear::Everything, disk.directories() - 1);
     assert_eq!(recover(&crashed).unwrap().memory.last(), Some(EntryId { term: 1, index: 2 }));
     log.state_is_durable(500);
     assert!(receiver.recv().unwrap().is_ok());
@@ -444,8 +445,8 @@ fn a_purge_waits_for_the_state() {
 /// Rule 19: no entry may be acknowledged without its pages.
 #[test]
 fn an_entry_is_flushed_only_with_its_staged_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let files: Arc<dyn StagedFiles> = Arc::new(StagedFolder::open(folder.path()).unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let files: Arc<dyn StagedFiles> = Arc::new(StagedDirectory::open(directory.path()).unwrap());
     let disk = SimDisk::new();
     let log = Log::open(Arc::new(disk), SMALL, Arc::clone(&files), Arc::new(|_| {})).unwrap();
     let name = stage(&files, b"large").unwrap();
@@ -464,8 +465,8 @@ fn an_entry_is_flushed_only_with_its_staged_file() {
 /// Reads are bounded in bytes, whether an entry is in memory or on the disk.
 #[test]
 fn reads_are_bounded_and_reach_the_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Arc::new(Folder::new(folder.path()).unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let disk = Arc::new(Directory::new(directory.path()).unwrap());
     let config = LogConfig { segment: 1 << 20, cache: 10_000, read: 5_000, background: true };
     let open = || {
         Log::open(Arc::clone(&disk) as _, config, Arc::new(NoStagedFiles), Arc::new(|_| {}))

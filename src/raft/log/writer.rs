@@ -259,7 +259,7 @@ fn begin(
     file.write_all_at(&SegmentHeader { number, nonce, previous_end }.encode(), 0)?;
     file.sync()?;
     disk.rename(&spare.name, &file_name(number))?;
-    disk.sync_folder()?;
+    disk.sync_directory()?;
     let segment = Segment { file: Arc::clone(&file), last_index: None, len: spare.len };
     shared.state().segments.insert(number, segment);
     Ok(Current {

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::RaftError;
-use crate::log::disk::Folder;
+use crate::log::disk::Directory;
 use crate::log::staged::NoStagedFiles;
 use crate::log::{Log, LogConfig, wait_durable};
 use crate::state_file::StateFile;
@@ -25,24 +25,24 @@ use litefs_py_logic::cluster::State;
 /// # Errors
 /// The disk failed, or there are no members.
 pub fn found(
-    folder: &Path,
+    directory: &Path,
     me: NodeId,
     members: &Members,
     voters: &BTreeSet<NodeId>,
     state: &State,
 ) -> Result<(), RaftError> {
-    let io = |source| RaftError::Folder { path: folder.to_owned(), source };
-    durable::make_folder(folder).map_err(io)?;
+    let io = |source| RaftError::Directory { path: directory.to_owned(), source };
+    durable::make_directory(directory).map_err(io)?;
     let nodes: BTreeMap<_, _> = members.iter().map(|(id, member)| (id.0, member.clone())).collect();
     let voters = voters.iter().map(|id| id.0).collect();
     let membership = Membership::new(vec![voters], nodes)
         .map_err(|error| RaftError::Membership(error.to_string()))?;
     let applied = log_id(state.applied());
     let membership = StoredMembership::new(Some(applied), membership);
-    let (file, _) = StateFile::open(folder)?;
+    let (file, _) = StateFile::open(directory)?;
     file.write(&WireMeta::of(Some(&applied), &membership), state).map_err(io)?;
     // The vote must have at least the term of the last entry (Raft paper §5.4.1).
-    let disk = Folder::new(&folder.join("log")).map_err(io)?;
+    let disk = Directory::new(&directory.join("log")).map_err(io)?;
     let failed = Arc::new(|why| tracing::error!(why, "the Raft log failed"));
     let log = Log::open(Arc::new(disk), LogConfig::default(), Arc::new(NoStagedFiles), failed)?;
     let vote = WireVote { term: state.applied().term, node: me.0, committed: false };
@@ -53,10 +53,10 @@ pub fn found(
 
 /// Whether this Raft directory has a log or a state file.
 #[must_use]
-pub fn has_log(folder: &Path) -> bool {
+pub fn has_log(directory: &Path) -> bool {
     let has_files =
         |path: &Path| std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
-    folder.join("state").exists() || has_files(&folder.join("log"))
+    directory.join("state").exists() || has_files(&directory.join("log"))
 }
 
 #[cfg(test)]
@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn the_node_holds_the_state_that_was_founded() {
-        let folder = tempfile::tempdir().unwrap();
-        let raft = folder.path().join("raft");
+        let directory = tempfile::tempdir().unwrap();
+        let raft = directory.path().join("raft");
         let entry = EntryId { term: 77, index: 1_000_002 };
         let position = Position { txid: Txid(57), checksum: Checksum(Checksum::FLAG | 5) };
         let incarnation = Incarnation(1_000_001);
@@ -84,7 +84,7 @@ mod tests {
         let members = Members::from([(NodeId(1), member("n1")), (NodeId(2), member("n2"))]);
         let voters = members.keys().copied().collect();
         found(&raft, NodeId(1), &members, &voters, &state).unwrap();
-        assert!(has_log(&raft) && !has_log(folder.path()));
+        assert!(has_log(&raft) && !has_log(directory.path()));
         let held = look(&raft, Arc::new(NoStagedFiles)).unwrap();
         assert_eq!((held.last, held.members), (Some(entry), members));
         assert_eq!(held.databases, databases);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::RaftError;
 use crate::history::halt;
-use crate::log::disk::{Disk, Folder};
+use crate::log::disk::{Directory, Disk};
 use crate::log::staged::StagedFiles;
 use crate::log::{Log, LogConfig, wait_durable};
 use crate::state::machine::Now;
@@ -43,8 +43,8 @@ pub struct Survivor {
 ///
 /// # Errors
 /// The directory cannot be read, or is damaged.
-pub fn look(folder: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, RaftError> {
-    let (log, survivor) = open(folder, staged)?;
+pub fn look(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, RaftError> {
+    let (log, survivor) = open(directory, staged)?;
     log.close();
     Ok(survivor)
 }
@@ -55,12 +55,12 @@ pub fn look(folder: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, Raf
 /// # Errors
 /// Like [`look`], or the disk failed.
 pub fn go_on_alone(
-    folder: &Path,
+    directory: &Path,
     staged: Arc<dyn StagedFiles>,
     id: NodeId,
     me: Member,
 ) -> Result<Survivor, RaftError> {
-    let (log, survivor) = open(folder, staged)?;
+    let (log, survivor) = open(directory, staged)?;
     let term = log.vote().map_or(0, |vote| vote.term).max(survivor.last.map_or(0, |id| id.term));
     let term = term.saturating_add(1);
     let first = survivor.last.map_or(0, |id| id.index.saturating_add(1));
@@ -86,15 +86,15 @@ pub fn go_on_alone(
     let vote = WireVote { term, node: id.0, committed: false };
     wait_durable(|done| log.save_vote(vote, done)).map_err(failed)?;
     wait_durable(|done| log.append(entries, done)).map_err(failed)?;
-    halt::lift(folder).map_err(failed)?;
+    halt::lift(directory).map_err(failed)?;
     log.close();
     Ok(survivor)
 }
 
-fn open(folder: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), RaftError> {
-    let io = |source| RaftError::Folder { path: folder.to_owned(), source };
-    let disk = Folder::new(&folder.join("log")).map_err(io)?;
-    let (_, content) = StateFile::open(folder)?;
+fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), RaftError> {
+    let io = |source| RaftError::Directory { path: directory.to_owned(), source };
+    let disk = Directory::new(&directory.join("log")).map_err(io)?;
+    let (_, content) = StateFile::open(directory)?;
     if content.is_none() && disk.list().map_err(io)?.is_empty() {
         let source = std::io::Error::new(std::io::ErrorKind::NotFound, "it has no log");
         return Err(io(source));

@@ -12,8 +12,8 @@ pub struct Spool(PathBuf);
 const PREFIX: &str = "incoming-";
 
 impl Spool {
-    pub fn new(folder: &Path, number: u64) -> io::Result<Self> {
-        let path = folder.join(format!("{PREFIX}{number}"));
+    pub fn new(directory: &Path, number: u64) -> io::Result<Self> {
+        let path = directory.join(format!("{PREFIX}{number}"));
         off_worker(|| std::fs::create_dir(&path))?;
         Ok(Self(path))
     }
@@ -23,8 +23,8 @@ impl Spool {
     }
 
     /// Removes the directories that an earlier process left.
-    pub fn clean(folder: &Path) -> io::Result<()> {
-        for entry in std::fs::read_dir(folder)? {
+    pub fn clean(directory: &Path) -> io::Result<()> {
+        for entry in std::fs::read_dir(directory)? {
             let entry = entry?;
             if entry.file_name().to_string_lossy().starts_with(PREFIX) {
                 std::fs::remove_dir_all(entry.path())?;

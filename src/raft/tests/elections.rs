@@ -18,7 +18,7 @@ struct Survivors {
     net: Arc<Net>,
     nodes: Vec<RaftNode>,
     term: u64,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 const LEADER: NodeId = NodeId(1);
@@ -26,14 +26,14 @@ const LEADER: NodeId = NodeId(1);
 impl Survivors {
     async fn new() -> Self {
         let net = Net::new(0);
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut nodes = Vec::new();
         for id in [2, 3, LEADER.0] {
             let members = (1..=3).map(|id| (NodeId(id), member(id))).collect();
             let config = RaftConfig {
                 bootstrap: (id == LEADER.0).then_some(members),
                 election: (Duration::from_mins(2), Duration::from_mins(3)),
-                ..RaftConfig::new(NodeId(id), folder.path().join(id.to_string()))
+                ..RaftConfig::new(NodeId(id), directory.path().join(id.to_string()))
             };
             let links = Arc::new(NetLinks { net: Arc::clone(&net), id });
             let node = RaftNode::start_with(config, links, recorder(), Arc::new(NoStagedFiles));
@@ -49,7 +49,7 @@ impl Survivors {
         net.leave(LEADER.0);
         nodes.pop().unwrap().stop().await;
         *net.latency.lock().unwrap() = Duration::from_millis(200);
-        Self { net, term: nodes[0].status().term, nodes, _folder: folder }
+        Self { net, term: nodes[0].status().term, nodes, _directory: directory }
     }
 
     fn has_called(&self, node: &RaftNode, method: u8) -> bool {

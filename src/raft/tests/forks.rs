@@ -72,7 +72,7 @@ impl Links for FaultyLinks {
 struct Group {
     net: Arc<Net>,
     faults: Arc<Mutex<Faults>>,
-    folders: BTreeMap<u64, TempDir>,
+    directories: BTreeMap<u64, TempDir>,
     running: BTreeMap<u64, (RaftNode, Arc<Recorder>)>,
     sequence: u64,
 }
@@ -85,7 +85,7 @@ impl Group {
         let mut group = Self {
             net: Net::new(0),
             faults: Arc::default(),
-            folders: (1..=size).map(|id| (id, tempfile::tempdir().unwrap())).collect(),
+            directories: (1..=size).map(|id| (id, tempfile::tempdir().unwrap())).collect(),
             running: BTreeMap::new(),
             sequence: 0,
         };
@@ -96,7 +96,7 @@ impl Group {
     }
 
     async fn found(&mut self) {
-        let members = self.folders.keys().map(|id| (NodeId(*id), member(*id))).collect();
+        let members = self.directories.keys().map(|id| (NodeId(*id), member(*id))).collect();
         let config = RaftConfig { bootstrap: Some(members), ..self.config(1) };
         self.start_with(config).await.unwrap();
         self.until_it_leads(1).await;
@@ -108,7 +108,7 @@ impl Group {
             election: (Duration::from_mins(30), Duration::from_hours(1)),
             log: SMALL_LOG,
             compaction: Compaction { after: 1 << 30, keep: 1, most: 1 },
-            ..RaftConfig::new(NodeId(id), self.folders[&id].path())
+            ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         }
     }
 
@@ -169,7 +169,7 @@ impl Group {
     async fn elect_after_stepping_down(&mut self, id: u64, term: u64) {
         until("the next term", || self.node(id).status().term > term).await;
         self.stop_all().await;
-        self.start(self.folders.keys().copied().collect::<Vec<_>>()).await;
+        self.start(self.directories.keys().copied().collect::<Vec<_>>()).await;
         self.elect(id).await;
         self.commit(id, 1).await;
     }
@@ -199,7 +199,7 @@ impl Group {
     fn images(&self, ids: impl IntoIterator<Item = u64>) -> Images {
         let image = |id| {
             let copy = tempfile::tempdir().unwrap();
-            let contents = self.folders[&id].path().join(".");
+            let contents = self.directories[&id].path().join(".");
             let copied = Process::new("cp").arg("-a").arg(contents).arg(copy.path()).status();
             assert!(copied.unwrap().success());
             (id, copy)
@@ -211,7 +211,7 @@ impl Group {
     async fn restore(&mut self, images: Images) {
         self.stop_all().await;
         let ids: Vec<u64> = images.keys().copied().collect();
-        self.folders.extend(images);
+        self.directories.extend(images);
         self.start(ids).await;
     }
 
@@ -283,8 +283,8 @@ async fn rule_103_a_node_halts_until_the_operator_chooses_its_history() {
         assert_eq!(group.node(2).halted_peers(), [NodeId(1)]);
 
         group.stop_all().await;
-        let folder = group.folders[&1].path();
-        go_on_alone(folder, Arc::new(NoStagedFiles), NodeId(1), member(1)).unwrap();
+        let directory = group.directories[&1].path();
+        go_on_alone(directory, Arc::new(NoStagedFiles), NodeId(1), member(1)).unwrap();
         group.start([1]).await;
         group.until_it_leads(1).await;
         assert_eq!(group.node(1).inner.log.id_at(lost.index), Some(lost));
@@ -324,7 +324,7 @@ async fn rule_103_the_entries_after_the_committed_mark_stay_too() {
     group.start([2]).await;
     group.elect(2).await;
     group.assert_halts(1).await;
-    let kept = look(group.folders[&1].path(), Arc::new(NoStagedFiles)).unwrap();
+    let kept = look(group.directories[&1].path(), Arc::new(NoStagedFiles)).unwrap();
     assert_eq!(kept.last.unwrap().index, committed.index + 40);
 }
 
@@ -345,7 +345,7 @@ async fn a_replaced_leader_and_one_restored_node_follow_without_a_halt() {
     group.elect(2).await;
     group.commit(2, 5).await;
     group.stop([3]).await;
-    group.folders.extend(image);
+    group.directories.extend(image);
     group.start([1, 3]).await;
     group.commit(2, 1).await;
     for id in [1, 3] {
@@ -373,7 +373,7 @@ async fn rule_104_a_leader_that_only_lacks_entries_of_its_own_term_is_noticed() 
 async fn rule_104_a_cluster_that_is_founded_again_does_not_replace_the_first_one() {
     let mut group = Group::new(3).await;
     group.restore([(3, tempfile::tempdir().unwrap())].into()).await;
-    group.folders.insert(1, tempfile::tempdir().unwrap());
+    group.directories.insert(1, tempfile::tempdir().unwrap());
     group.found().await;
     group.commit(1, 10).await;
     group.assert_halts(2).await;
@@ -416,7 +416,7 @@ async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
     let heard = || group.node(3).leader_committed().map(|(_, index)| index);
     until("a heartbeat", || heard() == Some(last.index)).await;
     group.stop([1, 2]).await;
-    group.folders.extend(image);
+    group.directories.extend(image);
     group.start([2]).await;
 
     // The restored node and the lagging one are a quorum, and their logs are equal.

@@ -10,7 +10,7 @@ async fn a_follower_whose_log_has_become_shorter_catches_up() {
     let (mut cluster, leader, follower) = Cluster::new().await;
     cluster.stop(follower).await;
     let old_copy = tempfile::tempdir().unwrap();
-    let contents = cluster.folders[&follower].path().join(".");
+    let contents = cluster.directories[&follower].path().join(".");
     let copied = Command::new("cp").arg("-a").arg(contents).arg(old_copy.path()).status();
     assert!(copied.unwrap().success());
     cluster.start(follower).await;
@@ -20,7 +20,7 @@ async fn a_follower_whose_log_has_become_shorter_catches_up() {
     cluster.converge(acknowledged).await;
 
     cluster.stop(follower).await;
-    cluster.folders.insert(follower, old_copy);
+    cluster.directories.insert(follower, old_copy);
     cluster.start(follower).await;
     cluster.converge(acknowledged).await;
     let next = cluster.commit().await;

@@ -41,7 +41,7 @@ fn lasts() -> Duration {
 struct Simulation {
     seed: u64,
     net: Arc<Net>,
-    folders: BTreeMap<u64, TempDir>,
+    directories: BTreeMap<u64, TempDir>,
     running: BTreeMap<u64, (RaftNode, Arc<Recorder>)>,
     /// Everything that any node ever applied, by index.
     history: BTreeMap<u64, (EntryId, Option<Command>)>,
@@ -52,11 +52,11 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let folders = NODES.into_iter().map(|id| (id, tempfile::tempdir().unwrap()));
+        let directories = NODES.into_iter().map(|id| (id, tempfile::tempdir().unwrap()));
         Self {
             seed,
             net: Net::new(seed),
-            folders: folders.collect(),
+            directories: directories.collect(),
             running: BTreeMap::new(),
             history: BTreeMap::new(),
             leaders: Arc::default(),
@@ -75,7 +75,7 @@ impl Simulation {
             log: super::SMALL_LOG,
             compaction: Compaction { after: 1 << 30, keep: 200, most: 2_000 },
             on_fatal: Arc::new(move |why| println!("seed {seed}: node {id} failed: {why}")),
-            ..RaftConfig::new(NodeId(id), self.folders[&id].path())
+            ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         };
         let links = Arc::new(NetLinks { net: Arc::clone(&self.net), id });
         let recorder = recorder();

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use openraft::entry::RaftEntry;
 use tempfile::TempDir;
 
-use super::super::log::disk::Folder;
+use super::super::log::disk::Directory;
 use super::super::log::{Log, LogConfig};
 use super::super::types::{Entry, log_id};
 use super::super::wire::{WireMembership, WireMeta};
@@ -19,14 +19,14 @@ use litefs_py_logic::cluster::State;
 
 const LOG: LogConfig = LogConfig { segment: 4096, cache: 1000, read: 1000, background: false };
 
-fn log(folder: &TempDir) -> Log {
-    let disk = Folder::new(&folder.path().join("log")).unwrap();
+fn log(directory: &TempDir) -> Log {
+    let disk = Directory::new(&directory.path().join("log")).unwrap();
     Log::open(Arc::new(disk), LOG, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap()
 }
 
 /// A log of ten entries of term 1.
-fn old_log(folder: &TempDir) {
-    let log = log(folder);
+fn old_log(directory: &TempDir) {
+    let log = log(directory);
     let ids = (0..10).map(|index| EntryId { term: 1, index });
     let entries = ids.map(|id| Entry::new_blank(log_id(id))).collect();
     let (sender, receiver) = mpsc::channel();
@@ -35,8 +35,8 @@ fn old_log(folder: &TempDir) {
     log.close();
 }
 
-fn state(folder: &TempDir, applied: EntryId) {
-    let (file, _) = StateFile::open(folder.path()).unwrap();
+fn state(directory: &TempDir, applied: EntryId) {
+    let (file, _) = StateFile::open(directory.path()).unwrap();
     let mut state = State::default();
     state.pass(applied);
     let membership = WireMembership {
@@ -47,9 +47,9 @@ fn state(folder: &TempDir, applied: EntryId) {
     file.write(&meta, &state).unwrap();
 }
 
-async fn start(folder: &TempDir) -> Result<RaftNode, RaftError> {
+async fn start(directory: &TempDir) -> Result<RaftNode, RaftError> {
     let links = Arc::new(NetLinks { net: Net::new(0), id: 1 });
-    let config = RaftConfig { log: LOG, ..RaftConfig::new(NodeId(1), folder.path()) };
+    let config = RaftConfig { log: LOG, ..RaftConfig::new(NodeId(1), directory.path()) };
     RaftNode::start_with(config, links, recorder(), Arc::new(NoStagedFiles)).await
 }
 
@@ -62,13 +62,13 @@ async fn a_log_older_than_the_state_continues_after_the_state() {
         EntryId { term: 2, index: 5 },
         EntryId { term: 1, index: 5 },
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        old_log(&folder);
-        state(&folder, applied);
-        let node = start(&folder).await.unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        old_log(&directory);
+        state(&directory, applied);
+        let node = start(&directory).await.unwrap();
         assert_eq!(node.state().applied(), applied);
         node.stop().await;
-        let log = log(&folder);
+        let log = log(&directory);
         let last = if applied.term == 1 { EntryId { term: 1, index: 9 } } else { applied };
         // Alone in its group, it may have elected itself since.
         assert!(log.last() >= Some(last), "{:?}", log.last());
@@ -80,14 +80,14 @@ async fn a_log_older_than_the_state_continues_after_the_state() {
 
 #[tokio::test]
 async fn a_log_that_is_purged_beyond_the_state_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    old_log(&folder);
-    state(&folder, EntryId { term: 1, index: 3 });
-    let log = log(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    old_log(&directory);
+    state(&directory, EntryId { term: 1, index: 3 });
+    let log = log(&directory);
     log.state_is_durable(100);
     log.purge(EntryId { term: 1, index: 7 }).unwrap();
     log.close();
-    let started = start(&folder).await;
+    let started = start(&directory).await;
     let error = started.err().map(|error| error.to_string()).unwrap_or_default();
     assert!(error.contains("purged up to entry 7"), "{error}");
 }

@@ -7,7 +7,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use super::super::NoStagedFiles;
-use super::super::log::disk::Folder;
+use super::super::log::disk::Directory;
 use super::super::log::{Log, LogConfig};
 use super::super::types::Types;
 use super::recorder;
@@ -18,9 +18,9 @@ struct Builder;
 
 impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<Types>> {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, _) = StateFile::open(folder.path()).unwrap();
-        let disk = Folder::new(&folder.path().join("log")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let (file, _) = StateFile::open(directory.path()).unwrap();
+        let disk = Directory::new(&directory.path().join("log")).unwrap();
         let config =
             LogConfig { segment: 4096, cache: 500, background: false, ..LogConfig::default() };
         let log =
@@ -28,7 +28,7 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
         // The suite purges what no state holds, and applies what no log has flushed.
         log.state_is_durable(u64::MAX);
         let shared = SharedMachine::new(recorder(), file, log.clone(), Now::default()).unflushed();
-        Ok((folder, log, Machine(Arc::new(shared))))
+        Ok((directory, log, Machine(Arc::new(shared))))
     }
 }
 

@@ -9,7 +9,7 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::witness_cluster::{Cluster, member, until};
 use crate::endpoints::JoiningCall;
-use crate::log::disk::Folder;
+use crate::log::disk::Directory;
 use crate::log::{Log, wait_durable};
 use crate::types::{Entry, Vote, log_id};
 use crate::witness::Proxy;
@@ -54,8 +54,8 @@ async fn a_leader_whose_successor_dies_in_a_switchover_is_elected_again() {
 
 #[tokio::test]
 async fn rule_89_the_proxy_acknowledges_only_what_is_synced() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Arc::new(Folder::new(folder.path()).unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let disk = Arc::new(Directory::new(directory.path()).unwrap());
     let config = LogConfig { segment: 4096, ..LogConfig::default() };
     let log = Log::open(disk, config, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap();
     let proxy = Proxy::new(log.clone());
@@ -124,7 +124,7 @@ async fn rule_93_a_node_that_is_joining_does_not_borrow() {
     let (mut cluster, leader, joiner) = Cluster::new().await;
     cluster.stop(leader).await;
     cluster.stop(joiner).await;
-    std::fs::write(cluster.folders[&joiner].path().join("joining"), "").unwrap();
+    std::fs::write(cluster.directories[&joiner].path().join("joining"), "").unwrap();
     cluster.allow_loan(joiner);
     cluster.start(joiner).await;
     cluster.let_it_try(joiner).await;
@@ -140,7 +140,7 @@ async fn rule_93_a_wiped_holder_is_not_refilled_by_the_stale_leader() {
         .await;
     cluster.commit().await;
     cluster.stop(holder).await;
-    cluster.folders.insert(holder, tempfile::tempdir().unwrap());
+    cluster.directories.insert(holder, tempfile::tempdir().unwrap());
     cluster.net.cut(&[], &[]);
     cluster.start(holder).await;
     let questions =
@@ -157,7 +157,7 @@ async fn a_wiped_partner_is_refilled_by_the_holder() {
     cluster.stop(wiped).await;
     cluster.allow_loan(holder);
     let alone = cluster.commit().await;
-    cluster.folders.insert(wiped, tempfile::tempdir().unwrap());
+    cluster.directories.insert(wiped, tempfile::tempdir().unwrap());
     cluster.start(wiped).await;
     cluster.converge(alone).await;
     until("the return", || cluster.holder().is_none() && cluster.raft(wiped).may_vote()).await;

@@ -164,7 +164,7 @@ pub struct Running {
 pub struct Cluster {
     pub net: Arc<Net>,
     pub witness: Arc<Mutex<FakeWitness>>,
-    pub folders: BTreeMap<u64, TempDir>,
+    pub directories: BTreeMap<u64, TempDir>,
     pub nodes: BTreeMap<u64, Running>,
     pub can_share: Arc<AtomicBool>,
     pub has_room: Arc<AtomicBool>,
@@ -182,7 +182,7 @@ impl Cluster {
         let mut cluster = Self {
             net: Net::new(0),
             witness: Arc::new(Mutex::new(FakeWitness::new())),
-            folders: (1..=3).map(|id| (id, tempfile::tempdir().unwrap())).collect(),
+            directories: (1..=3).map(|id| (id, tempfile::tempdir().unwrap())).collect(),
             nodes: BTreeMap::new(),
             can_share: Arc::new(AtomicBool::new(true)),
             has_room: Arc::new(AtomicBool::new(true)),
@@ -225,7 +225,7 @@ impl Cluster {
             check_room: Arc::new(move || {
                 has_room.load(SeqCst).then_some(()).ok_or(io::ErrorKind::StorageFull.into())
             }),
-            ..RaftConfig::new(NodeId(id), self.folders[&id].path())
+            ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         };
         let recorder = recorder();
         let disk = Arc::<HangingDisk>::default();

@@ -9,11 +9,11 @@ use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::{Change, Registration};
 use litefs_py_witness::{Caller, Credit, Question, Record};
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_dir() {
-            copy_folder(&entry.path(), &to.join(entry.file_name()));
+            copy_directory(&entry.path(), &to.join(entry.file_name()));
         } else {
             fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
         }
@@ -53,14 +53,14 @@ async fn rule_107_a_restored_node_that_starts_first_waits_for_its_partner() {
     let (mut cluster, intact, restored) = Cluster::new().await;
     let image = tempfile::tempdir().unwrap();
     cluster.stop(restored).await;
-    copy_folder(cluster.folders[&restored].path(), image.path());
+    copy_directory(cluster.directories[&restored].path(), image.path());
     cluster.start(restored).await;
     let later = cluster.commit().await;
     until("the report", || cluster.record().floor >= Some(later)).await;
     cluster.stop(intact).await;
     cluster.stop(restored).await;
 
-    cluster.folders.insert(restored, image);
+    cluster.directories.insert(restored, image);
     cluster.allow_loan(restored);
     cluster.start(restored).await;
     until("the refusal", || problem(&cluster, restored).contains("old copy")).await;

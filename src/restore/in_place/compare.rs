@@ -45,13 +45,13 @@ impl<'a> Comparison<'a> {
             let present = mount.databases.get(path);
             match item {
                 Item::Database(_, plan, _)
-                    if !contents.is_folder()
+                    if !contents.is_directory()
                         || present.is_none_or(|at| at.checksum != plan.position.checksum) =>
                 {
                     changed.insert(path.as_path());
                 }
                 // SQLite has used the file since, so it is restored together with its journals.
-                Item::Entry(entry) if present.is_some() && !entry.is_folder() => {
+                Item::Entry(entry) if present.is_some() && !entry.is_directory() => {
                     let group = JOURNALS.into_iter().chain([""]).map(|suffix| beside(path, suffix));
                     let group = group.filter_map(|path| contents.items.get_key_value(&path));
                     changed.extend(group.map(|(path, _)| path.as_path()));

@@ -34,10 +34,11 @@ impl Mount {
 
     /// What is at a path now. No symbolic link is followed on the way.
     pub fn found(&self, path: &Path) -> Option<Metadata> {
-        let is_folder =
-            |folder: &Path| self.place(folder).symlink_metadata().is_ok_and(|found| found.is_dir());
+        let is_directory = |directory: &Path| {
+            self.place(directory).symlink_metadata().is_ok_and(|found| found.is_dir())
+        };
         let found = self.place(path).symlink_metadata().ok()?;
-        path.ancestors().skip(1).all(is_folder).then_some(found)
+        path.ancestors().skip(1).all(is_directory).then_some(found)
     }
 
     /// A database that has no backup could not be brought back.
@@ -47,10 +48,10 @@ impl Mount {
     }
 
     /// The permissions from the settings, for a database or a directory that has no entry in the tree.
-    pub fn default_permissions(&self, is_folder: bool) -> Result<Permissions> {
+    pub fn default_permissions(&self, is_directory: bool) -> Result<Permissions> {
         let top = fs::metadata(&self.path).map_err(cannot("read", &self.path))?;
         let mode = u32::from(self.config.mount.mode.0);
-        let search = if is_folder { (mode & 0o444) >> 2 } else { 0 };
+        let search = if is_directory { (mode & 0o444) >> 2 } else { 0 };
         Ok(Permissions { mode: mode | search, uid: top.uid(), gid: top.gid() })
     }
 
@@ -60,9 +61,9 @@ impl Mount {
     }
 
     /// The place of the deepest directory that exists at or above a path.
-    pub fn nearest_folder(&self, path: &Path) -> PathBuf {
-        let folder =
+    pub fn nearest_directory(&self, path: &Path) -> PathBuf {
+        let directory =
             path.ancestors().find(|path| self.found(path).is_some_and(|found| found.is_dir()));
-        self.place(folder.unwrap_or(Path::new("")))
+        self.place(directory.unwrap_or(Path::new("")))
     }
 }

@@ -48,7 +48,7 @@ impl<'a> InPlace<'a> {
         let contents = self.contents;
         let observer = self.source.observer;
         let work = self.work(mount, &changed)?;
-        let mut staging = Staging::new(mount, &contents.root, contents.is_folder())?;
+        let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
         check_room(&mount.path, work.file_bytes + work.database_bytes)?;
         let skipped = &self.downloads.damage;
         let switch = Switch { contents, mount, undo, options, observer, work: &work, skipped };
@@ -67,7 +67,7 @@ impl<'a> InPlace<'a> {
             Ok(()) => Ok(outcome),
             // The transaction has not begun.
             Err(error @ (RestoreError::NoUndo { .. } | RestoreError::Taken(_)))
-                if !contents.is_folder() =>
+                if !contents.is_directory() =>
             {
                 Err(error)
             }
@@ -81,9 +81,9 @@ impl<'a> InPlace<'a> {
     /// Returns the paths that differ, and can be restored.
     fn fetch_changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
         let is_in_the_way =
-            |folder: &&Path| mount.found(folder).is_some_and(|found| !found.is_dir());
+            |directory: &&Path| mount.found(directory).is_some_and(|found| !found.is_dir());
         if let Some(path) = self.contents.root.ancestors().skip(1).find(is_in_the_way) {
-            return Err(RestoreError::NoFolder(mount.place(path)));
+            return Err(RestoreError::NoDirectory(mount.place(path)));
         }
         let mut changed = self.comparison.changed(mount)?;
         self.downloads.fetch(|path| changed.contains(path), 0)?;
@@ -129,9 +129,11 @@ impl<'a> InPlace<'a> {
     }
 
     fn copy_with_journals(&self, path: &Path) -> Result<PathBuf> {
-        let folder = self.workspace.path().join(name_for(&path));
-        remove(&folder).and_then(|()| fs::create_dir(&folder)).map_err(cannot("make", &folder))?;
-        let copy = folder.join("database");
+        let directory = self.workspace.path().join(name_for(&path));
+        remove(&directory)
+            .and_then(|()| fs::create_dir(&directory))
+            .map_err(cannot("make", &directory))?;
+        let copy = directory.join("database");
         for suffix in JOURNALS.into_iter().chain([""]) {
             let path = beside(path, suffix);
             if let Some(entry) = self.contents.file(&path) {

@@ -12,22 +12,23 @@ use crate::workspace::{remove, staging_name};
 /// The directory is made when it is first needed, and removed when this is dropped.
 pub struct Staging {
     parent: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     /// The time that the parent had before the directory was made.
     parent_time: Option<SystemTime>,
 }
 
 impl Staging {
     /// Removes what an interrupted restore of this path has left.
-    pub fn new(mount: &Mount, root: &Path, is_folder: bool) -> Result<Self> {
+    pub fn new(mount: &Mount, root: &Path, is_directory: bool) -> Result<Self> {
         let name = staging_name(&root);
-        for left in root.ancestors().map(|folder| folder.join(&name)) {
+        for left in root.ancestors().map(|directory| directory.join(&name)) {
             if mount.found(&left).is_some() {
                 remove(&mount.place(&left)).map_err(cannot("remove", &left))?;
             }
         }
-        let parent = mount.nearest_folder(root.parent().filter(|_| !is_folder).unwrap_or(root));
-        Ok(Self { folder: parent.join(name), parent, parent_time: None })
+        let parent =
+            mount.nearest_directory(root.parent().filter(|_| !is_directory).unwrap_or(root));
+        Ok(Self { directory: parent.join(name), parent, parent_time: None })
     }
 
     /// The name is random, so that a restore on another node never takes this file for one of its own.
@@ -37,18 +38,18 @@ impl Staging {
             self.parent_time = Some(time.map_err(cannot("read", &self.parent))?);
             DirBuilder::new()
                 .mode(0o700)
-                .create(&self.folder)
-                .map_err(cannot("make", &self.folder))?;
+                .create(&self.directory)
+                .map_err(cannot("make", &self.directory))?;
         }
-        Ok(self.folder.join(format!("{:016x}", rand::random::<u64>())))
+        Ok(self.directory.join(format!("{:016x}", rand::random::<u64>())))
     }
 
     /// Removes the directory after its files have moved to their places.
     pub fn finish(mut self) -> Result<()> {
         self.parent_time
             .take()
-            .map_or(Ok(()), |_| remove(&self.folder))
-            .map_err(cannot("remove", &self.folder))
+            .map_or(Ok(()), |_| remove(&self.directory))
+            .map_err(cannot("remove", &self.directory))
     }
 }
 
@@ -57,7 +58,7 @@ impl Drop for Staging {
         if let Some(time) = self.parent_time {
             // Best effort: the failure is reported, and the next attempt removes the directory.
             let _ =
-                remove(&self.folder).and_then(|()| File::open(&self.parent)?.set_modified(time));
+                remove(&self.directory).and_then(|()| File::open(&self.parent)?.set_modified(time));
         }
     }
 }

@@ -91,8 +91,8 @@ impl Switch<'_> {
             databases.partition(|(path, _)| self.mount.databases.contains_key(*path));
         let paths = self.work.file_paths().chain(new.iter().map(|(path, _)| *path));
         for parent in paths.filter_map(Path::parent).collect::<BTreeSet<_>>() {
-            let folder = self.mount.nearest_folder(parent);
-            access(&folder, Access::WRITE_OK).map_err(cannot("write in", &folder))?;
+            let directory = self.mount.nearest_directory(parent);
+            access(&directory, Access::WRITE_OK).map_err(cannot("write in", &directory))?;
         }
         for (path, copy) in present {
             // The error makes it release the lock without having written.
@@ -107,7 +107,7 @@ impl Switch<'_> {
         files: &[StagedFile<'_>],
         outcome: &mut Outcome,
     ) -> Result<()> {
-        self.make_folders()?;
+        self.make_directories()?;
         for file in files {
             self.give_name(file).map_err(cannot("write", &self.mount.place(file.path)))?;
         }
@@ -127,7 +127,7 @@ impl Switch<'_> {
             outcome.undo_positions.extend(undo.map(|position| (path.clone(), position)));
         }
         outcome.written = files.len() + self.work.databases.len();
-        if self.contents.is_folder() {
+        if self.contents.is_directory() {
             outcome.later = self.visit_later(&self.contents.root, self.options.removes)?;
         }
         self.set_all_attributes()
@@ -147,10 +147,11 @@ impl Switch<'_> {
     /// Whether the restore would overwrite or remove something.
     fn replaces_anything(&self) -> Result<bool> {
         let mut written = self.work.file_paths().chain(self.work.databases.keys().copied());
-        let mut folders = self.contents.items.iter().filter(|(_, item)| item.is_folder());
-        let removes = self.options.removes && self.contents.is_folder();
+        let mut directories = self.contents.items.iter().filter(|(_, item)| item.is_directory());
+        let removes = self.options.removes && self.contents.is_directory();
         Ok(written.any(|path| self.mount.found(path).is_some())
-            || folders.any(|(path, _)| self.mount.found(path).is_some_and(|found| !found.is_dir()))
+            || directories
+                .any(|(path, _)| self.mount.found(path).is_some_and(|found| !found.is_dir()))
             || (removes && self.visit_later(&self.contents.root, false)? > 0))
     }
 
@@ -162,13 +163,13 @@ impl Switch<'_> {
         }
     }
 
-    fn make_folders(&self) -> Result<()> {
+    fn make_directories(&self) -> Result<()> {
         let mut parents: Vec<&Path> = self.contents.root.ancestors().skip(1).collect();
         parents.reverse();
         let parents = parents.into_iter().map(|path| (path, self.contents.parents.get(path)));
-        let folders = self.contents.items.iter().filter(|(_, item)| item.is_folder());
+        let directories = self.contents.items.iter().filter(|(_, item)| item.is_directory());
         for (path, entry) in
-            parents.chain(folders.map(|(path, item)| (path.as_path(), item.entry())))
+            parents.chain(directories.map(|(path, item)| (path.as_path(), item.entry())))
         {
             if !self.mount.found(path).is_some_and(|found| found.is_dir()) {
                 let permissions = entry.map_or_else(
@@ -253,7 +254,7 @@ impl Switch<'_> {
             };
         match backed_up {
             // The directory has been backed up, and its files are replaced by now. To stop would leave a mixture.
-            Err(error) if self.contents.is_folder() => {
+            Err(error) if self.contents.is_directory() => {
                 let path = path.display();
                 self.observer.warn(&format!(
                     "warning: what was written to {path} during the restore has no backup: {error}"
@@ -265,13 +266,13 @@ impl Switch<'_> {
     }
 
     /// Counts the files and databases in this directory that were created later, and removes them if `removes` is set.
-    fn visit_later(&self, folder: &Path, removes: bool) -> Result<usize> {
-        let failed = |error: io::Error| cannot("read", &self.mount.place(folder))(error);
+    fn visit_later(&self, directory: &Path, removes: bool) -> Result<usize> {
+        let failed = |error: io::Error| cannot("read", &self.mount.place(directory))(error);
         let listed: io::Result<Vec<_>> =
-            fs::read_dir(self.mount.place(folder)).map_err(failed)?.collect();
+            fs::read_dir(self.mount.place(directory)).map_err(failed)?.collect();
         let mut count = 0;
         for found in listed.map_err(failed)? {
-            let path = folder.join(found.file_name());
+            let path = directory.join(found.file_name());
             let kind = found.file_type().map_err(failed)?;
             if self.skipped.contains_key(&path)
                 || self.is_companion(&path)

@@ -195,7 +195,7 @@ mod tests {
         let (point, _) = fixture.database.readers().begin_unlocked_read().unwrap();
         let mut overlay = Overlay::new(8192);
         let files = fixture.database.files().unwrap();
-        overlay.write(&files.main, &fixture.database.folder(), 4096, &[7; 8192]).unwrap();
+        overlay.write(&files.main, &fixture.database.directory(), 4096, &[7; 8192]).unwrap();
         let writer = fixture.database.file_writer();
         writer.write_down(&overlay).unwrap();
         writer.tell_end().unwrap();

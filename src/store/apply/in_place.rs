@@ -68,12 +68,12 @@ impl<'a> InPlaceApplier<'a> {
         let main = &files.main;
         let mut overlay = Overlay::new(self.handles.database_len()?);
         let mut changes = Changes::new(header.page_size, header.commit);
-        let folder = self.location.folder();
+        let directory = self.location.directory();
         let staging = |e| self.location.io_error("staging a transaction", "database", e);
         if header.page_size != self.history.page_size() {
             // With another page size, the old content is gone. Pages that are not written are
             // zeros.
-            overlay.truncate(main, &folder, 0).map_err(staging)?;
+            overlay.truncate(main, &directory, 0).map_err(staging)?;
         }
         let mut page = Vec::new();
         while let Some(pgno) =
@@ -81,11 +81,11 @@ impl<'a> InPlaceApplier<'a> {
         {
             changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             let offset = offset_of(&header, pgno);
-            overlay.write(main, &folder, offset, &page).map_err(staging)?;
+            overlay.write(main, &directory, offset, &page).map_err(staging)?;
         }
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;
         let end = u64::from(header.commit) * u64::from(header.page_size);
-        overlay.truncate(main, &folder, end).map_err(staging)?;
+        overlay.truncate(main, &directory, end).map_err(staging)?;
 
         let preview = self.history.verify(
             &changes,

@@ -47,7 +47,7 @@ impl RollbackOverlay {
         let mut slot = self.overlay.lock();
         let overlay = self.begin(&mut slot)?;
         overlay
-            .write(&self.handles.files()?.main, &self.location.folder(), offset, data)
+            .write(&self.handles.files()?.main, &self.location.directory(), offset, data)
             .map_err(|e| self.location.io_error("writing to the overlay", "database", e))
     }
 
@@ -60,7 +60,7 @@ impl RollbackOverlay {
         }
         let overlay = self.begin(&mut slot)?;
         overlay
-            .truncate(&self.handles.files()?.main, &self.location.folder(), len)
+            .truncate(&self.handles.files()?.main, &self.location.directory(), len)
             .map_err(|e| self.location.io_error("truncating the overlay", "database", e))
     }
 
@@ -139,7 +139,7 @@ impl RollbackOverlay {
         if let Some(overlay) = slot.as_mut() {
             let end = u64::from(preview.pages) * u64::from(preview.page_size);
             overlay
-                .truncate(main, &self.location.folder(), end)
+                .truncate(main, &self.location.directory(), end)
                 .map_err(|e| self.location.io_error("truncating the overlay", "database", e))?;
             self.file_writer().write_down(overlay)?;
         }

@@ -103,7 +103,7 @@ impl Checkpoints {
 
     fn no_room_for_checkpoint(&self) -> StoreError {
         let full = io::Error::from_raw_os_error(libc::ENOSPC);
-        io_at("a checkpoint", &self.location.folder().join("database"))(full)
+        io_at("a checkpoint", &self.location.directory().join("database"))(full)
     }
 
     /// Reports a full disk like every other failed write, with the path of the file.
@@ -165,8 +165,8 @@ impl Checkpoints {
             }
         }
 
-        let folder = self.location.folder();
-        let path = folder.join("database");
+        let directory = self.location.directory();
+        let path = directory.join("database");
         let synced = match self.handles.files_if_open() {
             Ok(files) => files.main.sync_all(),
             Err(_) => File::open(&path).and_then(|main| main.sync_all()),
@@ -179,9 +179,9 @@ impl Checkpoints {
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
-        synced.map_err(io::Error::other).map_err(io_at("syncing the checksums in", &folder))?;
-        let synced = durable::sync_folder(&folder).map_err(io::Error::other);
-        synced.map_err(io_at("syncing the directory", &folder))?;
+        synced.map_err(io::Error::other).map_err(io_at("syncing the checksums in", &directory))?;
+        let synced = durable::sync_directory(&directory).map_err(io::Error::other);
+        synced.map_err(io_at("syncing the directory", &directory))?;
         self.replace_record(record)
     }
 
@@ -210,7 +210,7 @@ impl Checkpoints {
 
     /// Writes and syncs the record. Removes the pinned file that the previous record named.
     fn replace_record(&self, record: Record) -> Result<(), StoreError> {
-        record.write(&self.location.folder().join("record"))?;
+        record.write(&self.location.directory().join("record"))?;
         let pinned = record.pinned;
         let before = self.history.adopt_record(record);
         if let Some(old) = before.pinned.filter(|old| Some(*old) != pinned) {
@@ -316,7 +316,7 @@ mod tests {
         let next = fixture.append();
         fixture.database.checkpoints().make_durable(next.entry, 0).unwrap();
         assert!(fixture.file() == fixture.image());
-        let record = Record::read(&fixture.database.folder().join("record")).unwrap().unwrap();
+        let record = Record::read(&fixture.database.directory().join("record")).unwrap().unwrap();
         assert_eq!(
             (record.applied, record.position, record.pinned),
             (next.entry, next.position, None)

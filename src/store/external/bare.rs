@@ -40,9 +40,9 @@ pub struct Bare {
 ///
 /// # Errors
 /// The directory cannot be read.
-pub fn look(folder: &Path) -> io::Result<Bare> {
+pub fn look(directory: &Path) -> io::Result<Bare> {
     let mut bare = Bare::default();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_file() && holds_nothing(&entry.path()).unwrap_or(false) {
             bare.nothing.push(entry.path());
@@ -52,7 +52,7 @@ pub fn look(folder: &Path) -> io::Result<Bare> {
     }
     // A wal-index alone is useless, so it counts as empty.
     if bare.rest.iter().all(|name| is_index(Path::new(name))) {
-        bare.nothing.extend(bare.rest.drain(..).map(|name| folder.join(name)));
+        bare.nothing.extend(bare.rest.drain(..).map(|name| directory.join(name)));
     }
     bare.nothing.sort_unstable();
     bare.rest.sort_unstable();
@@ -63,8 +63,8 @@ pub fn look(folder: &Path) -> io::Result<Bare> {
 ///
 /// # Errors
 /// The directory cannot be read or changed.
-pub fn clear(folder: &Path) -> io::Result<Left> {
-    let Bare { nothing, rest } = look(folder)?;
+pub fn clear(directory: &Path) -> io::Result<Left> {
+    let Bare { nothing, rest } = look(directory)?;
     if !rest.is_empty() {
         return Ok(Left::Files(rest));
     }
@@ -146,18 +146,18 @@ mod tests {
 
     #[test]
     fn empty_databases_are_removed_and_open_connections_get_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
-        assert_eq!(clear(folder.path()).unwrap(), Left::Nothing);
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        assert_eq!(clear(directory.path()).unwrap(), Left::Nothing);
         let plain = Connection::open(at("a.db")).unwrap();
         plain.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).unwrap();
         Connection::open(at("b.db")).unwrap().pragma_update(None, "journal_mode", "wal").unwrap();
         fs::write(at("c.db-wal"), "").unwrap();
         fs::write(at("c.db-shm"), vec![7_u8; 32768]).unwrap();
         assert!(at("a.db").exists() && fs::metadata(at("b.db")).unwrap().len() > 0);
-        assert_eq!(look(folder.path()).unwrap().nothing.len(), 4);
-        assert_eq!(clear(folder.path()).unwrap(), Left::Nothing);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(look(directory.path()).unwrap().nothing.len(), 4);
+        assert_eq!(clear(directory.path()).unwrap(), Left::Nothing);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
         let told = plain.execute("CREATE TABLE t(x)", []).unwrap_err();
         assert_eq!(told.sqlite_error_code(), Some(rusqlite::ErrorCode::NotADatabase), "{told}");
     }
@@ -169,18 +169,18 @@ mod tests {
             ("version.db", "PRAGMA user_version = 1"),
             ("id.db", "PRAGMA application_id = 1"),
         ] {
-            let folder = tempfile::tempdir().unwrap();
-            fs::write(folder.path().join("empty.db"), "").unwrap();
-            fs::write(folder.path().join("empty.db-shm"), "x").unwrap();
-            let database = Connection::open(folder.path().join(name)).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            fs::write(directory.path().join("empty.db"), "").unwrap();
+            fs::write(directory.path().join("empty.db-shm"), "x").unwrap();
+            let database = Connection::open(directory.path().join(name)).unwrap();
             database.execute_batch(statement).unwrap();
             drop(database);
             let rest = vec!["empty.db-shm".to_owned(), name.to_owned()];
-            assert_eq!(clear(folder.path()).unwrap(), Left::Files(rest));
-            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
+            assert_eq!(clear(directory.path()).unwrap(), Left::Files(rest));
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3);
         }
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("lost+found")).unwrap();
-        assert_eq!(clear(folder.path()).unwrap(), Left::Files(vec!["lost+found".into()]));
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("lost+found")).unwrap();
+        assert_eq!(clear(directory.path()).unwrap(), Left::Files(vec!["lost+found".into()]));
     }
 }

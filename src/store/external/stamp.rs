@@ -36,8 +36,8 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("wal");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("wal");
         assert_eq!(Stamp::of(&path).unwrap(), None);
         std::os::unix::fs::symlink(&path, &path).unwrap();
         assert!(Stamp::of(&path).is_err());

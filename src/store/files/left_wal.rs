@@ -9,13 +9,13 @@ use crate::error::{StoreError, io_at};
 /// This file exists in a database's directory if programs have left WAL mode.
 const FILE: &str = "rollback";
 
-pub fn was_left(folder: &Path) -> bool {
-    folder.join(FILE).exists()
+pub fn was_left(directory: &Path) -> bool {
+    directory.join(FILE).exists()
 }
 
 /// Creates or removes the marker. It is not synced: if it is lost, programs find the database in WAL mode again.
-pub fn keep(folder: &Path, left: bool) -> Result<(), StoreError> {
-    let path = folder.join(FILE);
+pub fn keep(directory: &Path, left: bool) -> Result<(), StoreError> {
+    let path = directory.join(FILE);
     if left {
         fs::write(&path, []).map_err(io_at("making", &path))
     } else {

@@ -40,26 +40,26 @@ pub struct Closed {
 
 impl OpenFiles {
     /// Opens the files. The WAL must be empty; the wal-index is created.
-    pub(crate) fn open(folder: &Path, generation: u64) -> Result<Self, StoreError> {
-        let main = open(&folder.join("database"))?;
-        let wal = open(&folder.join("wal"))?;
-        let len = file_len(&main, &folder.join("database"))?;
-        let path = folder.join(format!("shm-{generation}"));
+    pub(crate) fn open(directory: &Path, generation: u64) -> Result<Self, StoreError> {
+        let main = open(&directory.join("database"))?;
+        let wal = open(&directory.join("wal"))?;
+        let len = file_len(&main, &directory.join("database"))?;
+        let path = directory.join(format!("shm-{generation}"));
         let making = |e| io_at("making the wal-index", &path)(e);
         let shm = Shm::create(&path).map_err(making)?;
         init(&shm.view().map_err(making)?, page_size(&main), len).map_err(making)?;
-        let path = restart_file_path(folder, generation);
+        let path = restart_file_path(directory, generation);
         let restart = RestartFile::create(&path).map_err(io_at("making", &path))?;
         Ok(Self { main, wal, wal_reserved_bytes: AtomicU64::new(0), shm, restart })
     }
 
     /// Opens the files that the previous daemon left. Applications still have them open.
-    pub(crate) fn reopen(folder: &Path, generation: u64) -> Result<Self, StoreError> {
-        let main = open(&folder.join("database"))?;
-        let wal = open(&folder.join("wal"))?;
-        let path = folder.join(format!("shm-{generation}"));
+    pub(crate) fn reopen(directory: &Path, generation: u64) -> Result<Self, StoreError> {
+        let main = open(&directory.join("database"))?;
+        let wal = open(&directory.join("wal"))?;
+        let path = directory.join(format!("shm-{generation}"));
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
-        let path = restart_file_path(folder, generation);
+        let path = restart_file_path(directory, generation);
         let restart = RestartFile::reopen(&path).map_err(io_at("opening", &path))?;
         Ok(Self { main, wal, wal_reserved_bytes: AtomicU64::new(0), shm, restart })
     }
@@ -120,8 +120,8 @@ impl OpenFiles {
 /// The name of a [`RestartFile`] begins with this. The generation of its wal-index follows.
 pub const RESTART_FILE_PREFIX: &str = "live-";
 
-fn restart_file_path(folder: &Path, generation: u64) -> PathBuf {
-    folder.join(format!("{RESTART_FILE_PREFIX}{generation}"))
+fn restart_file_path(directory: &Path, generation: u64) -> PathBuf {
+    directory.join(format!("{RESTART_FILE_PREFIX}{generation}"))
 }
 
 /// Opens a file for reading and writing, and creates it if necessary.

@@ -55,11 +55,11 @@ impl Overlay {
         self.size
     }
 
-    /// Writes at `offset`. A temporary file, if one is needed, is made in `folder`.
+    /// Writes at `offset`. A temporary file, if one is needed, is made in `directory`.
     pub fn write(
         &mut self,
         below: &File,
-        folder: &Path,
+        directory: &Path,
         offset: u64,
         data: &[u8],
     ) -> io::Result<()> {
@@ -78,7 +78,7 @@ impl Overlay {
             if let Some(part) = block.get_mut(within..within + now.len()) {
                 part.copy_from_slice(now);
             }
-            self.keep(folder, at / BLOCK as u64, &block)?;
+            self.keep(directory, at / BLOCK as u64, &block)?;
             at += now.len() as u64;
             rest = later;
         }
@@ -89,7 +89,7 @@ impl Overlay {
     }
 
     /// Truncates the file, or extends it with zeros.
-    pub fn truncate(&mut self, below: &File, folder: &Path, len: u64) -> io::Result<()> {
+    pub fn truncate(&mut self, below: &File, directory: &Path, len: u64) -> io::Result<()> {
         if len < self.size {
             let edge = len / BLOCK as u64;
             let within = (len % BLOCK as u64) as usize;
@@ -100,7 +100,7 @@ impl Overlay {
                 let mut block = [0; BLOCK];
                 self.read_block(below, edge, &mut block)?;
                 block.iter_mut().skip(within).for_each(|byte| *byte = 0);
-                self.keep(folder, edge, &block)?;
+                self.keep(directory, edge, &block)?;
             }
             self.base = self.base.min(len);
         }
@@ -202,7 +202,7 @@ impl Overlay {
         read_or_zeros(below, block.get_mut(..shown).unwrap_or_default(), offset)
     }
 
-    fn keep(&mut self, folder: &Path, number: u64, block: &[u8; BLOCK]) -> io::Result<()> {
+    fn keep(&mut self, directory: &Path, number: u64, block: &[u8; BLOCK]) -> io::Result<()> {
         let place = self.blocks.get(&number).copied().unwrap_or(self.next);
         let at = place as usize * BLOCK;
         match &mut self.storage {
@@ -223,7 +223,7 @@ impl Overlay {
         if let Storage::Memory(bytes) = &self.storage
             && bytes.len() > MEMORY_MAX
         {
-            let file = temporary_file(folder)?;
+            let file = temporary_file(directory)?;
             file.write_all_at(bytes, 0)?;
             self.storage = Storage::Spilled(file);
         }
@@ -232,8 +232,8 @@ impl Overlay {
 }
 
 /// A file that disappears when it is closed.
-fn temporary_file(folder: &Path) -> io::Result<File> {
-    let path = folder.join("overlay");
+fn temporary_file(directory: &Path) -> io::Result<File> {
+    let path = directory.join("overlay");
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)

@@ -165,8 +165,8 @@ mod tests {
 
     #[test]
     fn values_of_any_length_are_read_after_a_reopen() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("live");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("live");
         let file = RestartFile::create(&path).unwrap();
         assert_eq!(file.read(RestartValue::Users), None);
         for len in [0, 5, 15_000, 16_000, 200_000, 3] {
@@ -182,8 +182,8 @@ mod tests {
 
     #[test]
     fn a_partly_written_value_is_ignored() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = RestartFile::create(&folder.path().join("live")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let file = RestartFile::create(&directory.path().join("live")).unwrap();
         for bytes in [b"first", b"other"] {
             file.write(RestartValue::Users, bytes).unwrap();
         }

@@ -93,7 +93,7 @@ impl Fixture {
 
     /// The content of the database file.
     pub fn file(&self) -> Vec<u8> {
-        fs::read(self.database.folder().join("database")).unwrap()
+        fs::read(self.database.directory().join("database")).unwrap()
     }
 
     /// Previews a local transaction that leads to the content of the origin.

@@ -190,17 +190,17 @@ impl Node {
     }
 
     fn with(dir: tempfile::TempDir, store: Store, database: Arc<Database>) -> Self {
-        let folder = database.folder();
+        let directory = database.directory();
         let _opened = database.files().unwrap();
-        let shm = fs::read_dir(&folder)
+        let shm = fs::read_dir(&directory)
             .unwrap()
             .map(|entry| entry.unwrap().path())
             .find(|path| path.file_name().unwrap().to_str().unwrap().starts_with("shm-"))
             .unwrap();
         // Use hard links, because SQLite does not follow a symbolic link to the shm.
-        fs::hard_link(folder.join("wal"), folder.join("database-wal")).unwrap();
-        fs::hard_link(&shm, folder.join("database-shm")).unwrap();
-        let locks = Arc::new(KernelLocks::new(&folder.join("database"), &shm));
+        fs::hard_link(directory.join("wal"), directory.join("database-wal")).unwrap();
+        fs::hard_link(&shm, directory.join("database-shm")).unwrap();
+        let locks = Arc::new(KernelLocks::new(&directory.join("database"), &shm));
         // Hold these locks as the daemon does, so that no application is ever the first or the last connection.
         let shared = |file, start, len| {
             let range = ByteRange { start, end: start + len - 1 };
@@ -213,7 +213,7 @@ impl Node {
     }
 
     fn path(&self) -> PathBuf {
-        self.database.folder().join("database")
+        self.database.directory().join("database")
     }
 
     fn lock(&self, kind: LockKind) -> bool {

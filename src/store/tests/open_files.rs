@@ -4,11 +4,11 @@ use super::recovery::{copy, restart};
 use super::*;
 
 /// Files of databases that this process has open.
-fn open_in(folder: &Path) -> usize {
-    let folder = folder.join("dbs");
+fn open_in(directory: &Path) -> usize {
+    let directory = directory.join("dbs");
     let open = fs::read_dir("/proc/self/fd").unwrap();
     let paths = open.filter_map(|file| fs::read_link(file.unwrap().path()).ok());
-    paths.filter(|path| path.starts_with(&folder)).count()
+    paths.filter(|path| path.starts_with(&directory)).count()
 }
 
 #[test]
@@ -37,8 +37,8 @@ fn a_database_that_nobody_uses_has_no_file_open() {
         let sizes = database.sizes().unwrap();
         assert_eq!((sizes.database, sizes.wal), (added.image.len() as u64, 0));
         assert_eq!(open_in(dir.path()), 0, "asking for its size opens nothing");
-        assert!(fs::read(database.folder().join("database")).unwrap() == *added.image);
-        assert_eq!(fs::read(database.folder().join("wal")).unwrap(), b"");
+        assert!(fs::read(database.directory().join("database")).unwrap() == *added.image);
+        assert_eq!(fs::read(database.directory().join("wal")).unwrap(), b"");
     }
     database.checkpoints().make_durable(entry(9), 0).unwrap();
     assert_eq!(database.record().position, origin.position);

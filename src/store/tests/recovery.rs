@@ -9,7 +9,7 @@ pub(super) fn copy(node: &Node) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let to = dir.path().join("dbs/1");
     fs::create_dir_all(&to).unwrap();
-    for file in fs::read_dir(node.database.folder()).unwrap() {
+    for file in fs::read_dir(node.database.directory()).unwrap() {
         let file = file.unwrap();
         fs::copy(file.path(), to.join(file.file_name())).unwrap();
     }
@@ -35,7 +35,7 @@ pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
     assert_eq!(database.history().finish_recovery().unwrap(), log.last().unwrap().position);
     // Rule 9: the local WAL and journal do not survive a start.
     assert_eq!(database.sizes().unwrap().wal, 0);
-    assert!(!database.folder().join("journal").exists());
+    assert!(!database.directory().join("journal").exists());
     let node = Node::with(dir, store, database);
     node.check_file(&log.last().unwrap().image);
     node
@@ -172,12 +172,12 @@ fn the_mark_is_durable_before_an_entry_is_replayed() {
     let copied = copy(&node);
     let (_store, recovered) = open(copied.path());
     let database = &recovered.databases[0];
-    let before = fs::read(database.folder().join("database")).unwrap();
+    let before = fs::read(database.directory().join("database")).unwrap();
     database.ports().use_mark(Arc::new(FailingMark));
     let refused = database.apply_in_place(&next.ltx[..], entry(2));
     assert!(matches!(refused, Err(StoreError::Io { .. })));
     assert!(!refused.unwrap_err().is_damage());
-    assert_eq!(fs::read(database.folder().join("database")).unwrap(), before);
+    assert_eq!(fs::read(database.directory().join("database")).unwrap(), before);
 }
 
 /// An application truncates the WAL while its frames are copied to a pinned file. The database file has them by then.
@@ -192,7 +192,7 @@ fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
     let database = Arc::clone(&node.database);
     let last = node.database.applied();
     // The pinned file is written into a pipe, which holds only its first pages.
-    let path = database.folder().join(format!("pinned-{}.ltx.new", last.index));
+    let path = database.directory().join(format!("pinned-{}.ltx.new", last.index));
     rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
     let durable = std::thread::spawn(move || database.checkpoints().make_durable(last, 1 << 30));
     let mut pipe = fs::File::open(&path).unwrap();
@@ -224,7 +224,7 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     node.database.checkpoints().make_durable(last, 1 << 20).unwrap();
     let record = node.database.record();
     assert_eq!((record.applied, record.pinned), (last, Some(last.index)));
-    let pinned = node.database.folder().join(format!("pinned-{}.ltx", last.index));
+    let pinned = node.database.directory().join(format!("pinned-{}.ltx", last.index));
     assert!(pinned.exists());
 
     // The log is purged up to there, so recovery has only the database file and the pinned file.
@@ -261,17 +261,17 @@ fn a_damaged_file_is_found_and_set_aside() {
     assert!(matches!(database.history().finish_recovery(), Err(StoreError::Diverged { .. })));
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(77);
     let aside = store.set_aside(database, now, "damaged").unwrap();
-    assert!(aside.folder.ends_with("aside/app.db-1-77"));
+    assert!(aside.directory.ends_with("aside/app.db-1-77"));
     assert_eq!(aside.record, Some(node.database.record()));
     assert!(aside.bytes > end as u64);
     assert!(store.databases().is_empty());
-    assert_eq!(fs::read(aside.folder.join("database")).unwrap(), bytes);
+    assert_eq!(fs::read(aside.directory.join("database")).unwrap(), bytes);
 
     let again = store.create_slot(&name()).unwrap();
     again.apply_in_place(&log[0].ltx[..], entry(1)).unwrap();
     again.checkpoints().make_durable(entry(1), 0).unwrap();
     let second = store.set_aside(&again, now, "again").unwrap();
-    assert!(second.folder.ends_with("aside/app.db-1-77-2"));
+    assert!(second.directory.ends_with("aside/app.db-1-77-2"));
     assert_eq!(store.asides().unwrap(), [aside, second]);
     assert!(again.slot() > database.slot());
 }
@@ -282,10 +282,10 @@ fn what_is_set_aside_opens_with_its_wal() {
     let mut origin = Origin::new(4096, true);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES('kept')")).unwrap();
-    fs::remove_file(node.database.folder().join("database-wal")).unwrap();
-    fs::remove_file(node.database.folder().join("database-shm")).unwrap();
+    fs::remove_file(node.database.directory().join("database-wal")).unwrap();
+    fs::remove_file(node.database.directory().join("database-shm")).unwrap();
     let aside = node.store.set_aside(&node.database, SystemTime::UNIX_EPOCH, "").unwrap();
-    let mut client = Client::open(&aside.folder.join("database"));
+    let mut client = Client::open(&aside.directory.join("database"));
     assert_eq!(client.run("SELECT v FROM t"), "kept");
 }
 
@@ -304,12 +304,12 @@ fn a_damaged_record_sets_one_database_aside() {
         database.apply_in_place(&first.ltx[..], entry(5)).unwrap();
         database.checkpoints().make_durable(entry(5), 0).unwrap();
     }
-    let path = kept[0].folder().join("record");
+    let path = kept[0].directory().join("record");
     let mut bytes = fs::read(&path).unwrap();
     bytes[20] ^= 1;
     fs::write(&path, bytes).unwrap();
     kept[1].files().unwrap();
-    let shm = kept[1].folder().join("shm-1");
+    let shm = kept[1].directory().join("shm-1");
     assert!(shm.exists());
     drop((store, kept));
     let (store, recovered) = open(dir.path());

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::recovery::{copy, open, restart};
 use super::*;
 use crate::checksum_file::PAGES_MIN;
-use crate::folder::Start;
+use crate::directory::Start;
 
 /// Two transactions of a database that is large enough for a checksum file, and a node that has applied them.
 fn large() -> (Vec<Transaction>, Node) {
@@ -182,7 +182,7 @@ fn a_partly_written_transaction_is_completed_from_the_log() {
         let database = next_start(&copy(&node), Start::Resume);
         assert_eq!(database.position(), next.position);
     }
-    change_a_byte(&node.database.folder().join("database"), 100);
+    change_a_byte(&node.database.directory().join("database"), 100);
     let dir = copy(&node);
     let broken = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::Resume);
     assert!(broken.is_err(), "a page changed that no transaction was writing");

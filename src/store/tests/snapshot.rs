@@ -264,8 +264,8 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         database.checkpoints().make_durable(entry(50), 0).unwrap();
         // The pinned file is gone.
         assert_eq!(database.record().pinned, None);
-        assert!(!database.folder().join("pinned-50.ltx").exists());
-        let mut file = fs::read(database.folder().join("database")).unwrap();
+        assert!(!database.directory().join("pinned-50.ltx").exists());
+        let mut file = fs::read(database.directory().join("database")).unwrap();
         file.truncate(theirs.image.len());
         assert!(file == *theirs.image);
     }

@@ -1,4 +1,4 @@
-//! `hiqlite-peer ID FOLDER SECONDS PORT...`: one node of three, with two ports for each. The leader makes small INSERTs
+//! `hiqlite-peer ID DIRECTORY SECONDS PORT...`: one node of three, with two ports for each. The leader makes small INSERTs
 //! in its own process, and prints their rate.
 
 use std::error::Error;
@@ -9,8 +9,8 @@ use hiqlite::{Client, LogSync, Node, NodeConfig};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().collect();
-    let [_, id, folder, seconds, ports @ ..] = arguments.as_slice() else {
-        return Err("usage: hiqlite-peer ID FOLDER SECONDS PORT...".into());
+    let [_, id, directory, seconds, ports @ ..] = arguments.as_slice() else {
+        return Err("usage: hiqlite-peer ID DIRECTORY SECONDS PORT...".into());
     };
     let nodes = (1..).zip(ports.as_chunks::<2>().0).map(|(id, [raft, api])| Node {
         id,
@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         nodes: nodes.collect(),
         listen_addr_api: "127.0.0.1".into(),
         listen_addr_raft: "127.0.0.1".into(),
-        data_dir: folder.clone().into(),
+        data_dir: directory.clone().into(),
         // By default it answers before it has synced.
         wal_sync: LogSync::Immediate,
         secret_raft: "only for this benchmark".into(),

@@ -10,9 +10,9 @@ impl Disk {
     }
 }
 
-fn make(disk: &mut Disk, folder: Node, name: &str, is_folder: bool) -> Node {
-    disk.apply(&Op::Make { folder, name: name.into(), is_folder }).unwrap();
-    disk.lookup(folder, name).unwrap()
+fn make(disk: &mut Disk, directory: Node, name: &str, is_directory: bool) -> Node {
+    disk.apply(&Op::Make { directory, name: name.into(), is_directory }).unwrap();
+    disk.lookup(directory, name).unwrap()
 }
 
 fn put(disk: &mut Disk, file: Node, offset: usize, bytes: &[u8]) {
@@ -26,7 +26,7 @@ fn sync(disk: &mut Disk, node: Node) {
 fn rename(disk: &mut Disk, from: (Node, &str), to: (Node, &str)) {
     let name = from.1.into();
     let to_name = to.1.into();
-    disk.apply(&Op::Rename { folder: from.0, name, to_folder: to.0, to_name }).unwrap();
+    disk.apply(&Op::Rename { directory: from.0, name, to_directory: to.0, to_name }).unwrap();
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_name_and_its_content_are_synced_separately() {
     let file = make(&mut disk, ROOT, "a", false);
     put(&mut disk, file, 0, b"bytes");
     sync(&mut disk, file);
-    assert_eq!(disk.after_power_loss(Tear::Nothing).find("a"), None, "its folder is not synced");
+    assert_eq!(disk.after_power_loss(Tear::Nothing).find("a"), None, "its directory is not synced");
     let named = disk.after_power_loss(Tear::Names);
     assert_eq!(named.bytes(named.find("a").unwrap()), b"bytes");
     sync(&mut disk, ROOT);
@@ -73,13 +73,13 @@ fn an_unsynced_write_is_torn_by_sectors() {
 }
 
 #[test]
-fn a_rename_is_in_both_folders_or_in_neither() {
+fn a_rename_is_in_both_directories_or_in_neither() {
     let mut disk = Disk::default();
     let from = make(&mut disk, ROOT, "from", true);
     let to = make(&mut disk, ROOT, "to", true);
     make(&mut disk, from, "a", false);
-    for folder in [ROOT, from, to] {
-        sync(&mut disk, folder);
+    for directory in [ROOT, from, to] {
+        sync(&mut disk, directory);
     }
     rename(&mut disk, (from, "a"), (to, "b"));
     for seed in 0..50 {

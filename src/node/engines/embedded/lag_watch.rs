@@ -70,12 +70,12 @@ pub async fn watch_lag(engine: Arc<dyn Engine>, raft: Arc<RaftNode>, data_dir: P
 }
 
 async fn cause(raft: &RaftNode, data_dir: PathBuf) -> String {
-    let folder = data_dir.display().to_string();
+    let directory = data_dir.display().to_string();
     let free = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&data_dir)).await;
     if let Ok(Ok(disk)) = free
         && disk.f_bavail == 0
     {
-        return format!("the disk of {folder} is full");
+        return format!("the disk of {directory} is full");
     }
     let snapshot = || raft.snapshot_failures().pop().map(|(_, why)| why);
     raft.failure()

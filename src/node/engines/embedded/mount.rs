@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::accounts;
-use crate::data_folder::DataFolder;
+use crate::data_directory::DataDirectory;
 use crate::error::{NodeError, run_blocking};
 use crate::fd_store;
 use crate::parts::Parts;
@@ -34,7 +34,7 @@ fn timing() -> Timing {
 /// Builds the mount's configuration. `is_resuming` is true if the mount is inherited from the previous daemon.
 pub fn mount_config(
     config: &Config,
-    folder: &DataFolder,
+    directory: &DataDirectory,
     databases: &Arc<AllDatabases>,
     blocks: &Arc<Blocks>,
     is_resuming: bool,
@@ -50,7 +50,7 @@ pub fn mount_config(
     let files = config.has_files().then(|| {
         let databases = Arc::clone(databases);
         let blocks = Arc::clone(blocks);
-        Files::load(databases, blocks, folder.part("files"), defaults, timing(), is_resuming)
+        Files::load(databases, blocks, directory.part("files"), defaults, timing(), is_resuming)
     });
     Ok(MountConfig {
         files: files.transpose().map_err(NodeError::io("read the drafts of files"))?,
@@ -63,9 +63,9 @@ pub fn mount_config(
         passthrough: settings.passthrough == Passthrough::Auto,
         immutable: settings.immutable == Immutable::Auto,
         helper: Some(HelperConfig { has_fd_store: fd_store::is_available() }),
-        data: folder.path().to_owned(),
+        data: directory.path().to_owned(),
         // Each start has a higher boot number, and opens fewer files than its range has handles.
-        first_handle: folder.boot().0 << HANDLE_BITS,
+        first_handle: directory.boot().0 << HANDLE_BITS,
     })
 }
 
@@ -116,7 +116,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
     })?;
     let databases = &parts.databases;
     let blocks = &parts.blocks;
-    let mount_config = mount_config(config, &parts.folder, databases, blocks, false)?;
+    let mount_config = mount_config(config, &parts.directory, databases, blocks, false)?;
     let started = Instant::now();
     loop {
         let databases = Arc::clone(&parts.databases);

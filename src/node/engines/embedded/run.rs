@@ -57,7 +57,7 @@ pub async fn run(
     let databases = &parts.databases;
     databases.set_catching_up(true);
     // A node that was just let in is mounted first, and shows its progress while it fetches the databases.
-    let newcomer = parts.folder.is_newcomer();
+    let newcomer = parts.directory.is_newcomer();
     if !newcomer && !open_unless_stopped(parts, signals).await? {
         tracing::info!("stopping; the log is not replayed to its end");
         sd_status::report_stopping();
@@ -217,7 +217,7 @@ fn start_engine(
         let _ = parts.files.set(Arc::clone(files));
     }
     let intake: Arc<dyn Intake> = parts.databases.clone();
-    let uploads = Uploads::open(&parts.folder.part("imports"), intake);
+    let uploads = Uploads::open(&parts.directory.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
     Ok(EmbeddedEngine::new(config, parts, services, uploads, files))
 }

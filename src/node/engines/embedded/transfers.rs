@@ -46,7 +46,7 @@ impl Transfers for EmbeddedEngine {
                 let maker = Arc::clone(&files);
                 let made = name.clone();
                 let _ = tokio::task::spawn_blocking(move || {
-                    maker.database_entries.make_folder_of(&made)
+                    maker.database_entries.make_directory_of(&made)
                 })
                 .await;
                 files.cache.until_name_is_seen(name.as_str().as_bytes()).await;
@@ -67,7 +67,7 @@ impl Transfers for EmbeddedEngine {
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         let databases = Arc::clone(&self.databases);
         let uploads = Arc::clone(&self.uploads);
-        Box::pin(blocking(move || databases.export(&database, uploads.folder(), timeout)))
+        Box::pin(blocking(move || databases.export(&database, uploads.directory(), timeout)))
     }
 
     fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {

@@ -57,7 +57,7 @@ impl LitefsEngine {
         services: &Services,
         litefs: Arc<Litefs>,
     ) -> Result<Arc<Self>, NodeError> {
-        let uploads = parts.folder.part("imports");
+        let uploads = parts.directory.part("imports");
         let as_wal = config.journal == JournalPolicy::Wal;
         let intake = Arc::new(LitefsIntake { litefs: Arc::clone(&litefs), as_wal });
         let uploads = Uploads::open(&uploads, intake);
@@ -90,14 +90,14 @@ impl LitefsEngine {
     /// Runs until the node stops.
     async fn watch_files(self: Arc<Self>) {
         loop {
-            let folder = self.litefs.settings().folder.clone();
+            let directory = self.litefs.settings().directory.clone();
             let seen = self.litefs.seen();
             let known = self.shapes.lock().clone();
             let read = tokio::task::spawn_blocking(move || {
                 let one = |(name, at): (String, Position)| {
                     let same = known.get(&name).filter(|(known, _)| *known == at);
                     let shape = same.map(|(_, shape)| *shape);
-                    let shape = shape.or_else(|| litefs_shape(&folder, &name));
+                    let shape = shape.or_else(|| litefs_shape(&directory, &name));
                     shape.map(|shape| (name, (at, shape)))
                 };
                 seen.positions.into_iter().filter_map(one).collect()

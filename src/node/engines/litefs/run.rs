@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use super::engine::LitefsEngine;
 use crate::accounts;
 use crate::console::NodeConsole;
-use crate::data_folder::DataFolder;
+use crate::data_directory::DataDirectory;
 use crate::engines::Ended;
 use crate::error::NodeError;
 use crate::parts::Parts;
@@ -24,7 +24,7 @@ use litefs_py_commit::before_stopping;
 use litefs_py_litefs::{Application, Litefs, Parts as LitefsParts, Settings};
 use litefs_py_logic::cluster::{Lease, State};
 use litefs_py_mesh::Mesh;
-use litefs_py_mount::{BareFolder, IfForeign, end_by_force};
+use litefs_py_mount::{BareDirectory, IfForeign, end_by_force};
 use litefs_py_raft::RaftNode;
 
 /// How long a stopping primary waits for another node to take over.
@@ -36,28 +36,28 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the daemon keeps about its LiteFS, in the data directory.
-const OWN_FOLDER: &str = "litefs-daemon";
+const OWN_DIRECTORY: &str = "litefs-daemon";
 
 /// The supervisor of a LiteFS, if that is the configured engine.
 pub fn build(
     config: &Config,
-    folder: &DataFolder,
+    directory: &DataDirectory,
     mesh: &Mesh,
     raft: &Arc<RaftNode>,
 ) -> Option<Arc<Litefs>> {
     if config.engine != EngineKind::Litefs {
         return None;
     }
-    let data = folder.path().to_owned();
+    let data = directory.path().to_owned();
     let protects = config.mount.immutable == Immutable::Auto;
     Some(Litefs::new(LitefsParts {
         me: NodeId(config.node.id),
         mesh: mesh.clone(),
         raft: Arc::clone(raft),
-        settings: Settings::new(config, folder.part(OWN_FOLDER), folder.part("aside")),
+        settings: Settings::new(config, directory.part(OWN_DIRECTORY), directory.part("aside")),
         unmount: Arc::new(end_by_force),
         prepare_mount_point: Arc::new(move |path| {
-            let bare = BareFolder::prepare(path, &data, protects, IfForeign::Hide);
+            let bare = BareDirectory::prepare(path, &data, protects, IfForeign::Hide);
             Ok(Box::new(bare.map_err(std::io::Error::other)?))
         }),
     }))
@@ -67,13 +67,17 @@ pub fn build(
 ///
 /// # Errors
 /// The configuration says another engine.
-pub fn check_engine(config: &Config, folder: &DataFolder, state: &State) -> Result<(), NodeError> {
+pub fn check_engine(
+    config: &Config,
+    directory: &DataDirectory,
+    state: &State,
+) -> Result<(), NodeError> {
     let (found, wanted) = match config.engine {
         EngineKind::Embedded if *state.lease() != Lease::default() => ("litefs", "embedded"),
         EngineKind::Litefs if state.databases().len() > 0 => ("embedded", "litefs"),
         _ => return Ok(()),
     };
-    Err(NodeError::OtherEngine { path: folder.path().display().to_string(), found, wanted })
+    Err(NodeError::OtherEngine { path: directory.path().display().to_string(), found, wanted })
 }
 
 /// Serves until a signal, the end of the application, the removal of the node, or a failure.

@@ -12,7 +12,7 @@ use crate::snapshot::spool::Spool;
 use crate::transfer_progress::DatabaseTransfers;
 
 pub struct Inbox {
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// This node's databases: pages that they already have are not sent.
     pub replica: Arc<dyn Replica>,
     pub transfers: Arc<DatabaseTransfers>,
@@ -22,24 +22,24 @@ pub struct Inbox {
 
 impl Inbox {
     pub fn new(
-        folder: &Path,
+        directory: &Path,
         replica: Arc<dyn Replica>,
         transfers: Arc<DatabaseTransfers>,
     ) -> Self {
         let permits = ReceivePermits::default();
         let next_spool = AtomicU64::new(0);
-        Self { folder: folder.to_owned(), replica, transfers, permits, next_spool }
+        Self { directory: directory.to_owned(), replica, transfers, permits, next_spool }
     }
 
     /// At a start: removes what an earlier process left and nobody can use any more.
-    pub fn clean(folder: &Path, now: SystemTime) -> io::Result<()> {
-        Spool::clean(folder)?;
-        pages::clean(folder, now)
+    pub fn clean(directory: &Path, now: SystemTime) -> io::Result<()> {
+        Spool::clean(directory)?;
+        pages::clean(directory, now)
     }
 
     /// A new directory to receive files in.
     pub fn spool(&self) -> io::Result<Spool> {
         let number = self.next_spool.fetch_add(1, Ordering::Relaxed);
-        Spool::new(&self.folder, number)
+        Spool::new(&self.directory, number)
     }
 }

@@ -48,12 +48,12 @@ impl Partial {
     /// Opens the file that an earlier attempt left for this incarnation of a database, or a new
     /// one.
     pub fn open(
-        folder: &Path,
+        directory: &Path,
         incarnation: Incarnation,
         progress: Arc<Transferring>,
         permit: ReceivePermit,
     ) -> io::Result<Self> {
-        let path = partial_path(folder, incarnation);
+        let path = partial_path(directory, incarnation);
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
         let sums = Vec::new();
@@ -214,18 +214,18 @@ impl Partial {
     }
 }
 
-fn partial_path(folder: &Path, incarnation: Incarnation) -> PathBuf {
-    folder.join(format!("{incarnation}{PARTIAL}"))
+fn partial_path(directory: &Path, incarnation: Incarnation) -> PathBuf {
+    directory.join(format!("{incarnation}{PARTIAL}"))
 }
 
 /// Removes the incomplete file of a database that is no longer needed.
-pub fn forget(folder: &Path, incarnation: Incarnation) {
-    let _ = fs::remove_file(partial_path(folder, incarnation));
+pub fn forget(directory: &Path, incarnation: Incarnation) {
+    let _ = fs::remove_file(partial_path(directory, incarnation));
 }
 
 /// At a start: keeps complete files for the next attempt, and removes old incomplete ones.
-pub fn clean(folder: &Path, now: SystemTime) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+pub fn clean(directory: &Path, now: SystemTime) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.ends_with(RECEIVED) {

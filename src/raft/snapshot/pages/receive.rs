@@ -42,12 +42,12 @@ pub async fn receive_pages(
             send_missing(sender, &PageSet::empty(offer.pages)).await?;
             receive_empty_round(receiver).await?;
             sender.send(encode(&Reply::RoundReceived)).await?;
-            let folder = inbox.folder.clone();
+            let directory = inbox.directory.clone();
             let incarnation = first.incarnation;
             // The file is gone when it is closed, too: that takes a while if it is large.
             blocking(move || {
                 drop(partial);
-                partial::forget(&folder, incarnation);
+                partial::forget(&directory, incarnation);
                 Ok(())
             })
             .await
@@ -56,13 +56,13 @@ pub async fn receive_pages(
         }
         let replica = Arc::clone(&inbox.replica);
         let offered = offer.clone();
-        let folder = inbox.folder.clone();
+        let directory = inbox.directory.clone();
         let permit = Arc::clone(permit);
         let counted = Arc::clone(&progress);
         let compare = blocking(move || {
             let mut partial = match partial {
                 Some(partial) => partial,
-                None => Partial::open(&folder, offered.header.incarnation, counted, permit)?,
+                None => Partial::open(&directory, offered.header.incarnation, counted, permit)?,
             };
             let mut here = replica.pages_here(&offered.header.name);
             let compared = partial.compare(&offered, sums, here.as_mut());

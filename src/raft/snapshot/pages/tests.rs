@@ -189,14 +189,14 @@ fn streams(frames: usize) -> (Stream, Stream) {
 async fn once(
     giver: &Arc<dyn Replica>,
     taker: &Arc<dyn Replica>,
-    folder: &std::path::Path,
+    directory: &std::path::Path,
     frames: usize,
 ) -> Option<(Position, Option<Vec<u8>>, DatabaseTransferred)> {
     let (mut ours, mut theirs) = streams(frames);
     let name = DatabaseName::new("a.db").unwrap();
     let header = DatabaseHeader { name: name.clone(), incarnation: Incarnation(7), index: 20 };
     let sent = DatabaseTransfers::default().begin(&name, 2);
-    let inbox = Inbox::new(folder, Arc::clone(taker), Arc::default());
+    let inbox = Inbox::new(directory, Arc::clone(taker), Arc::default());
     let give = async {
         let given = send_pages(giver, &mut ours, &header, &sent).await;
         drop(ours);
@@ -271,10 +271,10 @@ proptest! {
         let here = here.map(|(seed, pages)| image(seed, pages));
         let taker: Arc<dyn Replica> =
             Arc::new(Node { images: Vec::new(), holds: Arc::default(), here: here.clone() });
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         runtime().block_on(async {
             for frames in cuts.into_iter().chain([usize::MAX]) {
-                let Some((at, bytes, _)) = once(&giver, &taker, folder.path(), frames).await else {
+                let Some((at, bytes, _)) = once(&giver, &taker, directory.path(), frames).await else {
                     continue;
                 };
                 let expected = known.iter().find(|(position, _)| *position == at);
@@ -286,7 +286,7 @@ proptest! {
             }
             panic!("it never came");
         });
-        let left = std::fs::read_dir(folder.path()).unwrap().count();
+        let left = std::fs::read_dir(directory.path()).unwrap().count();
         prop_assert_eq!(left, 0);
     }
 }
@@ -298,12 +298,12 @@ fn only_what_is_missing_is_sent() {
     let giver: Arc<dyn Replica> =
         Arc::new(Node { images: vec![whole.clone()], holds: Arc::default(), here: None });
     let nothing: Arc<dyn Replica> = Arc::new(Node::default());
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         // The offer, its checksums, its end, a round, and two frames of 256 KiB of pages.
-        assert!(once(&giver, &nothing, folder.path(), 6).await.is_none());
+        assert!(once(&giver, &nothing, directory.path(), 6).await.is_none());
         let (_, bytes, moved) =
-            once(&giver, &nothing, folder.path(), usize::MAX).await.expect("it comes");
+            once(&giver, &nothing, directory.path(), usize::MAX).await.expect("it comes");
         assert!(bytes.unwrap() == whole.concat());
         let all = (4000 * SIZE) as u64;
         assert_eq!(moved.0, all - 2 * (256 << 10));
@@ -311,13 +311,13 @@ fn only_what_is_missing_is_sent() {
         // This receiver has a quarter of the pages.
         let other = Node { here: Some(image(4, 4000)), ..Node::default() };
         let other: Arc<dyn Replica> = Arc::new(other);
-        let (_, _, moved) = once(&giver, &other, folder.path(), usize::MAX).await.unwrap();
+        let (_, _, moved) = once(&giver, &other, directory.path(), usize::MAX).await.unwrap();
         assert_eq!(moved.0, all / 4 * 3);
 
         // This receiver has all pages, so nothing is copied.
         let same: Arc<dyn Replica> =
             Arc::new(Node { here: Some(whole.clone()), ..Node::default() });
-        let (_, bytes, moved) = once(&giver, &same, folder.path(), usize::MAX).await.unwrap();
+        let (_, bytes, moved) = once(&giver, &same, directory.path(), usize::MAX).await.unwrap();
         assert!(bytes.is_none());
         assert_eq!(moved.0, 0);
     });
@@ -376,15 +376,15 @@ async fn a_later_snapshot_aborts_an_earlier_one() {
 /// A start keeps the received pages for the next attempt.
 #[test]
 fn an_incomplete_file_survives_a_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
     std::fs::write(path("12.3.received"), "whole").unwrap();
     std::fs::write(path("13.partial"), "half").unwrap();
     std::fs::write(path("other"), "").unwrap();
     let now = std::time::SystemTime::now();
-    clean(folder.path(), now).unwrap();
+    clean(directory.path(), now).unwrap();
     assert_eq!(std::fs::read(path("12.partial")).unwrap(), b"whole");
     assert!(path("13.partial").exists());
-    clean(folder.path(), now + std::time::Duration::from_hours(25)).unwrap();
+    clean(directory.path(), now + std::time::Duration::from_hours(25)).unwrap();
     assert!(!path("13.partial").exists() && path("other").exists());
 }

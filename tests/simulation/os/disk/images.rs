@@ -7,37 +7,37 @@ use super::Disk;
 impl Disk {
     /// Copies a node's disk at one moment, as a hypervisor does. The image has all writes, synced or not.
     pub fn take_image(&mut self, node: usize) -> PathBuf {
-        let folder = self.folder_of(node);
+        let directory = self.directory_of(node);
         let image = self.grave();
-        self.quietly(|| copy(&folder, &image));
+        self.quietly(|| copy(&directory, &image));
         image
     }
 
     /// Gives a machine that is off a copy of this image.
     pub fn put_back(&mut self, node: usize, image: &Path) {
-        let folder = self.take_out(node);
-        self.quietly(|| copy(image, &folder));
+        let directory = self.take_out(node);
+        self.quietly(|| copy(image, &directory));
     }
 
     /// Gives a machine that is off an empty disk.
     pub fn wipe(&mut self, node: usize) {
-        let folder = self.take_out(node);
-        self.quietly(|| super::format(&folder));
+        let directory = self.take_out(node);
+        self.quietly(|| super::format(&directory));
     }
 
     /// Returns the path at which the disk was.
     fn take_out(&mut self, node: usize) -> PathBuf {
         self.files.retain(|_, file| file.node != node);
         self.names.retain(|name| name.node != node);
-        let folder = self.folder_of(node);
+        let directory = self.directory_of(node);
         let grave = self.grave();
-        if folder.exists() {
-            self.quietly(|| std::fs::rename(&folder, grave).unwrap());
+        if directory.exists() {
+            self.quietly(|| std::fs::rename(&directory, grave).unwrap());
         }
-        folder
+        directory
     }
 
-    pub(super) fn folder_of(&self, node: usize) -> PathBuf {
+    pub(super) fn directory_of(&self, node: usize) -> PathBuf {
         self.base.join(format!("n{node}"))
     }
 }

@@ -52,7 +52,7 @@ impl Tracked {
 #[derive(Debug)]
 enum What {
     Create(PathBuf),
-    Folder(PathBuf),
+    Directory(PathBuf),
     Rename { from: PathBuf, to: PathBuf, saved: Option<PathBuf> },
     Unlink { path: PathBuf, saved: PathBuf },
 }
@@ -63,7 +63,7 @@ struct Name {
     node: usize,
     what: What,
     /// The directories that have still to be synced.
-    folders: Vec<PathBuf>,
+    directories: Vec<PathBuf>,
     lied: bool,
 }
 
@@ -134,7 +134,7 @@ struct Stat {
     number: u64,
     len: u64,
     room: u64,
-    folder: bool,
+    directory: bool,
 }
 
 fn stat(file: c_int) -> Option<Stat> {
@@ -146,7 +146,7 @@ fn stat(file: c_int) -> Option<Stat> {
             number: stat.st_ino,
             len: stat.st_size as u64,
             room: stat.st_blocks as u64 * 512,
-            folder: stat.st_mode & libc::S_IFMT == libc::S_IFDIR,
+            directory: stat.st_mode & libc::S_IFMT == libc::S_IFDIR,
         })
     }
 }
@@ -162,10 +162,10 @@ fn read_at(file: c_int, offset: u64, len: u64) -> Vec<u8> {
     bytes
 }
 
-/// Creates the directories of a node durably, as `node::data_folder` does it.
-pub fn format(folder: &Path) {
+/// Creates the directories of a node durably, as `node::data_directory` does it.
+pub fn format(directory: &Path) {
     for part in ["raft", "staged", "dbs", "aside"] {
-        std::fs::create_dir_all(folder.join(part)).unwrap();
+        std::fs::create_dir_all(directory.join(part)).unwrap();
     }
 }
 
@@ -202,15 +202,15 @@ impl Disk {
 
     fn named(&mut self, node: usize, what: What) {
         let parent = |path: &Path| path.parent().map(Path::to_owned).unwrap_or_default();
-        let folders = match &what {
-            What::Create(path) | What::Folder(path) | What::Unlink { path, .. } => {
+        let directories = match &what {
+            What::Create(path) | What::Directory(path) | What::Unlink { path, .. } => {
                 vec![parent(path)]
             }
             What::Rename { from, to, .. } if parent(from) == parent(to) => vec![parent(to)],
             What::Rename { from, to, .. } => vec![parent(from), parent(to)],
         };
         self.numbers += 1;
-        self.names.push(Name { number: self.numbers, node, what, folders, lied: false });
+        self.names.push(Name { number: self.numbers, node, what, directories, lied: false });
     }
 
     /// Makes everything durable that a lying disk has reported as synced.
@@ -258,7 +258,7 @@ pub unsafe fn open(path: *const c_char, flags: c_int, real: impl Fn() -> isize) 
     let Some(stat) = c_int::try_from(file).ok().filter(|file| *file >= 0).and_then(stat) else {
         return file;
     };
-    if stat.folder {
+    if stat.directory {
         return file;
     }
     let new = || Tracked::new(node);
@@ -338,8 +338,8 @@ pub fn sync(file: c_int) -> Option<i32> {
     }
     let stat = stat(file)?;
     let disk = &mut machine().disk;
-    if stat.folder {
-        return sync_names(&folder_path(file));
+    if stat.directory {
+        return sync_names(&directory_path(file));
     }
     let tracked = disk.files.get(&stat.number)?;
     // Changes that come during this sync need the next one.
@@ -363,7 +363,9 @@ pub fn sync(file: c_int) -> Option<i32> {
 fn sync_names(path: &Path) -> Option<i32> {
     let disk = &machine().disk;
     let node = disk.node_of(path)?;
-    let here = |name: &Name| name.node == node && name.folders.iter().any(|folder| folder == path);
+    let here = |name: &Name| {
+        name.node == node && name.directories.iter().any(|directory| directory == path)
+    };
     let last = disk.numbers;
     wait_for_disk(node);
     let disk = &mut machine().disk;
@@ -375,10 +377,10 @@ fn sync_names(path: &Path) -> Option<i32> {
         if lies {
             name.lied = true;
         } else {
-            name.folders.retain(|folder| folder != path);
+            name.directories.retain(|directory| directory != path);
         }
     }
-    disk.names.retain(|name| !name.folders.is_empty());
+    disk.names.retain(|name| !name.directories.is_empty());
     None
 }
 
@@ -406,7 +408,7 @@ fn wait_for_disk(node: usize) {
     threads::sleep(time);
 }
 
-fn folder_path(file: c_int) -> PathBuf {
+fn directory_path(file: c_int) -> PathBuf {
     let link = c(Path::new(&format!("/proc/self/fd/{file}")));
     let mut buffer = [0_u8; 4096];
     // SAFETY: a path and a buffer of our own.
@@ -458,7 +460,7 @@ pub unsafe fn mkdir(path: *const c_char, real: impl Fn() -> isize) -> isize {
     let Some(node) = machine().disk.node_of(&path) else { return real() };
     let done = real();
     if done == 0 {
-        machine().disk.named(node, What::Folder(path));
+        machine().disk.named(node, What::Directory(path));
     }
     done
 }

@@ -17,7 +17,7 @@ impl Disk {
         self.quiet = true;
         // By number, to find them by name.
         let mut paths = BTreeMap::new();
-        find(&self.folder_of(node), &mut paths);
+        find(&self.directory_of(node), &mut paths);
         // Of the removed files, only those can come back whose removal is not durable.
         for name in self.names.iter().filter(|name| name.node == node) {
             if let What::Unlink { saved, .. } | What::Rename { saved: Some(saved), .. } = &name.what
@@ -50,12 +50,12 @@ impl Disk {
         };
         for name in mine.into_iter().skip(kept).rev() {
             self.counts.lost_names += 1;
-            info!("lost: {:?}, unsynced {:?}", name.what, name.folders);
+            info!("lost: {:?}, unsynced {:?}", name.what, name.directories);
             match name.what {
                 What::Create(path) => {
                     let _gone = std::fs::remove_file(path);
                 }
-                What::Folder(path) => {
+                What::Directory(path) => {
                     let _gone = std::fs::remove_dir_all(path);
                 }
                 What::Rename { from, to, saved } => {
@@ -73,8 +73,8 @@ impl Disk {
     }
 }
 
-fn find(folder: &Path, paths: &mut BTreeMap<u64, PathBuf>) {
-    let Ok(entries) = std::fs::read_dir(folder) else { return };
+fn find(directory: &Path, paths: &mut BTreeMap<u64, PathBuf>) {
+    let Ok(entries) = std::fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let Ok(meta) = entry.metadata() else { continue };
         if meta.is_dir() {

@@ -15,9 +15,9 @@ use litefs_py_base::durable;
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Clone)]
-pub struct Folder(PathBuf);
+pub struct Directory(PathBuf);
 
-impl Folder {
+impl Directory {
     /// From a URL, `file:///mnt/backup`.
     ///
     /// # Errors
@@ -33,21 +33,25 @@ impl Folder {
 
     /// The directory is never created: if its disk is not mounted, the backup would go to the disk below it.
     fn check(&self) -> Result<(), BackupError> {
-        if self.0.is_dir() { Ok(()) } else { Err(BackupError::NoFolder { path: self.0.clone() }) }
+        if self.0.is_dir() {
+            Ok(())
+        } else {
+            Err(BackupError::NoDirectory { path: self.0.clone() })
+        }
     }
 
     /// Creates the directory of a file, and returns the file's path.
     fn prepare(&self, name: &str) -> Result<PathBuf, BackupError> {
         self.check()?;
         let path = self.path(name);
-        if let Some(folder) = path.parent().filter(|folder| !folder.is_dir()) {
-            durable::make_folder(folder).map_err(io_at("creating", folder))?;
+        if let Some(directory) = path.parent().filter(|directory| !directory.is_dir()) {
+            durable::make_directory(directory).map_err(io_at("creating", directory))?;
         }
         Ok(path)
     }
 }
 
-impl Storage for Folder {
+impl Storage for Directory {
     fn place(&self, name: &str) -> String {
         format!("file://{}", self.path(name).display())
     }
@@ -56,11 +60,11 @@ impl Storage for Folder {
         format!("ltx/{level}")
     }
 
-    fn list(&self, folder: &str, after: &str) -> Result<Vec<String>, BackupError> {
+    fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError> {
         self.check()?;
-        let path = self.path(folder);
+        let path = self.path(directory);
         let entries = match fs::read_dir(&path) {
-            Err(error) if is_no_folder(&error) => return Ok(Vec::new()),
+            Err(error) if is_no_directory(&error) => return Ok(Vec::new()),
             entries => entries.map_err(io_at("reading", &path))?,
         };
         let mut names = Vec::new();
@@ -107,7 +111,7 @@ impl Storage for Folder {
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError> {
         let path = self.path(name);
         let mut file = match File::open(&path) {
-            Err(error) if is_no_folder(&error) => return self.check().map(|()| None),
+            Err(error) if is_no_directory(&error) => return self.check().map(|()| None),
             file => file.map_err(io_at("opening", &path))?,
         };
         file.seek(SeekFrom::Start(range.start)).map_err(io_at("reading", &path))?;
@@ -117,20 +121,22 @@ impl Storage for Folder {
     fn remove(&self, names: &[String]) -> Result<(), BackupError> {
         for path in names.iter().map(|name| self.path(name)) {
             match fs::remove_file(&path) {
-                Err(error) if !is_no_folder(&error) => return Err(io_at("removing", &path)(error)),
+                Err(error) if !is_no_directory(&error) => {
+                    return Err(io_at("removing", &path)(error));
+                }
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn remove_folder(&self, folder: &str) -> Result<(), BackupError> {
-        let path = self.path(folder);
+    fn remove_directory(&self, directory: &str) -> Result<(), BackupError> {
+        let path = self.path(directory);
         match fs::remove_dir_all(&path) {
-            Err(error) if !is_no_folder(&error) => return Err(io_at("removing", &path)(error)),
+            Err(error) if !is_no_directory(&error) => return Err(io_at("removing", &path)(error)),
             _ => {}
         }
-        if let Some((parent, _)) = folder.rsplit_once('/') {
+        if let Some((parent, _)) = directory.rsplit_once('/') {
             // As in S3, a directory disappears with its last file. This fails while there are others.
             let _ = fs::remove_dir(self.path(parent));
         }
@@ -163,6 +169,6 @@ fn write(
 }
 
 /// There is nothing of this name, or a file that somebody else put there.
-fn is_no_folder(error: &io::Error) -> bool {
+fn is_no_directory(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

@@ -28,17 +28,17 @@ use litefs_py_logic::sqlite::{DatabaseHeader, FrameHeader, WalTip, header, wal_i
 ///
 /// # Errors
 /// Applications have the database open, and its files cannot be read or do not match the saved progress.
-pub fn resume(id: u64, folder: &Path) -> Result<Option<Database>, StoreError> {
-    let Some(generation) = last_generation(folder)? else { return Ok(None) };
-    let files = OpenFiles::reopen(folder, generation)?;
+pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError> {
+    let Some(generation) = last_generation(directory)? else { return Ok(None) };
+    let files = OpenFiles::reopen(directory, generation)?;
     // If no progress was saved, nothing has changed since the files were opened.
     let Some(progress) = files.restart.read(RestartValue::Progress) else { return Ok(None) };
     let users = files.restart.read(RestartValue::Users).unwrap_or_default();
     let is_used = !users.is_empty();
-    match resume_with(id, folder, (files, generation), &progress, users) {
+    match resume_with(id, directory, (files, generation), &progress, users) {
         Err(why) if !is_used => {
             tracing::debug!(%why, "the log is replayed into a database that nobody has open");
-            forget_applied(folder)?;
+            forget_applied(directory)?;
             Ok(None)
         }
         resumed => resumed.map(Some),
@@ -47,12 +47,12 @@ pub fn resume(id: u64, folder: &Path) -> Result<Option<Database>, StoreError> {
 
 fn resume_with(
     id: u64,
-    folder: &Path,
+    directory: &Path,
     (files, generation): (OpenFiles, u64),
     progress: &[u8],
     users: Vec<u8>,
 ) -> Result<Database, StoreError> {
-    let path = folder.join("record");
+    let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
     let (progress, rest): (AppliedState, _) =
         postcard::take_from_bytes(progress).map_err(|e| unusable(e.to_string()))?;
@@ -67,8 +67,8 @@ fn resume_with(
     let page_size = progress.page_size;
     let pages = progress.head.pages;
     let is_right = |table: &ChecksumTable| table.total() == progress.head.position.checksum;
-    let loaded = match checksum_file::load(folder, page_size, pages) {
-        Some(table) => Some(with_wal(table, &files, &progress, folder)?).filter(is_right),
+    let loaded = match checksum_file::load(directory, page_size, pages) {
+        Some(table) => Some(with_wal(table, &files, &progress, directory)?).filter(is_right),
         None => None,
     };
     let checksums_from_file = loaded.is_some();
@@ -76,8 +76,8 @@ fn resume_with(
         table
     } else {
         let read = ChecksumTable::scan(&files.main, page_size, pages)
-            .map_err(io_at("computing the checksums of the inherited files in", folder))?;
-        with_wal(read, &files, &progress, folder)?
+            .map_err(io_at("computing the checksums of the inherited files in", directory))?;
+        with_wal(read, &files, &progress, directory)?
     };
     let found = Position { checksum: table.total(), ..progress.head.position };
     if found != progress.head.position && !file_changes {
@@ -89,16 +89,16 @@ fn resume_with(
         });
     }
     let mut head = [0; header::SIZE];
-    read_full(&files.main, 0, &mut head).map_err(io_at("reading", folder))?;
+    read_full(&files.main, 0, &mut head).map_err(io_at("reading", directory))?;
     if pages != 0
         && let Err(source) = DatabaseHeader::parse(&head)
     {
         // The WAL may have all pages, but programs read the database file's header before they open the WAL.
         return Err(StoreError::Header { name: record.name, source });
     }
-    let mode = open_files::journal_mode(&files.main).map_err(io_at("reading", folder))?;
+    let mode = open_files::journal_mode(&files.main).map_err(io_at("reading", directory))?;
     let proposal = files.restart.read(RestartValue::Proposal);
-    let location = Location::new(record.name.clone(), folder);
+    let location = Location::new(record.name.clone(), directory);
     let handles = FileHandles::inherited(location, files, mode, generation);
     let state = State {
         table,
@@ -118,10 +118,10 @@ fn resume_with(
 }
 
 /// The generation of the files that were open last.
-fn last_generation(folder: &Path) -> Result<Option<u64>, StoreError> {
-    let listing = |e| io_at("listing", folder)(e);
+fn last_generation(directory: &Path) -> Result<Option<u64>, StoreError> {
+    let listing = |e| io_at("listing", directory)(e);
     let mut last = None;
-    for entry in fs::read_dir(folder).map_err(listing)? {
+    for entry in fs::read_dir(directory).map_err(listing)? {
         let name = entry.map_err(listing)?.file_name();
         let number =
             name.to_str().and_then(|name| name.strip_prefix(RESTART_FILE_PREFIX)?.parse().ok());
@@ -136,10 +136,10 @@ fn with_wal(
     mut table: ChecksumTable,
     files: &OpenFiles,
     progress: &AppliedState,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<ChecksumTable, StoreError> {
     let AppliedState { page_size, head, .. } = progress;
-    let reading = |e| io_at("computing the checksums of the inherited files in", folder)(e);
+    let reading = |e| io_at("computing the checksums of the inherited files in", directory)(e);
     let live = files.shm.view().ok().and_then(|view| wal_index::read_header(&view).ok());
     // If the WAL was restarted since that commit, the database file has all of its pages.
     let tip = head.tip.filter(|tip| live.is_none_or(|live| live.salts == tip.salts));

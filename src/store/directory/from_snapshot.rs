@@ -56,7 +56,7 @@ impl Store {
     /// # Errors
     /// The file system reports an error.
     pub fn give_back(&self, database: &Database, to: &Path) -> Result<(), StoreError> {
-        let file = database.folder().join("database");
+        let file = database.directory().join("database");
         durable::take(&file, to).map_err(io_at("taking a snapshot back", &file))?;
         self.delete(database)
     }

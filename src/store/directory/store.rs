@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::aside_list::{self, Aside};
-use super::names::{DELETED, NEW, folders, number};
+use super::names::{DELETED, NEW, directories, number};
 use super::recovery::{Slot, Start, recover_all};
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
@@ -108,46 +108,47 @@ impl Store {
     ) -> Result<(Store, Recovered), StoreError> {
         let dbs = dir.join("dbs");
         let aside = dir.join("aside");
-        for folder in [&dbs, &aside] {
-            fs::create_dir_all(folder).map_err(io_at("creating the directory", folder))?;
+        for directory in [&dbs, &aside] {
+            fs::create_dir_all(directory).map_err(io_at("creating the directory", directory))?;
         }
         durable::overwrite_in_place(&dbs);
         // The previous process may have ended before it synced its last changes.
-        for folder in [dir, &dbs, &aside] {
-            durable::sync_folder(folder).map_err(io_at("syncing the directory", folder))?;
+        for directory in [dir, &dbs, &aside] {
+            durable::sync_directory(directory)
+                .map_err(io_at("syncing the directory", directory))?;
         }
         aside_list::remove_incomplete(&aside)?;
-        for folder in folders(&aside)? {
+        for directory in directories(&aside)? {
             // A crash can leave an empty directory that was made for a database. This fails if it is not empty.
-            let _ = fs::remove_dir(folder);
+            let _ = fs::remove_dir(directory);
         }
         let last = LastSlot::open(dir)?;
         let slots = Slots { next: last.read().saturating_add(1), last, databases: BTreeMap::new() };
         let store = Store { dbs, aside, slots: Mutex::new(slots) };
         let mut found = Vec::new();
-        for folder in folders(&store.dbs)? {
+        for directory in directories(&store.dbs)? {
             // A crash interrupted a deletion, or the creation of a database.
-            if [DELETED, NEW].iter().any(|prefix| number(folder.file_name(), prefix).is_some()) {
-                remove_folder(&folder)?;
+            if [DELETED, NEW].iter().any(|prefix| number(directory.file_name(), prefix).is_some()) {
+                remove_directory(&directory)?;
             }
-            if let Some(id) = number(folder.file_name(), "") {
-                found.push(Slot { id, folder });
+            if let Some(id) = number(directory.file_name(), "") {
+                found.push(Slot { id, directory });
             }
         }
         let mut set_aside = Vec::new();
         let mut slots = store.slots.lock();
         let recovered = recover_all(&found, start);
-        for (Slot { id, folder }, recovered) in found.into_iter().zip(recovered) {
+        for (Slot { id, directory }, recovered) in found.into_iter().zip(recovered) {
             slots.next = slots.next.max(id.saturating_add(1));
             match recovered {
                 Ok(Some(database)) => {
                     slots.databases.insert(id, Arc::new(database));
                 }
-                Ok(None) => store.remove_slot(id, &folder)?,
+                Ok(None) => store.remove_slot(id, &directory)?,
                 // The database was not set aside, and nothing in it was changed.
                 Err(why) if start == Start::Resume => return Err(why),
                 Err(why) if why.is_damage() => {
-                    set_aside.push((store.move_aside(&folder, now, &why.to_string())?, why));
+                    set_aside.push((store.move_aside(&directory, now, &why.to_string())?, why));
                 }
                 Err(why) => return Err(why),
             }
@@ -161,12 +162,12 @@ impl Store {
     pub fn create_slot(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
         let mut slots = self.slots.lock();
         let id = slots.next_id();
-        let folder = self.dbs.join(id.to_string());
-        fs::create_dir(&folder).map_err(io_at("creating the directory", &folder))?;
+        let directory = self.dbs.join(id.to_string());
+        fs::create_dir(&directory).map_err(io_at("creating the directory", &directory))?;
         let record = Record::empty(name.clone());
-        record.write(&folder.join("record"))?;
-        durable::sync_folder(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
-        let database = Arc::new(Database::open(id, &folder, 1, record)?);
+        record.write(&directory.join("record"))?;
+        durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
+        let database = Arc::new(Database::open(id, &directory, 1, record)?);
         slots.databases.insert(id, database.clone());
         Ok(database)
     }
@@ -181,10 +182,10 @@ impl Store {
         let unfinished = self.dbs.join(format!("{NEW}{id}"));
         fs::create_dir(&unfinished).map_err(io_at("creating the directory", &unfinished))?;
         let record = fill(&unfinished)?;
-        let folder = self.dbs.join(id.to_string());
-        fs::rename(&unfinished, &folder).map_err(io_at("creating the directory", &folder))?;
-        durable::sync_folder(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
-        let database = Arc::new(Database::open(id, &folder, 1, record)?);
+        let directory = self.dbs.join(id.to_string());
+        fs::rename(&unfinished, &directory).map_err(io_at("creating the directory", &directory))?;
+        durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
+        let database = Arc::new(Database::open(id, &directory, 1, record)?);
         self.slots.lock().databases.insert(id, Arc::clone(&database));
         Ok(database)
     }
@@ -197,27 +198,27 @@ impl Store {
     /// Deletes a database. Its files stay usable for those who have them open.
     pub fn delete(&self, database: &Database) -> Result<(), StoreError> {
         let mut slots = self.slots.lock();
-        let gone = self.mark_deleted(database.slot(), &database.folder())?;
+        let gone = self.mark_deleted(database.slot(), &database.directory())?;
         database.moved_to(gone.clone());
         slots.databases.remove(&database.slot());
         drop(slots);
-        remove_folder(&gone)
+        remove_directory(&gone)
     }
 
-    fn remove_slot(&self, id: u64, folder: &Path) -> Result<(), StoreError> {
-        remove_folder(&self.mark_deleted(id, folder)?)
+    fn remove_slot(&self, id: u64, directory: &Path) -> Result<(), StoreError> {
+        remove_directory(&self.mark_deleted(id, directory)?)
     }
 
     /// Renames a slot's directory before its files are removed. If a crash interrupts that, the next start removes the
     /// rest, and does not mistake it for a damaged database.
-    fn mark_deleted(&self, id: u64, folder: &Path) -> Result<PathBuf, StoreError> {
+    fn mark_deleted(&self, id: u64, directory: &Path) -> Result<PathBuf, StoreError> {
         let gone = self.dbs.join(format!("{DELETED}{id}"));
-        fs::rename(folder, &gone).map_err(io_at("deleting", folder))?;
-        durable::sync_folder(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
+        fs::rename(directory, &gone).map_err(io_at("deleting", directory))?;
+        durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
         Ok(gone)
     }
 }
 
-fn remove_folder(folder: &Path) -> Result<(), StoreError> {
-    fs::remove_dir_all(folder).map_err(io_at("removing", folder))
+fn remove_directory(directory: &Path) -> Result<(), StoreError> {
+    fs::remove_dir_all(directory).map_err(io_at("removing", directory))
 }

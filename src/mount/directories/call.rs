@@ -31,7 +31,7 @@ const RETRYING_MAX: usize = 256;
 pub type Result<T> = std::result::Result<T, FileError>;
 
 /// What all calls share.
-pub(crate) struct Folders {
+pub(crate) struct Directories {
     pub(super) shared: Arc<Shared>,
     pub(super) files: Arc<Files>,
     /// Held while a database is bound to an inode, or unbound from it.
@@ -43,7 +43,7 @@ pub(crate) struct Folders {
     pub interrupts: Interrupts,
 }
 
-impl Folders {
+impl Directories {
     pub fn new(shared: Arc<Shared>, files: Arc<Files>, connection: &Arc<Connection>) -> Self {
         let cache = FileCache::new(connection, shared.path.clone());
         files.notifier.attach(Arc::new(cache));
@@ -59,7 +59,7 @@ impl Folders {
 }
 
 pub(super) struct Call<'a> {
-    pub folders: &'a Folders,
+    pub directories: &'a Directories,
     pub shared: &'a Shared,
     pub files: &'a Files,
     pub request: &'a Request<'a>,
@@ -101,7 +101,7 @@ pub fn is_unflushed(handle: u64) -> bool {
     handle & (FILE_HANDLE | UNFLUSHED_HANDLE) == FILE_HANDLE | UNFLUSHED_HANDLE
 }
 
-pub fn folder_of(node: INodeNo) -> Result<FileId> {
+pub fn directory_of(node: INodeNo) -> Result<FileId> {
     instance_of(node).map_or(errno(libc::ENOTDIR), |instance| Ok(instance.file))
 }
 
@@ -124,7 +124,7 @@ impl Call<'_> {
 
     /// Makes the kernel look the name up again. It does that at most once for each `open` (`do_filp_open`).
     pub fn retry_open<T>(&self) -> Result<T> {
-        let mut retrying = self.folders.retrying.lock();
+        let mut retrying = self.directories.retrying.lock();
         retrying.push_front(self.request.thread);
         retrying.truncate(RETRYING_MAX);
         errno(libc::ESTALE)
@@ -132,7 +132,7 @@ impl Call<'_> {
 
     /// Whether this request is the retry that [`Self::retry_open`] caused. It clears that record.
     pub fn is_retry(&self) -> bool {
-        let mut retrying = self.folders.retrying.lock();
+        let mut retrying = self.directories.retrying.lock();
         let found = retrying.iter().position(|thread| *thread == self.request.thread);
         found.and_then(|at| retrying.remove(at)).is_some()
     }
@@ -175,7 +175,7 @@ impl Call<'_> {
         }
         // Databases in the root directory do not depend on the tree. While the tree cannot be read, the root directory
         // keeps its last known attributes.
-        let mut last = self.shared.top_folder.lock();
+        let mut last = self.shared.top_directory.lock();
         *last = found.unwrap_or(*last);
         Ok(*last)
     }

@@ -13,5 +13,5 @@ mod names;
 mod routing;
 mod xattrs;
 
-pub(super) use call::Folders;
+pub(super) use call::Directories;
 pub(super) use xattrs::is_unsupported_xattr;

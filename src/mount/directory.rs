@@ -14,7 +14,7 @@ use crate::nodes::names::{BadName, Name, Part, Special};
 use crate::nodes::table::KnownDatabase;
 use litefs_py_base::{DatabaseName, NameError, Position};
 use litefs_py_fuse::{
-    Errno, FileAttr, FileHandle, FileType, FolderListing, FopenFlags, INodeNo, Opened, Reply,
+    DirectoryListing, Errno, FileAttr, FileHandle, FileType, FopenFlags, INodeNo, Opened, Reply,
     Request,
 };
 
@@ -92,19 +92,19 @@ impl Shared {
         }
     }
 
-    pub(super) fn open_folder(&self, reply: Reply) {
+    pub(super) fn open_directory(&self, reply: Reply) {
         let handle = self.next_handle();
         self.listings.0.lock().insert(handle.0, None);
         reply.opened(&Opened::new(handle, FopenFlags::empty()));
     }
 
     pub(super) fn list(&self) -> Vec<Entry> {
-        let folder = |name: &str| Entry {
+        let directory = |name: &str| Entry {
             inode: INodeNo::ROOT,
             kind: FileType::Directory,
             name: name.into(),
         };
-        let mut entries = vec![folder("."), folder("..")];
+        let mut entries = vec![directory("."), directory("..")];
         let mut add = |inode: Inode, name: String| {
             if let Some(inode) = inode.number() {
                 entries.push(Entry { inode, kind: FileType::RegularFile, name: name.into() });
@@ -129,7 +129,7 @@ impl Shared {
     }
 
     /// `offset` is the number of entries that were already returned. `len` is the size of the kernel's buffer in bytes.
-    pub(super) fn read_folder(&self, handle: FileHandle, offset: u64, len: u32, reply: Reply) {
+    pub(super) fn read_directory(&self, handle: FileHandle, offset: u64, len: u32, reply: Reply) {
         let listings = || self.listings.0.lock();
         let known = listings().get(&handle.0).cloned();
         let listing = match known {
@@ -143,7 +143,7 @@ impl Shared {
         };
         let given = usize::try_from(offset).unwrap_or(usize::MAX);
         let rest = listing.get(given..).unwrap_or_default();
-        let mut listed = FolderListing::new(len);
+        let mut listed = DirectoryListing::new(len);
         for (entry, next) in rest.iter().zip(offset.saturating_add(1)..) {
             if !listed.add(entry.inode, next, entry.kind, &entry.name) {
                 break;
@@ -152,7 +152,7 @@ impl Shared {
         reply.data(listed.bytes());
     }
 
-    pub(super) fn close_folder(&self, handle: FileHandle, reply: Reply) {
+    pub(super) fn close_directory(&self, handle: FileHandle, reply: Reply) {
         self.listings.0.lock().remove(&handle.0);
         reply.ok();
     }

@@ -1,4 +1,4 @@
-//! The data folder: identity, boot number, and another node's history set aside.
+//! The data directory: identity, boot number, and another node's history set aside.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use litefs_py_base::Boot;
-use litefs_py_node::{DataFolder, DataFolderError};
+use litefs_py_node::{DataDirectory, DataDirectoryError};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
 /// nothing-discarded, Rule 5: no boot number repeats, and another node's history is neither adopted nor set aside only
 /// in part.
 #[test]
-fn the_data_folder_survives_a_cut_at_every_operation() {
-    everywhere("folder", &Node, Effort::asked(1, 5).sparing(3));
+fn the_data_directory_survives_a_cut_at_every_operation() {
+    everywhere("directory", &Node, Effort::asked(1, 5).sparing(3));
 }
 
 #[derive(Clone)]
@@ -35,16 +35,18 @@ const PARTS: [&str; 3] = ["dbs", "raft", "staged"];
 struct Node;
 
 /// The parent directory does not exist yet either.
-fn data(folder: &Path) -> PathBuf {
-    folder.join("var/data")
+fn data(directory: &Path) -> PathBuf {
+    directory.join("var/data")
 }
 
-fn open(folder: &Path, cluster: &'static str, notes: &mut dyn FnMut(Note)) -> DataFolder {
+fn open(directory: &Path, cluster: &'static str, notes: &mut dyn FnMut(Note)) -> DataDirectory {
     let deadline = Instant::now() + SOON;
     let opened = loop {
-        match DataFolder::open(&data(folder), cluster, 7) {
+        match DataDirectory::open(&data(directory), cluster, 7) {
             // Another test's child has the lock's file for the moment between fork and exec.
-            Err(DataFolderError::InUse(_)) if Instant::now() < deadline => std::thread::yield_now(),
+            Err(DataDirectoryError::InUse(_)) if Instant::now() < deadline => {
+                std::thread::yield_now();
+            }
             opened => break opened.expect("it opens"),
         }
     };
@@ -58,10 +60,10 @@ fn put(path: &Path, bytes: &[u8]) {
     File::open(path.parent().unwrap()).unwrap().sync_all().unwrap();
 }
 
-/// How many of the first node's parts are in a folder.
-fn count(folder: &Path) -> usize {
+/// How many of the first node's parts are in a directory.
+fn count(directory: &Path) -> usize {
     let is_there = |part: &&&str| {
-        fs::read(folder.join(part).join("precious")).is_ok_and(|bytes| bytes == part.as_bytes())
+        fs::read(directory.join(part).join("precious")).is_ok_and(|bytes| bytes == part.as_bytes())
     };
     PARTS.iter().filter(is_there).count()
 }
@@ -69,21 +71,21 @@ fn count(folder: &Path) -> usize {
 impl Subject for Node {
     type Note = Note;
 
-    fn work(&self, folder: &Path, notes: Notes<'_, Note>) {
-        drop(open(folder, "old", notes));
-        let opened = open(folder, "old", notes);
+    fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
+        drop(open(directory, "old", notes));
+        let opened = open(directory, "old", notes);
         for part in PARTS {
             put(&opened.part(part).join("precious"), part.as_bytes());
         }
         notes(Note::Written);
         drop(opened);
         notes(Note::Other);
-        drop(open(folder, "new", notes));
+        drop(open(directory, "new", notes));
         notes(Note::Begun);
-        drop(open(folder, "new", notes));
+        drop(open(directory, "new", notes));
     }
 
-    fn start(&self, folder: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
+    fn start(&self, directory: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
         let mut last = BTreeMap::new();
         let mut written = false;
         let mut other = false;
@@ -102,8 +104,8 @@ impl Subject for Node {
         // The operator may change the configuration back to the first node.
         let back = other && !begun && known.len().is_multiple_of(2) != goes_on;
         let cluster = if other && !back { "new" } else { "old" };
-        let opened = open(folder, cluster, notes);
-        let here = count(&data(folder));
+        let opened = open(directory, cluster, notes);
+        let here = count(&data(directory));
         // A new directory starts counting at the current time in seconds, which may not have changed in this test.
         let last = last.get(cluster).copied().filter(|_| cluster == "new" || here > 0 || !other);
         assert!(Some(opened.boot()) > last, "boot number {:?} after {last:?}", opened.boot());
@@ -123,7 +125,7 @@ impl Subject for Node {
         }
         drop(opened);
         if goes_on {
-            drop(open(folder, cluster, notes));
+            drop(open(directory, cluster, notes));
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::names::{folders, number};
+use super::names::{directories, number};
 use crate::error::StoreError;
 use crate::external::error::SqliteFileError;
 use crate::external::sqlite_file::SqliteFile;
@@ -12,7 +12,7 @@ use crate::record::Record;
 /// A database in this directory.
 pub struct StoppedDatabase {
     pub record: Record,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl StoppedDatabase {
@@ -22,13 +22,13 @@ impl StoppedDatabase {
     /// The directory `dbs` or a record in it cannot be read.
     pub fn list(dbs: &Path) -> Result<Vec<Self>, StoreError> {
         let mut found = Vec::new();
-        for folder in folders(dbs)? {
-            if number(folder.file_name(), "").is_none() {
+        for directory in directories(dbs)? {
+            if number(directory.file_name(), "").is_none() {
                 continue; // incomplete or deleted
             }
-            let Some(record) = Record::read(&folder.join("record"))? else { continue };
+            let Some(record) = Record::read(&directory.join("record"))? else { continue };
             if record.incarnation.is_some() {
-                found.push(Self { record, folder });
+                found.push(Self { record, directory });
             }
         }
         found.sort_by(|a, b| a.record.name.cmp(&b.record.name));
@@ -37,7 +37,7 @@ impl StoppedDatabase {
 
     /// The database file, which lacks what is only in the WAL.
     pub fn path(&self) -> PathBuf {
-        self.folder.join("database")
+        self.directory.join("database")
     }
 
     /// Opens the database with the transactions in its WAL. Only its checksum can tell which state that is.
@@ -45,7 +45,11 @@ impl StoppedDatabase {
     /// # Errors
     /// The files cannot be read.
     pub fn open_with_wal(&self) -> Result<SqliteFile, SqliteFileError> {
-        SqliteFile::open_parts(&self.path(), &self.folder.join("wal"), &self.folder.join("none"))
+        SqliteFile::open_parts(
+            &self.path(),
+            &self.directory.join("wal"),
+            &self.directory.join("none"),
+        )
     }
 
     /// Opens the database and compares it with its record. Ignores the WAL and the journal, which could hide newer
@@ -54,12 +58,12 @@ impl StoppedDatabase {
     /// # Errors
     /// The database differs from its record, because the node was killed; or it cannot be read.
     pub fn open(&self) -> Result<SqliteFile, SqliteFileError> {
-        let damaged = |why: String| SqliteFileError::Damaged { path: self.folder.clone(), why };
-        if self.record.pinned.is_some() || has_pinned_file(&self.folder) {
+        let damaged = |why: String| SqliteFileError::Damaged { path: self.directory.clone(), why };
+        if self.record.pinned.is_some() || has_pinned_file(&self.directory) {
             let why = "some of its pages are in a separate file: start the node, and stop it with SIGTERM";
             return Err(damaged(why.to_owned()));
         }
-        let none = self.folder.join("none");
+        let none = self.directory.join("none");
         let file = SqliteFile::open_parts(&self.path(), &none, &none)?;
         let expected = self.record.position.checksum;
         let found = file.checksum()?;
@@ -74,7 +78,7 @@ impl StoppedDatabase {
     }
 }
 
-fn has_pinned_file(folder: &Path) -> bool {
-    let Ok(listing) = fs::read_dir(folder) else { return false };
+fn has_pinned_file(directory: &Path) -> bool {
+    let Ok(listing) = fs::read_dir(directory) else { return false };
     listing.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("pinned-"))
 }

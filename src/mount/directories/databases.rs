@@ -50,7 +50,7 @@ impl Call<'_> {
             return Ok(());
         }
         self.files.database_entries.await_first_commit(name).await;
-        let _alone = self.folders.binding.lock().await;
+        let _alone = self.directories.binding.lock().await;
         if known.main.get().is_some() {
             return Ok(());
         }
@@ -73,7 +73,7 @@ impl Call<'_> {
                 take,
             )
         });
-        let shared = Arc::clone(&self.folders.shared);
+        let shared = Arc::clone(&self.directories.shared);
         let node = instance.transpose()?.map(node_of);
         self.files.notifier.pool().run(move || shared.inodes.set_main(&known, node, true)).await
     }
@@ -85,7 +85,7 @@ impl Call<'_> {
             .to_file
             .turn_into_files(from_ref(&known.name), Except::PlainHandles, &[])
             .await?;
-        let _alone = self.folders.binding.lock().await;
+        let _alone = self.directories.binding.lock().await;
         let node = self.request.node;
         let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
             return errno(libc::ESTALE);
@@ -106,7 +106,7 @@ impl Call<'_> {
             self.files.epochs.fence(instance)?;
         }
         if own.is_none() {
-            self.folders.aliases.write().insert(node, instance);
+            self.directories.aliases.write().insert(node, instance);
         }
         self.shared.inodes.bindings.remove(node, known.slot);
         for handle in handles {

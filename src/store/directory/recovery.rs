@@ -37,7 +37,7 @@ pub enum Start {
 /// The directory of one database, and its number.
 pub struct Slot {
     pub id: u64,
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// Reads all slots, and returns the results in the same order. Several threads share the work,
@@ -61,34 +61,34 @@ pub fn recover_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>,
 
 fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> {
     if start == Start::Resume
-        && let Some(resumed) = resume(slot.id, &slot.folder)?
+        && let Some(resumed) = resume(slot.id, &slot.directory)?
     {
         return Ok(Some(resumed));
     }
     let applied = match start {
-        Start::Resume => AppliedState::of_closed(&slot.folder),
+        Start::Resume => AppliedState::of_closed(&slot.directory),
         Start::Afresh => None,
     };
-    recover_at(slot.id, &slot.folder, applied)
+    recover_at(slot.id, &slot.directory, applied)
 }
 
 /// Reads the database of a slot. `None`: nothing was ever committed to it.
-pub fn recover(id: u64, folder: &Path) -> Result<Option<Database>, StoreError> {
-    recover_at(id, folder, None)
+pub fn recover(id: u64, directory: &Path) -> Result<Option<Database>, StoreError> {
+    recover_at(id, directory, None)
 }
 
 fn recover_at(
     id: u64,
-    folder: &Path,
+    directory: &Path,
     applied: Option<AppliedState>,
 ) -> Result<Option<Database>, StoreError> {
     if applied.is_none() {
-        forget_applied(folder)?;
+        forget_applied(directory)?;
     }
-    let generation = discard(folder)?.saturating_add(1);
-    let path = folder.join("record");
+    let generation = discard(directory)?.saturating_add(1);
+    let path = directory.join("record");
     let Some(record) = Record::read(&path)? else {
-        let empty = fs::metadata(folder.join("database")).map_or(true, |meta| meta.len() == 0);
+        let empty = fs::metadata(directory.join("database")).map_or(true, |meta| meta.len() == 0);
         let reason = "it is missing, and the database is not empty".to_owned();
         return if empty { Ok(None) } else { Err(StoreError::Record { path, reason }) };
     };
@@ -97,9 +97,9 @@ fn recover_at(
     if incarnation.is_none() {
         return Ok(None);
     }
-    remove_unnamed(folder, record.pinned)?;
+    remove_unnamed(directory, record.pinned)?;
     let is_ahead = applied.is_some();
-    let database = Database::open_at(id, folder, generation, record, applied)?;
+    let database = Database::open_at(id, directory, generation, record, applied)?;
     // A file that is ahead of the record has later versions of the pinned pages.
     if !is_ahead {
         database.file_writer().apply_pinned()?;
@@ -108,11 +108,11 @@ fn recover_at(
 }
 
 /// Removes pinned files that the record does not name: a crash came before the record was written.
-fn remove_unnamed(folder: &Path, named: Option<u64>) -> Result<(), StoreError> {
-    let listing = |e| io_at("listing", folder)(e);
+fn remove_unnamed(directory: &Path, named: Option<u64>) -> Result<(), StoreError> {
+    let listing = |e| io_at("listing", directory)(e);
     let named = named.map(|index| [format!("pinned-{index}.ltx"), format!("pinned-{index}.pages")]);
     let is_named = |name: &str| named.iter().flatten().any(|named| named == name);
-    for entry in fs::read_dir(folder).map_err(listing)? {
+    for entry in fs::read_dir(directory).map_err(listing)? {
         let entry = entry.map_err(listing)?;
         let name = entry.file_name();
         let name = name.to_str().unwrap_or_default();
@@ -125,11 +125,11 @@ fn remove_unnamed(folder: &Path, named: Option<u64>) -> Result<(), StoreError> {
 
 /// Removes the files that must not survive a fresh start, because they could hide newer pages (Rule 9). Returns the
 /// highest generation of the shm files that were there, or 0.
-fn discard(folder: &Path) -> Result<u64, StoreError> {
-    durable::overwrite_in_place(folder);
+fn discard(directory: &Path) -> Result<u64, StoreError> {
+    durable::overwrite_in_place(directory);
     let mut generation = 0;
-    let listing = |e| io_at("listing", folder)(e);
-    for entry in fs::read_dir(folder).map_err(listing)? {
+    let listing = |e| io_at("listing", directory)(e);
+    for entry in fs::read_dir(directory).map_err(listing)? {
         let path = entry.map_err(listing)?.path();
         let shm = number(path.file_name(), "shm-");
         generation = generation.max(shm.unwrap_or(0));
@@ -148,6 +148,6 @@ fn discard(folder: &Path) -> Result<u64, StoreError> {
             remove_if_there(&path).map_err(io_at("discarding", &path))?;
         }
     }
-    durable::sync_folder(folder).map_err(io_at("syncing the directory", folder))?;
+    durable::sync_directory(directory).map_err(io_at("syncing the directory", directory))?;
     Ok(generation)
 }

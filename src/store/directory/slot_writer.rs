@@ -16,13 +16,14 @@ use litefs_py_base::durable;
 /// The file system reports an error, or `check` is set and SQLite found the database damaged.
 pub fn make_slot(
     database: &SqliteFile,
-    folder: &Path,
+    directory: &Path,
     record: &Record,
     check: bool,
 ) -> Result<Checksum, SqliteFileError> {
-    fs::create_dir_all(folder).map_err(SqliteFileError::io("make", folder))?;
-    let sum = database.copy_to(&folder.join("database"), record.position.checksum, check)?;
-    write_record(folder, record).map_err(SqliteFileError::io("write the record in", folder))?;
+    fs::create_dir_all(directory).map_err(SqliteFileError::io("make", directory))?;
+    let sum = database.copy_to(&directory.join("database"), record.position.checksum, check)?;
+    write_record(directory, record)
+        .map_err(SqliteFileError::io("write the record in", directory))?;
     Ok(sum)
 }
 
@@ -30,12 +31,12 @@ pub fn make_slot(
 ///
 /// # Errors
 /// The file system reports an error.
-pub fn move_into_slot(file: &Path, folder: &Path, record: &Record) -> io::Result<()> {
-    durable::make_folder(folder)?;
-    durable::take(file, &folder.join("database"))?;
-    write_record(folder, record)
+pub fn move_into_slot(file: &Path, directory: &Path, record: &Record) -> io::Result<()> {
+    durable::make_directory(directory)?;
+    durable::take(file, &directory.join("database"))?;
+    write_record(directory, record)
 }
 
-fn write_record(folder: &Path, record: &Record) -> io::Result<()> {
-    durable::write(&folder.join("record"), &record.encode().map_err(io::Error::other)?)
+fn write_record(directory: &Path, record: &Record) -> io::Result<()> {
+    durable::write(&directory.join("record"), &record.encode().map_err(io::Error::other)?)
 }

@@ -25,7 +25,7 @@ fn names(fixture: &Fixture) -> Vec<String> {
 }
 
 #[test]
-fn the_folder_lists_what_is_there() {
+fn the_directory_lists_what_is_there() {
     let fixture = Fixture::start(true);
     assert_eq!(names(&fixture), [".lag"]);
     *fixture.databases.primary.lock().unwrap() = Some("node-2".into());

@@ -27,7 +27,7 @@ pub fn number(name: Option<&OsStr>, prefix: &str) -> Option<u64> {
 }
 
 /// The directories in a directory, sorted by name.
-pub fn folders(of: &Path) -> Result<Vec<PathBuf>, StoreError> {
+pub fn directories(of: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let listing = |e| io_at("listing", of)(e);
     let mut found = Vec::new();
     for entry in fs::read_dir(of).map_err(listing)? {

@@ -45,7 +45,7 @@ pub const CONVERTING: &str = "converting";
 const REMOVED: &str = "removed";
 
 #[derive(Debug, thiserror::Error)]
-pub enum DataFolderError {
+pub enum DataDirectoryError {
     #[error("cannot {what} {path}: {source}")]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("{0} is in use by another litefs-py node; stop it first")]
@@ -87,7 +87,7 @@ struct Removal {
 }
 
 /// An open data directory. No other process can open it until this is dropped.
-pub struct DataFolder {
+pub struct DataDirectory {
     path: PathBuf,
     boot: Boot,
     newcomer: bool,
@@ -95,10 +95,10 @@ pub struct DataFolder {
     _lock: File,
 }
 
-impl DataFolder {
+impl DataDirectory {
     /// Makes the directory if it is missing, and lets only its owner in.
     pub fn make(path: &Path) -> io::Result<()> {
-        durable::make_folder(path)?;
+        durable::make_directory(path)?;
         let mode = path.metadata()?.permissions().mode();
         let private = fs::Permissions::from_mode(mode & !0o077);
         if private.mode() == mode { Ok(()) } else { fs::set_permissions(path, private) }
@@ -109,24 +109,25 @@ impl DataFolder {
     ///
     /// # Errors
     /// It is in use, unreadable, or of a newer format.
-    pub fn open(path: &Path, cluster: &str, node: u64) -> Result<Self, DataFolderError> {
-        let failed = |what| move |source| DataFolderError::Io { what, path: path.into(), source };
-        durable::make_folder(path).map_err(failed("make"))?;
+    pub fn open(path: &Path, cluster: &str, node: u64) -> Result<Self, DataDirectoryError> {
+        let failed =
+            |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
+        durable::make_directory(path).map_err(failed("make"))?;
         let lock = hold(path)?;
         // For `holder_is_dead`. The length never changes, so it is replaced by one write.
         let holder = format!("{:010}\n", std::process::id());
         lock.write_all_at(holder.as_bytes(), 0).map_err(failed("lock"))?;
         if path.join(CONVERTING).exists() {
-            return Err(DataFolderError::Converting(path.into()));
+            return Err(DataDirectoryError::Converting(path.into()));
         }
         if let Some(Removal { why, kept, .. }) = read_json(path, REMOVED)? {
-            return Err(DataFolderError::Removed { why, kept });
+            return Err(DataDirectoryError::Removed { why, kept });
         }
         let wanted = Identity { format: FORMAT, cluster: cluster.to_owned(), node };
         let mut newcomer = false;
         match read_identity(path)? {
             Some(found) if found.format > FORMAT => {
-                return Err(DataFolderError::Newer { path: path.into(), found: found.format });
+                return Err(DataDirectoryError::Newer { path: path.into(), found: found.format });
             }
             Some(found) if found == wanted => put_back(path, &found).map_err(failed("repair"))?,
             Some(found) => {
@@ -141,7 +142,8 @@ impl DataFolder {
             remove(path, NEWCOMER).map_err(failed("begin in"))?;
         }
         for part in ["raft", "staged", "dbs", "aside"] {
-            durable::make_folder(&path.join(part)).map_err(failed("create a subdirectory of"))?;
+            durable::make_directory(&path.join(part))
+                .map_err(failed("create a subdirectory of"))?;
         }
         let boot = next_boot(path).map_err(failed("write the boot number in"))?;
         Ok(Self { path: path.into(), boot, newcomer, identity: wanted, _lock: lock })
@@ -151,11 +153,15 @@ impl DataFolder {
     ///
     /// # Errors
     /// It is in use, empty, or belongs to another node.
-    pub fn open_stopped(path: &Path, cluster: &str, node: u64) -> Result<Self, DataFolderError> {
+    pub fn open_stopped(path: &Path, cluster: &str, node: u64) -> Result<Self, DataDirectoryError> {
         let wanted = Identity { format: FORMAT, cluster: cluster.to_owned(), node };
         if read_identity(path)?.as_ref() != Some(&wanted) {
             let path = path.into();
-            return Err(DataFolderError::NotThisNodes { path, cluster: cluster.to_owned(), node });
+            return Err(DataDirectoryError::NotThisNodes {
+                path,
+                cluster: cluster.to_owned(),
+                node,
+            });
         }
         Self::open(path, cluster, node)
     }
@@ -164,7 +170,7 @@ impl DataFolder {
     ///
     /// # Errors
     /// The file `identity` cannot be read.
-    pub fn whose(path: &Path) -> Result<Option<(String, u64)>, DataFolderError> {
+    pub fn whose(path: &Path) -> Result<Option<(String, u64)>, DataDirectoryError> {
         Ok(read_identity(path)?.map(|found| (found.cluster, found.node)))
     }
 
@@ -173,8 +179,9 @@ impl DataFolder {
     ///
     /// # Errors
     /// The directory is in use, or a file operation failed.
-    pub fn vacate(path: &Path) -> Result<Option<PathBuf>, DataFolderError> {
-        let failed = |what| move |source| DataFolderError::Io { what, path: path.into(), source };
+    pub fn vacate(path: &Path) -> Result<Option<PathBuf>, DataDirectoryError> {
+        let failed =
+            |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         let Some(found) = read_identity(path)? else {
             // The data of a removed node is set aside already.
             if path.join(REMOVED).exists() {
@@ -203,9 +210,10 @@ impl DataFolder {
     ///
     /// # Errors
     /// A file operation failed.
-    pub fn prepare(path: &Path, cluster: &str, node: u64) -> Result<(), DataFolderError> {
-        let failed = |what| move |source| DataFolderError::Io { what, path: path.into(), source };
-        durable::make_folder(path).map_err(failed("make"))?;
+    pub fn prepare(path: &Path, cluster: &str, node: u64) -> Result<(), DataDirectoryError> {
+        let failed =
+            |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
+        durable::make_directory(path).map_err(failed("make"))?;
         let given = Identity { format: FORMAT, cluster: cluster.to_owned(), node };
         let bytes =
             serde_json::to_vec(&given).map_err(io::Error::from).map_err(failed("prepare"))?;
@@ -223,9 +231,10 @@ impl DataFolder {
     ///
     /// # Errors
     /// A file operation failed.
-    pub fn leave(self, why: &str) -> Result<PathBuf, DataFolderError> {
+    pub fn leave(self, why: &str) -> Result<PathBuf, DataDirectoryError> {
         let path = &self.path;
-        let failed = |what| move |source| DataFolderError::Io { what, path: path.clone(), source };
+        let failed =
+            |what| move |source| DataDirectoryError::Io { what, path: path.clone(), source };
         let aside = aside_of(path, &self.identity).map_err(failed("set aside"))?;
         let kept = aside.display().to_string();
         let at = unix_seconds();
@@ -254,34 +263,37 @@ impl DataFolder {
 }
 
 /// Locks the directory, as long as the file is open.
-fn hold(path: &Path) -> Result<File, DataFolderError> {
+fn hold(path: &Path) -> Result<File, DataDirectoryError> {
     let lock = File::options().create(true).truncate(false).write(true).open(path.join("lock"));
     let lock =
-        lock.map_err(|source| DataFolderError::Io { what: "lock", path: path.into(), source })?;
+        lock.map_err(|source| DataDirectoryError::Io { what: "lock", path: path.into(), source })?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
-        .map_err(|_| DataFolderError::InUse(path.into()))?;
+        .map_err(|_| DataDirectoryError::InUse(path.into()))?;
     Ok(lock)
 }
 
 fn remove(path: &Path, name: &str) -> io::Result<()> {
     match fs::remove_file(path.join(name)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => durable::sync_folder(path),
+        _ => durable::sync_directory(path),
     }
 }
 
-fn read_identity(path: &Path) -> Result<Option<Identity>, DataFolderError> {
+fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirectoryError> {
     read_json(path, "identity")
 }
 
-fn read_json<T: DeserializeOwned>(path: &Path, name: &str) -> Result<Option<T>, DataFolderError> {
+fn read_json<T: DeserializeOwned>(
+    path: &Path,
+    name: &str,
+) -> Result<Option<T>, DataDirectoryError> {
     let file = path.join(name);
     match fs::read(&file) {
-        Ok(bytes) => serde_json::from_slice(&bytes)
-            .map(Some)
-            .map_err(|error| DataFolderError::Identity { path: file, reason: error.to_string() }),
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+            DataDirectoryError::Identity { path: file, reason: error.to_string() }
+        }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(DataFolderError::Io { what: "read", path: file, source }),
+        Err(source) => Err(DataDirectoryError::Io { what: "read", path: file, source }),
     }
 }
 
@@ -316,7 +328,7 @@ fn aside_of(path: &Path, found: &Identity) -> io::Result<PathBuf> {
     let now = unix_seconds();
     let free = (now..now.saturating_add(1000)).map(place).find(|place| !place.exists());
     let aside = unfinished(path, found)?.or(free).unwrap_or_else(|| place(0));
-    durable::make_folder(&aside)?;
+    durable::make_directory(&aside)?;
     Ok(aside)
 }
 
@@ -352,8 +364,8 @@ fn put_back(path: &Path, found: &Identity) -> io::Result<()> {
 fn move_part(part: &str, from: &Path, to: &Path) -> io::Result<()> {
     if from.join(part).exists() {
         fs::rename(from.join(part), to.join(part))?;
-        durable::sync_folder(to)?;
-        durable::sync_folder(from)?;
+        durable::sync_directory(to)?;
+        durable::sync_directory(from)?;
     }
     Ok(())
 }
@@ -382,22 +394,25 @@ mod tests {
 
     #[test]
     fn each_start_gets_a_new_boot_number() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DataFolder::open(folder.path(), "c", 1).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let first = DataDirectory::open(directory.path(), "c", 1).unwrap();
         let Boot(number) = first.boot();
-        assert!(number > 1_700_000_000, "not that of an earlier folder of this node (Rule 5)");
-        assert!(matches!(DataFolder::open(folder.path(), "c", 1), Err(DataFolderError::InUse(_))));
-        assert!(!DataFolder::holder_is_dead(folder.path()), "it is this process");
+        assert!(number > 1_700_000_000, "not that of an earlier directory of this node (Rule 5)");
+        assert!(matches!(
+            DataDirectory::open(directory.path(), "c", 1),
+            Err(DataDirectoryError::InUse(_))
+        ));
+        assert!(!DataDirectory::holder_is_dead(directory.path()), "it is this process");
         drop(first);
-        assert!(DataFolder::open(folder.path(), "c", 1).unwrap().boot() > Boot(number));
+        assert!(DataDirectory::open(directory.path(), "c", 1).unwrap().boot() > Boot(number));
     }
 
     #[test]
-    fn another_nodes_folder_is_set_aside() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(DataFolder::open(folder.path(), "old", 7).unwrap());
-        fs::write(folder.path().join("dbs/precious"), b"bytes").unwrap();
-        let mine = DataFolder::open(folder.path(), "new", 1).unwrap();
+    fn another_nodes_directory_is_set_aside() {
+        let directory = tempfile::tempdir().unwrap();
+        drop(DataDirectory::open(directory.path(), "old", 7).unwrap());
+        fs::write(directory.path().join("dbs/precious"), b"bytes").unwrap();
+        let mine = DataDirectory::open(directory.path(), "new", 1).unwrap();
         assert!(!mine.part("dbs").join("precious").exists());
         let aside = fs::read_dir(mine.part("aside")).unwrap().next().unwrap().unwrap().path();
         assert_eq!(fs::read(aside.join("dbs/precious")).unwrap(), b"bytes");
@@ -408,13 +423,13 @@ mod tests {
     #[test]
     fn an_interrupted_move_aside_is_finished_or_undone() {
         for wanted in ["old", "new"] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path();
-            drop(DataFolder::open(path, "old", 7).unwrap());
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path();
+            drop(DataDirectory::open(path, "old", 7).unwrap());
             fs::write(path.join("dbs/precious"), b"bytes").unwrap();
             fs::create_dir(path.join("aside/old-7-5")).unwrap();
             fs::rename(path.join("dbs"), path.join("aside/old-7-5/dbs")).unwrap();
-            drop(DataFolder::open(path, wanted, 7).unwrap());
+            drop(DataDirectory::open(path, wanted, 7).unwrap());
             let aside = path.join("aside/old-7-5");
             let at = if wanted == "old" { path } else { &aside };
             assert_eq!(fs::read(at.join("dbs/precious")).unwrap(), b"bytes");
@@ -425,31 +440,31 @@ mod tests {
 
     #[test]
     fn a_new_cluster_of_the_same_name_does_not_reuse_the_old_data() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
-        assert_eq!(DataFolder::vacate(&path.join("none")).unwrap(), None);
-        let open = DataFolder::open(path, "app", 1).unwrap();
-        assert!(matches!(DataFolder::vacate(path), Err(DataFolderError::InUse(_))));
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        assert_eq!(DataDirectory::vacate(&path.join("none")).unwrap(), None);
+        let open = DataDirectory::open(path, "app", 1).unwrap();
+        assert!(matches!(DataDirectory::vacate(path), Err(DataDirectoryError::InUse(_))));
         fs::write(open.part("dbs").join("precious"), b"bytes").unwrap();
         drop(open);
-        assert_eq!(DataFolder::whose(path).unwrap(), Some(("app".to_owned(), 1)));
-        let kept = DataFolder::vacate(path).unwrap().unwrap();
+        assert_eq!(DataDirectory::whose(path).unwrap(), Some(("app".to_owned(), 1)));
+        let kept = DataDirectory::vacate(path).unwrap().unwrap();
         assert_eq!(fs::read(kept.join("dbs/precious")).unwrap(), b"bytes");
-        let open = DataFolder::open(path, "app", 1).unwrap();
+        let open = DataDirectory::open(path, "app", 1).unwrap();
         assert!(!open.part("dbs").join("precious").exists());
         open.leave("x").unwrap();
-        assert!(DataFolder::open(path, "app", 1).is_err());
-        assert_eq!(DataFolder::vacate(path).unwrap(), None);
-        assert!(DataFolder::open(path, "app", 1).is_ok(), "a removed node begins a cluster");
+        assert!(DataDirectory::open(path, "app", 1).is_err());
+        assert_eq!(DataDirectory::vacate(path).unwrap(), None);
+        assert!(DataDirectory::open(path, "app", 1).is_ok(), "a removed node begins a cluster");
     }
 
     #[test]
     fn an_unreadable_identity_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("identity"), b"{").unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("identity"), b"{").unwrap();
         assert!(matches!(
-            DataFolder::open(folder.path(), "c", 1),
-            Err(DataFolderError::Identity { .. })
+            DataDirectory::open(directory.path(), "c", 1),
+            Err(DataDirectoryError::Identity { .. })
         ));
     }
 }

@@ -60,7 +60,7 @@ impl ForeignDatabase<'_> {
         durable::write(&incomplete.join("record"), &record)?;
         durable::write(&incomplete.join(WHY), why.as_bytes())?;
         fs::rename(&incomplete, &place)?;
-        durable::sync_folder(aside)?;
+        durable::sync_directory(aside)?;
         Ok(Some(place))
     }
 }

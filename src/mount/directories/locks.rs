@@ -80,7 +80,7 @@ impl Call<'_> {
         let awaits_release = asked.is_flock || self.may_await_release(locker);
         let give_up = async {
             if asked.wait {
-                self.folders.interrupts.until_raised(self.request.number()).await;
+                self.directories.interrupts.until_raised(self.request.number()).await;
                 return libc::EINTR;
             }
             if awaits_release {

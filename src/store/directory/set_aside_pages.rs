@@ -50,7 +50,7 @@ impl Store {
             if record.name != *name || record.page_size == 0 {
                 continue;
             }
-            let path = aside.folder.join("database");
+            let path = aside.directory.join("database");
             let file = File::open(&path).map_err(io_at("opening", &path))?;
             let written = file.metadata().and_then(|meta| meta.modified());
             let written = written.map_err(io_at("reading the time of", &path))?;

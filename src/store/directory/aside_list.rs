@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::names::{INCOMPLETE, WHY, folders, number};
+use super::names::{INCOMPLETE, WHY, directories, number};
 use crate::error::{StoreError, io_at};
 use crate::external::error::SqliteFileError;
 use crate::external::sqlite_file::SqliteFile;
@@ -22,7 +22,7 @@ const EARLIEST_TIME: u64 = 1_000_000_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Aside {
     /// Its directory. SQLite can open the file `database` in it.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// `None`: its record is missing or damaged.
     pub record: Option<Record>,
     /// Size of its files, in bytes.
@@ -50,29 +50,33 @@ pub struct AsideDatabase {
     /// `None`: its record is missing or damaged.
     pub record: Option<Record>,
     pub bytes: u64,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 /// Everything in `aside`, sorted by directory name.
 pub fn list(aside: &Path) -> Result<Vec<AsideGroup>, StoreError> {
-    let found = folders(aside)?;
-    found.iter().filter(|folder| !is_incomplete(folder)).map(|folder| group_in(folder)).collect()
+    let found = directories(aside)?;
+    found
+        .iter()
+        .filter(|directory| !is_incomplete(directory))
+        .map(|directory| group_in(directory))
+        .collect()
 }
 
 /// Removes directories that a crash left incomplete.
 pub fn remove_incomplete(aside: &Path) -> Result<(), StoreError> {
-    for folder in folders(aside)?.iter().filter(|folder| is_incomplete(folder)) {
-        fs::remove_dir_all(folder).map_err(io_at("removing", folder))?;
+    for directory in directories(aside)?.iter().filter(|directory| is_incomplete(directory)) {
+        fs::remove_dir_all(directory).map_err(io_at("removing", directory))?;
     }
     Ok(())
 }
 
 /// Removes a directory. If a crash interrupts that, the next start removes the rest.
 pub fn remove(aside: &Path, group: &AsideGroup) -> Result<(), StoreError> {
-    let folder = aside.join(&group.id);
+    let directory = aside.join(&group.id);
     let gone = aside.join(format!("{INCOMPLETE}{}", group.id));
-    fs::rename(&folder, &gone).map_err(io_at("removing", &folder))?;
-    durable::sync_folder(aside).map_err(io_at("syncing the directory", aside))?;
+    fs::rename(&directory, &gone).map_err(io_at("removing", &directory))?;
+    durable::sync_directory(aside).map_err(io_at("syncing the directory", aside))?;
     fs::remove_dir_all(&gone).map_err(io_at("removing", &gone))
 }
 
@@ -82,12 +86,12 @@ impl AsideDatabase {
     /// # Errors
     /// The files cannot be read.
     pub fn open(&self) -> Result<(u64, Box<dyn Read + Send>), SqliteFileError> {
-        let path = self.folder.join("database");
+        let path = self.directory.join("database");
         // In a data directory, the WAL still has the name that the daemon uses.
-        let names = ["database-wal", "wal"].map(|name| self.folder.join(name));
+        let names = ["database-wal", "wal"].map(|name| self.directory.join(name));
         let wal = names.iter().find(|wal| wal.exists()).unwrap_or(&names[0]);
         // A journal never belongs to the database: playing it back would undo committed pages (Rule 8).
-        let journal = self.folder.join("none");
+        let journal = self.directory.join("none");
         match SqliteFile::open_parts(&path, wal, &journal) {
             Ok(file) => Ok((file.bytes(), Box::new(file.into_reader()))),
             Err(error @ SqliteFileError::Io { .. }) => Err(error),
@@ -101,56 +105,56 @@ impl AsideDatabase {
     }
 }
 
-fn group_in(folder: &Path) -> Result<AsideGroup, StoreError> {
-    let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let dbs = folder.join("dbs");
+fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
+    let id = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let dbs = directory.join("dbs");
     let mut databases = Vec::new();
     let why = if dbs.is_dir() {
-        for slot in folders(&dbs)? {
+        for slot in directories(&dbs)? {
             if number(slot.file_name(), "").is_some() {
                 databases.push(database_in(&slot)?);
             }
         }
-        let identity = fs::read_to_string(folder.join("identity")).unwrap_or_default();
+        let identity = fs::read_to_string(directory.join("identity")).unwrap_or_default();
         format!("the data directory was another node's: {}", identity.trim())
     } else {
-        databases.push(database_in(folder)?);
+        databases.push(database_in(directory)?);
         let mut why = String::new();
-        let read = File::open(folder.join(WHY))
+        let read = File::open(directory.join(WHY))
             .and_then(|file| file.take(WHY_BYTES_MAX).read_to_string(&mut why));
         if read.is_ok() { why } else { "not known".to_owned() }
     };
-    let blocks = folder.join("blocks");
+    let blocks = directory.join("blocks");
     let block_bytes = if blocks.is_dir() { bytes_below(&blocks)? } else { 0 };
     Ok(AsideGroup {
-        since: since(&id, folder),
+        since: since(&id, directory),
         id,
         why,
         block_bytes,
-        bytes: bytes_below(folder)?,
+        bytes: bytes_below(directory)?,
         databases,
     })
 }
 
-fn database_in(folder: &Path) -> Result<AsideDatabase, StoreError> {
-    let record = Record::read(&folder.join("record")).ok().flatten();
-    Ok(AsideDatabase { record, bytes: bytes_below(folder)?, folder: folder.to_owned() })
+fn database_in(directory: &Path) -> Result<AsideDatabase, StoreError> {
+    let record = Record::read(&directory.join("record")).ok().flatten();
+    Ok(AsideDatabase { record, bytes: bytes_below(directory)?, directory: directory.to_owned() })
 }
 
 /// When it was set aside: the time in the directory's name, or else that of its last change.
-fn since(id: &str, folder: &Path) -> u64 {
+fn since(id: &str, directory: &Path) -> u64 {
     let mut numbers = id.rsplit('-').map_while(|part| part.parse::<u64>().ok());
     if let Some(seconds) = numbers.find(|seconds| *seconds >= EARLIEST_TIME) {
         return seconds;
     }
-    let Ok(changed) = fs::metadata(folder).and_then(|found| found.modified()) else { return 0 };
+    let Ok(changed) = fs::metadata(directory).and_then(|found| found.modified()) else { return 0 };
     changed.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-fn bytes_below(folder: &Path) -> Result<u64, StoreError> {
-    let listing = |e| io_at("listing", folder)(e);
+fn bytes_below(directory: &Path) -> Result<u64, StoreError> {
+    let listing = |e| io_at("listing", directory)(e);
     let mut bytes = 0;
-    for entry in fs::read_dir(folder).map_err(listing)? {
+    for entry in fs::read_dir(directory).map_err(listing)? {
         let entry = entry.map_err(listing)?;
         let found = entry.metadata().map_err(listing)?;
         bytes += if found.is_dir() { bytes_below(&entry.path())? } else { found.len() };
@@ -158,19 +162,19 @@ fn bytes_below(folder: &Path) -> Result<u64, StoreError> {
     Ok(bytes)
 }
 
-fn is_incomplete(folder: &Path) -> bool {
-    folder.file_name().is_some_and(|name| name.to_string_lossy().starts_with(INCOMPLETE))
+fn is_incomplete(directory: &Path) -> bool {
+    directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(INCOMPLETE))
 }
 
 /// Reads the record and the size of a directory in `aside`.
-pub fn aside_in(folder: &Path) -> Result<Aside, StoreError> {
-    let listing = |e| io_at("listing", folder)(e);
+pub fn aside_in(directory: &Path) -> Result<Aside, StoreError> {
+    let listing = |e| io_at("listing", directory)(e);
     let mut bytes = 0;
-    for entry in fs::read_dir(folder).map_err(listing)? {
+    for entry in fs::read_dir(directory).map_err(listing)? {
         bytes += entry.and_then(|entry| entry.metadata()).map_err(listing)?.len();
     }
-    let record = Record::read(&folder.join("record")).ok().flatten();
-    Ok(Aside { folder: folder.to_owned(), record, bytes })
+    let record = Record::read(&directory.join("record")).ok().flatten();
+    Ok(Aside { directory: directory.to_owned(), record, bytes })
 }
 
 #[cfg(test)]
@@ -179,22 +183,22 @@ mod tests {
 
     #[test]
     fn the_time_is_read_from_the_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |id| since(id, folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let at = |id| since(id, directory.path());
         assert_eq!(at("app.db-1-1764300000"), 1_764_300_000);
         assert_eq!(at("app.db-1-1764300000-2"), 1_764_300_000);
         assert_eq!(at("a-7-1764300000"), 1_764_300_000);
-        assert!(at("strange") > EARLIEST_TIME, "its folder's");
+        assert!(at("strange") > EARLIEST_TIME, "its directory's");
     }
 
     /// nothing-discarded: a file that is not a database is exported byte for byte.
     #[test]
     fn a_file_that_is_not_a_database_is_exported_unchanged() {
         let aside = tempfile::tempdir().unwrap();
-        let folder = aside.path().join("app.db-1-1764300000");
-        fs::create_dir(&folder).unwrap();
-        fs::write(folder.join("database"), b"rotten").unwrap();
-        fs::write(folder.join(WHY), b"its header was damaged").unwrap();
+        let directory = aside.path().join("app.db-1-1764300000");
+        fs::create_dir(&directory).unwrap();
+        fs::write(directory.join("database"), b"rotten").unwrap();
+        fs::write(directory.join(WHY), b"its header was damaged").unwrap();
         let kept = list(aside.path()).unwrap();
         assert_eq!((kept.len(), kept[0].why.as_str()), (1, "its header was damaged"));
         let (bytes, mut file) = kept[0].databases[0].open().unwrap();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::aside_list::{self, Aside, AsideGroup, aside_in};
-use super::names::{GAVE_WAY, WHY, folders};
+use super::names::{GAVE_WAY, WHY, directories};
 use super::recovery::recover;
 use super::store::Store;
 use crate::database::Database;
@@ -30,8 +30,8 @@ impl Store {
     ) -> Result<Aside, StoreError> {
         let mut slots = self.slots.lock();
         database.wal().trim()?;
-        let aside = self.move_aside(&database.folder(), now, why)?;
-        database.moved_to(aside.folder.clone());
+        let aside = self.move_aside(&database.directory(), now, why)?;
+        database.moved_to(aside.directory.clone());
         slots.databases.remove(&database.slot());
         Ok(aside)
     }
@@ -44,7 +44,7 @@ impl Store {
         now: SystemTime,
         why: &str,
     ) -> Result<Aside, StoreError> {
-        let mark = database.folder().join(GAVE_WAY);
+        let mark = database.directory().join(GAVE_WAY);
         fs::File::create(&mark).map_err(io_at("setting aside", &mark))?;
         self.set_aside(database, now, why)
     }
@@ -63,19 +63,19 @@ impl Store {
             let Some(record) = aside.record else { continue };
             let is_it = record.name == *name && record.incarnation == Some(incarnation);
             let index = record.applied.index;
-            if is_it && index >= last && aside.folder.join(GAVE_WAY).exists() {
+            if is_it && index >= last && aside.directory.join(GAVE_WAY).exists() {
                 last = index;
-                found = Some(aside.folder);
+                found = Some(aside.directory);
             }
         }
         let Some(aside) = found else { return Ok(None) };
         let id = slots.next_id();
-        let folder = self.dbs.join(id.to_string());
-        fs::rename(&aside, &folder).map_err(io_at("taking back", &aside))?;
+        let directory = self.dbs.join(id.to_string());
+        fs::rename(&aside, &directory).map_err(io_at("taking back", &aside))?;
         for changed in [&self.aside, &self.dbs] {
-            durable::sync_folder(changed).map_err(io_at("syncing the directory", changed))?;
+            durable::sync_directory(changed).map_err(io_at("syncing the directory", changed))?;
         }
-        let database = recover(id, &folder)?.map(Arc::new);
+        let database = recover(id, &directory)?.map(Arc::new);
         if let Some(database) = &database {
             slots.databases.insert(id, Arc::clone(database));
         }
@@ -84,7 +84,7 @@ impl Store {
 
     /// All directories in `aside`, sorted by name.
     pub fn asides(&self) -> Result<Vec<Aside>, StoreError> {
-        folders(&self.aside)?.iter().map(|folder| aside_in(folder)).collect()
+        directories(&self.aside)?.iter().map(|directory| aside_in(directory)).collect()
     }
 
     /// Everything that was set aside, with the reason. It can be exported or removed.
@@ -99,11 +99,11 @@ impl Store {
 
     pub(super) fn move_aside(
         &self,
-        folder: &Path,
+        directory: &Path,
         now: SystemTime,
         why: &str,
     ) -> Result<Aside, StoreError> {
-        let record = Record::read(&folder.join("record")).ok().flatten();
+        let record = Record::read(&directory.join("record")).ok().flatten();
         let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let base = match &record {
             Some(record) => {
@@ -118,17 +118,18 @@ impl Store {
             None => format!("unknown-0-{seconds}"),
         };
         // On a full disk this fails. The files are set aside all the same.
-        let _ = fs::write(folder.join(WHY), why);
+        let _ = fs::write(directory.join(WHY), why);
         // Keep the WAL under the name that SQLite expects. A journal never belongs to the database: playing it back
         // would undo committed pages (Rule 8).
-        let wal = folder.join("wal");
+        let wal = directory.join("wal");
         if wal.exists() {
-            fs::rename(&wal, folder.join("database-wal")).map_err(io_at("setting aside", &wal))?;
+            fs::rename(&wal, directory.join("database-wal"))
+                .map_err(io_at("setting aside", &wal))?;
         }
         let target = self.free_name(&base)?;
-        fs::rename(folder, &target).map_err(io_at("setting aside", folder))?;
+        fs::rename(directory, &target).map_err(io_at("setting aside", directory))?;
         for changed in [&target, &self.aside, &self.dbs] {
-            durable::sync_folder(changed).map_err(io_at("syncing the directory", changed))?;
+            durable::sync_directory(changed).map_err(io_at("syncing the directory", changed))?;
         }
         aside_in(&target)
     }

@@ -41,7 +41,7 @@ impl Call<'_> {
                 return files.content.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
             Operation::Sync => files.content.sync(instance, thread).await,
-            Operation::SyncFolder => files.names.sync_folder(instance.file).await,
+            Operation::SyncDirectory => files.names.sync_directory(instance.file).await,
             Operation::Flush { handle, owner } => {
                 let flushed = files.content.flush(instance, handle.0, thread).await;
                 flushed.and(self.unlock_owner(instance.file, owner).await)

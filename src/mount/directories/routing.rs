@@ -3,16 +3,16 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use super::call::{Answer, Call, Folders, Result, is_unflushed};
+use super::call::{Answer, Call, Directories, Result, is_unflushed};
 use super::xattrs::is_about_xattrs;
 use crate::lock_caches::key_of;
-use crate::nodes::caching::{FOLDER_TTL, NO_CACHING};
+use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
 use crate::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
 use crate::nodes::names::Part;
 use litefs_py_files::FileError;
 use litefs_py_fuse::{Errno, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
 
-impl Folders {
+impl Directories {
     /// What an inode stands for now: an entry of the tree, or a file of a database.
     pub(super) fn resolve(&self, node: INodeNo) -> INodeNo {
         let node = self.aliases.read().get(&node).map_or(node, |instance| node_of(*instance));
@@ -62,7 +62,7 @@ impl Folders {
     }
 
     pub async fn answer(&self, request: &Request<'_>, reply: Reply) {
-        let call = Call { folders: self, shared: &self.shared, files: &self.files, request };
+        let call = Call { directories: self, shared: &self.shared, files: &self.files, request };
         let mut node = self.resolve(request.node);
         loop {
             match call.run(node).await {
@@ -103,7 +103,7 @@ impl Folders {
             Answer::Offset(offset) => reply.offset(offset),
             Answer::Attributes(attributes) => {
                 reply.attr(
-                    if node == INodeNo::ROOT { &FOLDER_TTL } else { &NO_CACHING },
+                    if node == INodeNo::ROOT { &DIRECTORY_TTL } else { &NO_CACHING },
                     &attributes,
                 );
             }
@@ -132,26 +132,26 @@ impl Call<'_> {
         let Some(instance) = instance_of(node) else {
             return Box::pin(self.on_database(Inode::of(node))).await;
         };
-        let folder = instance.file;
+        let directory = instance.file;
         let answer = match self.request.operation {
-            Operation::Lookup { name } => self.lookup(folder, name).await,
+            Operation::Lookup { name } => self.lookup(directory, name).await,
             Operation::GetAttributes => self.get_attributes(instance).await,
             Operation::Read { offset, len, .. } => self.read(instance, offset, len).await,
             Operation::ReadLink => self.files.names.read_link(instance.file).map(Answer::Data),
-            Operation::ReadFolder { handle, offset, len, is_plus: true } => {
-                Box::pin(self.list_plus(folder, handle, offset, len)).await
+            Operation::ReadDirectory { handle, offset, len, is_plus: true } => {
+                Box::pin(self.list_plus(directory, handle, offset, len)).await
             }
             Operation::CreateUnnamed { flags, mode } => {
-                Box::pin(self.create_unnamed(folder, flags, mode)).await
+                Box::pin(self.create_unnamed(directory, flags, mode)).await
             }
             _ if is_about_xattrs(&self.request.operation) => {
                 Box::pin(self.on_xattrs(Some(instance.file))).await
             }
-            Operation::ReadFolder { handle, offset, .. } => {
-                Box::pin(self.list(folder, handle, offset)).await
+            Operation::ReadDirectory { handle, offset, .. } => {
+                Box::pin(self.list(directory, handle, offset)).await
             }
             _ if self.request.operation.describe().1.is_some() => {
-                Box::pin(self.change_name(folder)).await
+                Box::pin(self.change_name(directory)).await
             }
             _ => Box::pin(self.on_content(instance)).await,
         };

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use rustix::fs::RenameFlags;
 
-use super::call::{Answer, Call, Result, errno, folder_of};
+use super::call::{Answer, Call, Result, directory_of, errno};
 use super::databases::path_of;
 use crate::listings::Entry;
 use crate::nodes::inodes::{GENERATION, instance_of, number_of};
@@ -20,16 +20,16 @@ use litefs_py_files::{
     Renaming, Subject,
 };
 use litefs_py_fuse::{
-    FileAttr, FileHandle, FileType, FolderListing, INodeNo, OpenFlags, Operation,
+    DirectoryListing, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation,
 };
 
-fn is_reserved(folder: FileId, name: &OsStr) -> bool {
-    folder == ROOT
+fn is_reserved(directory: FileId, name: &OsStr) -> bool {
+    directory == ROOT
         && (name == DatabaseName::TREE || Special::ALL.iter().any(|special| name == special.name()))
 }
 
-fn check_name(folder: FileId, name: &OsStr) -> Result<()> {
-    if is_reserved(folder, name) {
+fn check_name(directory: FileId, name: &OsStr) -> Result<()> {
+    if is_reserved(directory, name) {
         return Err(FileError::refused(
             libc::EPERM,
             "this name in the root directory is reserved for the mount's own use",
@@ -39,18 +39,19 @@ fn check_name(folder: FileId, name: &OsStr) -> Result<()> {
 }
 
 impl Call<'_> {
-    pub async fn lookup(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
-        if is_reserved(folder, name) {
+    pub async fn lookup(&self, directory: FileId, name: &OsStr) -> Result<Answer> {
+        if is_reserved(directory, name) {
             return Ok(Answer::Database);
         }
-        self.files.await_announced(Subject::Name(folder, name.as_bytes())).await;
-        let (mut found, mut revision) = self.files.names.look_up(folder, name.as_bytes()).await?;
+        self.files.await_announced(Subject::Name(directory, name.as_bytes())).await;
+        let (mut found, mut revision) =
+            self.files.names.look_up(directory, name.as_bytes()).await?;
         // The change of a file is announced under only one of its names.
         if let Found::Entry(entry) = &found
             && entry.hard_links > 0
         {
             self.files.await_announced(Subject::Entry(entry.id)).await;
-            (found, revision) = self.files.names.look_up(folder, name.as_bytes()).await?;
+            (found, revision) = self.files.names.look_up(directory, name.as_bytes()).await?;
         }
         match found {
             Found::Database(name) => {
@@ -62,7 +63,7 @@ impl Call<'_> {
                 Ok(Answer::Entry(attributes, times))
             }
             Found::Nothing => {
-                match self.files.cache.absence_time(folder, name.as_bytes(), revision) {
+                match self.files.cache.absence_time(directory, name.as_bytes(), revision) {
                     Some(time) => Ok(Answer::Absent(time)),
                     None => errno(libc::ENOENT),
                 }
@@ -70,35 +71,37 @@ impl Call<'_> {
         }
     }
 
-    pub async fn change_name(&self, folder: FileId) -> Result<Answer> {
+    pub async fn change_name(&self, directory: FileId) -> Result<Answer> {
         match self.request.operation {
             Operation::Make { name, mode, target } => {
                 if let Found::Companion(database, _) =
-                    self.files.names.find(folder, name.as_bytes())?
+                    self.files.names.find(directory, name.as_bytes())?
                 {
                     self.turn_into_file_if_closed(&database).await?;
                 }
-                let (instance, attributes) = self.make(folder, name, mode, target).await?;
+                let (instance, attributes) = self.make(directory, name, mode, target).await?;
                 Ok(Answer::Entry(attributes, self.files.cache.allow_caching_new(instance)))
             }
-            Operation::Create { name, flags, mode } => self.create(folder, name, flags, mode).await,
-            Operation::Unlink { name } => self.unlink(folder, name).await,
-            Operation::RemoveFolder { name } => self.remove(folder, name, true).await,
-            Operation::Rename { from, folder: other, to, flags } => {
-                self.rename((folder, from), (other, to), flags).await
+            Operation::Create { name, flags, mode } => {
+                self.create(directory, name, flags, mode).await
             }
-            Operation::Link { file, name } => self.link(file, folder, name).await,
+            Operation::Unlink { name } => self.unlink(directory, name).await,
+            Operation::RemoveDirectory { name } => self.remove(directory, name, true).await,
+            Operation::Rename { from, directory: other, to, flags } => {
+                self.rename((directory, from), (other, to), flags).await
+            }
+            Operation::Link { file, name } => self.link(file, directory, name).await,
             _ => errno(libc::ENOSYS),
         }
     }
 
-    async fn link(&self, file: INodeNo, folder: FileId, name: &OsStr) -> Result<Answer> {
-        check_name(folder, name)?;
-        let instance = instance_of(self.folders.resolve(file)).ok_or_else(Links::no_link)?;
-        if let Found::Companion(database, _) = self.files.names.find(folder, name.as_bytes())? {
+    async fn link(&self, file: INodeNo, directory: FileId, name: &OsStr) -> Result<Answer> {
+        check_name(directory, name)?;
+        let instance = instance_of(self.directories.resolve(file)).ok_or_else(Links::no_link)?;
+        if let Found::Companion(database, _) = self.files.names.find(directory, name.as_bytes())? {
             self.turn_into_file_if_closed(&database).await?;
         }
-        let to = (folder, name.as_bytes());
+        let to = (directory, name.as_bytes());
         self.files.links.link(instance, to, self.id(), self.request.thread).await?;
         // The kernel expects the inode that it named in the request (`fuse_link`).
         let attributes = FileAttr { node: file, ..self.attributes(instance)? };
@@ -107,37 +110,37 @@ impl Call<'_> {
 
     pub async fn create_unnamed(
         &self,
-        folder: FileId,
+        directory: FileId,
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
         let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
         let user = (self.new_handle().0, self.opener(flags));
         let instance =
-            self.files.creator.make_unnamed(folder, permissions, user, self.id()).await?;
+            self.files.creator.make_unnamed(directory, permissions, user, self.id()).await?;
         // The kernel takes one link away (`d_tmpfile`).
         Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, self.new_handle()))
     }
 
     async fn make(
         &self,
-        folder: FileId,
+        directory: FileId,
         name: &OsStr,
         mode: u32,
         target: &OsStr,
     ) -> Result<(Instance, FileAttr)> {
-        let new = self.new_entry(folder, name, mode, target)?;
-        self.show(self.files.names.make(folder, name.as_bytes(), new).await?)
+        let new = self.new_entry(directory, name, mode, target)?;
+        self.show(self.files.names.make(directory, name.as_bytes(), new).await?)
     }
 
     fn new_entry(
         &self,
-        folder: FileId,
+        directory: FileId,
         name: &OsStr,
         mode: u32,
         target: &OsStr,
     ) -> Result<NewEntry> {
-        check_name(folder, name)?;
+        check_name(directory, name)?;
         if FileType::of(mode).is_none() {
             return Err(FileError::refused(libc::EPERM, "the mount has no devices"));
         }
@@ -147,14 +150,14 @@ impl Call<'_> {
 
     async fn create(
         &self,
-        folder: FileId,
+        directory: FileId,
         name: &OsStr,
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
         self.is_retry();
         if let Found::Companion(database, suffix) =
-            self.files.names.find(folder, name.as_bytes())?
+            self.files.names.find(directory, name.as_bytes())?
             && !self.turn_into_file_if_closed(&database).await?
         {
             if let Some(known) =
@@ -165,12 +168,12 @@ impl Call<'_> {
             return Ok(Answer::DatabaseAt(path_of(&database, suffix)));
         }
         if let Some(database) = name.to_str().and_then(database_of_super_journal)
-            && let Found::Database(_) = self.files.names.find(folder, database.as_bytes())?
+            && let Found::Database(_) = self.files.names.find(directory, database.as_bytes())?
         {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
-        let new = self.new_entry(folder, name, mode, "".as_ref())?;
-        let place = (folder, name.as_bytes());
+        let new = self.new_entry(directory, name, mode, "".as_ref())?;
+        let place = (directory, name.as_bytes());
         let user = (self.new_handle().0, self.opener(flags));
         if flags.writes()
             && let Some(instance) =
@@ -178,7 +181,7 @@ impl Call<'_> {
         {
             return Ok(Answer::Created(self.attributes(instance)?, self.new_handle()));
         }
-        let (instance, attributes) = match self.make(folder, name, mode, "".as_ref()).await {
+        let (instance, attributes) = match self.make(directory, name, mode, "".as_ref()).await {
             // Another node has created the file first. On the retry, the kernel checks that file's permissions.
             Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => self.retry_open(),
             made => made,
@@ -190,17 +193,19 @@ impl Call<'_> {
         }
     }
 
-    async fn unlink(&self, folder: FileId, name: &OsStr) -> Result<Answer> {
-        match self.files.names.find(folder, name.as_bytes())? {
+    async fn unlink(&self, directory: FileId, name: &OsStr) -> Result<Answer> {
+        match self.files.names.find(directory, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
             Found::Database(database) => self.unless_done_before(self.delete(&database).await),
-            Found::Entry(_) | Found::Nothing => self.remove(folder, name, false).await,
+            Found::Entry(_) | Found::Nothing => self.remove(directory, name, false).await,
         }
     }
 
-    async fn remove(&self, folder: FileId, name: &OsStr, as_folder: bool) -> Result<Answer> {
-        check_name(folder, name)?;
-        self.unless_done_before(self.files.names.remove(folder, name.as_bytes(), as_folder).await)
+    async fn remove(&self, directory: FileId, name: &OsStr, as_directory: bool) -> Result<Answer> {
+        check_name(directory, name)?;
+        self.unless_done_before(
+            self.files.names.remove(directory, name.as_bytes(), as_directory).await,
+        )
     }
 
     async fn rename(
@@ -216,11 +221,11 @@ impl Call<'_> {
             // rename(2) gives this error for a flag that the file system does not support.
             _ => return errno(libc::EINVAL),
         };
-        let folder = folder_of(to.0)?;
+        let directory = directory_of(to.0)?;
         let thread = self.request.thread;
-        check_name(from.0, from.1).and(check_name(folder, to.1))?;
+        check_name(from.0, from.1).and(check_name(directory, to.1))?;
         let from = (from.0, from.1.as_bytes());
-        let to = (folder, to.1.as_bytes());
+        let to = (directory, to.1.as_bytes());
         self.unless_done_before(
             self.files.names.rename(from, to, how, (thread, process::of_thread(thread))).await,
         )
@@ -238,26 +243,26 @@ impl Call<'_> {
     /// READDIRPLUS. Names whose entries the kernel may not cache are only listed.
     pub async fn list_plus(
         &self,
-        folder: FileId,
+        directory: FileId,
         handle: FileHandle,
         offset: u64,
         len: u32,
     ) -> Result<Answer> {
-        self.list(folder, handle, offset).await?;
+        self.list(directory, handle, offset).await?;
         let listing = self.shared.listings.0.lock().get(&handle.0).cloned().flatten();
         let listing = listing.ok_or(FileError::Errno(libc::EBADF))?;
         let mut room = Some(len as usize);
         let fits = |entry: &&Entry| {
-            room = room.and_then(|room| room.checked_sub(FolderListing::plus_len(&entry.name)));
+            room = room.and_then(|room| room.checked_sub(DirectoryListing::plus_len(&entry.name)));
             room.is_some()
         };
         let part: Vec<_> = listing.iter().skip(offset as usize).take_while(fits).collect();
         let revision = self.files.revision();
-        let mut answer = FolderListing::new(len);
+        let mut answer = DirectoryListing::new(len);
         let names: Vec<_> = part.iter().map(|entry| entry.name.as_bytes()).collect();
         // The names are listed even if the tree cannot be read now.
         let mut found =
-            self.files.names.entries_named(folder, &names).unwrap_or_default().into_iter();
+            self.files.names.entries_named(directory, &names).unwrap_or_default().into_iter();
         for (listed, next) in part.into_iter().zip(offset.saturating_add(1)..) {
             let entry = found.next().flatten();
             let entry =
@@ -274,23 +279,23 @@ impl Call<'_> {
     }
 
     /// Makes the listing, which is then handed out in parts.
-    pub async fn list(&self, folder: FileId, handle: FileHandle, offset: u64) -> Result<Answer> {
+    pub async fn list(&self, directory: FileId, handle: FileHandle, offset: u64) -> Result<Answer> {
         if offset > 0 && self.shared.listings.0.lock().get(&handle.0).is_some_and(Option::is_some) {
             return Ok(Answer::Database);
         }
-        self.files.await_announced(Subject::Listing(folder)).await;
+        self.files.await_announced(Subject::Listing(directory)).await;
         // A large directory takes long, and the FUSE workers are needed for commits.
-        let files = Arc::clone(&self.folders.files);
+        let files = Arc::clone(&self.directories.files);
         let (entries, databases) =
-            self.files.listing_pool.run(move || files.names.list(folder)).await??;
+            self.files.listing_pool.run(move || files.names.list(directory)).await??;
         let parent = self
             .files
             .attributes
-            .stat(Instance { file: folder, number: 0 })?
+            .stat(Instance { file: directory, number: 0 })?
             .entry
             .parent
             .max(ROOT);
-        let dots = [(".", folder), ("..", parent)];
+        let dots = [(".", directory), ("..", parent)];
         let mut listing = Vec::from(dots.map(|(name, id)| Entry {
             inode: number_of(id),
             kind: FileType::Directory,
@@ -306,7 +311,7 @@ impl Call<'_> {
             })
         }));
         listing.extend(main_files);
-        if folder == ROOT {
+        if directory == ROOT {
             listing.extend(self.shared.list().into_iter().filter(|entry| self.is_listed(entry)));
         }
         let mut seen = HashSet::new();
