@@ -75,7 +75,9 @@ TRANSPORT = """    def _transport(self, number: int) -> httpx.AsyncHTTPTransport
         loop = asyncio.get_running_loop()
         if self._loop is not loop or self._process != os.getpid():
             # Connections belong to the loop, and to the process, that made them.
-            self._transports, self._loop, self._process = {}, loop, os.getpid()
+            self._transports = {}
+            self._loop = loop
+            self._process = os.getpid()
         if number not in self._transports:
             self._transports[number] = wire.async_transport(self._endpoints[number], self._tls)
         return self._transports[number]

@@ -166,7 +166,8 @@ impl Holdings {
             self.save_parents(directory);
             self.generation += 1;
         }
-        (self.renewed, self.confirmed) = (if needs_lease { began } else { WITHOUT_LEASE }, began);
+        self.renewed = if needs_lease { began } else { WITHOUT_LEASE };
+        self.confirmed = began;
         self.save(directory);
     }
 

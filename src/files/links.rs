@@ -114,7 +114,8 @@ impl Links {
                 let found = find_to_change(&tree, tables, parent, &name)?;
                 let mut entry = insert_once(tables, found, &own, (parent, &name))?;
                 let pieces = upload.store(tables)?;
-                (entry.mtime_ns, entry.stamp) = (own.mtime_ns, own.stamp);
+                entry.mtime_ns = own.mtime_ns;
+                entry.stamp = own.stamp;
                 tables.contents().set(&mut entry, &pieces, own.size)?;
                 Ok((entry, pieces, tables.entries().path(own.id)?))
             };

@@ -62,15 +62,16 @@ impl Default for Timing {
 ///
 /// 1. The node [loads](Self::load) it before the mount, with the drafts, locks and records of the previous daemon. From
 ///    then on changes of the tree are committed.
-/// 2. The node [starts](Self::start) its background jobs, and the mount [attaches](Notifier::attach) the kernel.
-/// 3. Before the mount ends, the node has it [write back](Writeback::write_back_all) all drafts. What is not published
+/// 2. The mount [attaches](Notifier::attach) the kernel, and then the node [starts](Self::start) the background jobs.
+/// 3. Before an orderly unmount, the node has it [write back](Writeback::write_back_all) all drafts. What is not published
 ///    stays in the data directory for the next daemon.
 /// 4. The jobs end when the node has stopped, or when this is dropped.
 ///
 /// # Invariants
 ///
 /// - It has no lock, and no state that changes. All of that is in its parts.
-/// - A part gets the parts that it uses when it is built, so it uses only earlier ones. No part can reach `Files`.
+/// - A part gets the parts that it uses when it is built, so it holds only earlier ones. No part can reach `Files`,
+///   and the databases call back into parts through weak references.
 /// - A background job keeps it alive only during one round.
 pub struct Files {
     pub(super) tree: Arc<Tree>,

@@ -57,7 +57,8 @@ const OVERLAY_BYTES_MAX: u64 = 768 << 10;
 /// - What was read stays valid as long as the [`Revision`] is the same.
 /// - `work` may run more than once: after another node's commit, a change of the grants, or the repair of a page.
 /// - `work` runs without the lock of the overlay, so it may read the tree itself.
-/// - A record is in the journal before anybody sees it, and is dropped only when the stored tree has it.
+/// - A record of this node is in the journal before anybody sees it. It is dropped only when the stored tree has it, or has
+///   set it aside as lost.
 /// - The format never goes back.
 pub struct Tree {
     pub databases: Arc<AllDatabases>,

@@ -30,9 +30,9 @@ impl Files {
         let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
         // It is set once.
         let _ = self.tree.databases.announcements.on_hearing.set(revoke);
-        let me = Arc::downgrade(self);
+        let to_database = Arc::downgrade(&self.to_database);
         self.tree.databases.ordinary_files().share_names(Box::new(move |name| {
-            me.upgrade().is_some_and(|files| files.to_database.is_written(name))
+            to_database.upgrade().is_some_and(|part| part.is_written(name))
         }));
         let writeback = Arc::downgrade(&self.writeback);
         std::thread::Builder::new()

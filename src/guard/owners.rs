@@ -169,7 +169,8 @@ mod tests {
             let renumbering = record.begin(&step);
             for file in files.iter_mut().filter(|file| renumbering.contains_key(file)) {
                 let Some(fewer) = changes.checked_sub(1) else { return false };
-                (*file, changes) = (renumbering[file], fewer);
+                *file = renumbering[file];
+                changes = fewer;
             }
             record.finish(step);
         };

@@ -226,7 +226,8 @@ impl Inserted {
     /// Lets a sync of a file fail, after so many more that do not.
     pub fn fail_sync_after(&self, more: u64, seed: u64) {
         let mut served = self.shelf.served();
-        (served.failing_sync, served.failed_sync) = (Some((more, seed)), None);
+        served.failing_sync = Some((more, seed));
+        served.failed_sync = None;
     }
 
     /// The path of its file, once that sync has failed.

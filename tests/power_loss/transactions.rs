@@ -49,7 +49,8 @@ pub fn history(page_size: u32, wal: bool, statements: &[&str]) -> Vec<Transactio
             next[18..20].copy_from_slice(&[2, 2]);
         }
         let transaction = transaction(page_size as usize, &image, position, next);
-        (image, position) = (transaction.image.clone(), transaction.position);
+        image = transaction.image.clone();
+        position = transaction.position;
         made.push(transaction);
     }
     made

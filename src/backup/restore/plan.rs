@@ -123,7 +123,8 @@ fn chain(
         for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
             if file.follows(reached) {
                 chain.push(file.path(target, directory));
-                (begin, reached) = (reached, file.last);
+                begin = reached;
+                reached = file.last;
             }
         }
         goes_on = late.first().is_some_and(|file| file.follows(reached) || file.follows(begin));

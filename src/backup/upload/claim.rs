@@ -65,7 +65,8 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, Backu
     catalog.summary.addresses = cluster.addresses();
     if by_force {
         catalog.summary.lineage = rand::random();
-        (catalog.summary.drill, catalog.summary.proven_ms) = (None, None);
+        catalog.summary.drill = None;
+        catalog.summary.proven_ms = None;
         catalog.summary.drill_cursor = DrillCursor::default();
         let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
         for name in &live {

@@ -83,7 +83,8 @@ impl Upload {
             self.floor_ms,
             &self.damaged_blocks,
         )?;
-        (self.line, self.begun) = (Some(line), Some(record));
+        self.line = Some(line);
+        self.begun = Some(record);
         Ok(())
     }
 }

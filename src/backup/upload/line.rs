@@ -212,7 +212,8 @@ impl Line {
                 let all: Vec<_> = list.blocks.iter().map(|(_, block)| block).collect();
                 blocks::send_blocks(route, &all)?
             });
-            (self.blocks_sent, self.has_failed) = (Some(list.last_number), false);
+            self.blocks_sent = Some(list.last_number);
+            self.has_failed = false;
         }
         for (file, level) in files.into_iter().zip(&mut self.levels) {
             file.send(&route.target)?;

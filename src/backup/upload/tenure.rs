@@ -391,7 +391,8 @@ impl Tenure {
         } else if self.must_check {
             self.catalog.check_claim(&self.route.target)?;
         }
-        (self.must_write, self.must_check) = (false, false);
+        self.must_write = false;
+        self.must_check = false;
         self.moments.keep_uploads(|name| self.pending.contains_key(name));
         self.moments.write(&self.route.target, now_ms)?;
         let oldest = self.pending.values().map(|pending| pending.backlog).min();

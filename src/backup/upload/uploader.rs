@@ -237,7 +237,8 @@ impl Worker {
                 }
             }
         }
-        (self.due, self.is_asked) = (Instant::now(), true);
+        self.due = Instant::now();
+        self.is_asked = true;
         true
     }
 
@@ -250,7 +251,8 @@ impl Worker {
         if is_idle && !had_jobs && !self.is_asked && now - self.began < IDLE_PERIOD {
             return Ok(());
         }
-        (self.began, self.is_asked) = (now, false);
+        self.began = now;
+        self.is_asked = false;
         if !is_idle {
             self.report.send_modify(|progress| _ = progress.behind_since.get_or_insert(now));
         }
@@ -291,7 +293,10 @@ impl Worker {
                 let _ = events.send(Event::Finished(claim, job, outcome));
             });
             // The tenure would wait for this job for ever.
-            started.inspect_err(|_| (self.tenure, self.jobs) = (None, 0))?;
+            started.inspect_err(|_| {
+                self.tenure = None;
+                self.jobs = 0;
+            })?;
             self.jobs += 1;
         }
         drop(pause);
@@ -301,7 +306,8 @@ impl Worker {
     fn commit(&mut self, is_settled: bool) -> Result<(), BackupError> {
         let Some(tenure) = &mut self.tenure else { return Ok(()) };
         let (index, behind_since) = tenure.commit()?;
-        (self.failing_since, self.context.takes_over) = (None, false);
+        self.failing_since = None;
+        self.context.takes_over = false;
         let summary = &tenure.catalog.summary;
         let last = self.report.borrow().clone();
         let progress = Progress {
@@ -341,7 +347,8 @@ impl Worker {
         self.log(Some(&why));
         self.report.send_modify(|progress| {
             progress.behind_since.get_or_insert(since);
-            (progress.failure, progress.settled) = (Some(why), Some(self.began));
+            progress.failure = Some(why);
+            progress.settled = Some(self.began);
         });
     }
 

@@ -89,7 +89,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
         let (_, factor) =
             DURATION_WORDS.iter().find(|(words, _)| words.contains(&unit)).ok_or_else(wrong)?;
         let sum = number.times(*factor).and_then(|part| micros.checked_add(part));
-        (rest, micros) = (more, sum.ok_or_else(|| UnitError::TooLarge(text.to_owned()))?);
+        micros = sum.ok_or_else(|| UnitError::TooLarge(text.to_owned()))?;
+        rest = more;
         if rest.is_empty() {
             return Ok(Duration::from_micros(micros));
         }

@@ -113,7 +113,8 @@ impl Machine {
             match later.recv_timeout(if outcome.is_ok() { IMAGE_CHECK_INTERVAL } else { delay }) {
                 Ok(next) => {
                     approval = later.try_iter().last().unwrap_or(next);
-                    (delay, is_installed) = (RETRY_DELAY, false);
+                    delay = RETRY_DELAY;
+                    is_installed = false;
                 }
                 Err(RecvTimeoutError::Timeout) => delay = RETRY_DELAY_MAX.min(delay * 2),
                 Err(RecvTimeoutError::Disconnected) => return,

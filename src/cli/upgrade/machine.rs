@@ -193,7 +193,8 @@ impl Machine {
                 check.upgrades.retain(|_, stage| *stage != UpgradeStage::Asking);
                 if check.upgrades.keys().any(|holder| !holders.contains_key(holder)) {
                     // Each machine before this one has the whole time.
-                    (holders, patience.began) = (check.upgrades, Instant::now());
+                    holders = check.upgrades;
+                    patience.began = Instant::now();
                 }
                 next
             });

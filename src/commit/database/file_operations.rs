@@ -174,7 +174,8 @@ impl DatabaseFiles for Database {
     }
 
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner) {
-        let (Some(file), Some(me)) = (lock_file_of(kind), self.me.upgrade()) else { return };
+        let Some(file) = lock_file_of(kind) else { return };
+        let Some(me) = self.me.upgrade() else { return };
         me.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
         let mut state = self.state.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);

@@ -294,7 +294,8 @@ impl Draft {
                     part[..stored.len()].copy_from_slice(stored);
                 }
             }
-            (at, rest) = (at + part.len() as u64, after);
+            at = at + part.len() as u64;
+            rest = after;
         }
         Ok(bytes)
     }
@@ -457,9 +458,12 @@ impl Draft {
         if state.change == Change::None {
             let newest = tree.entry(self.instance.file).ok().flatten();
             state.edits.seen_version = newest.map_or(state.entry.version, |entry| entry.version);
-            (state.edits.first_ns, self.changed_at) = (now_ns, Some(Instant::now()));
+            state.edits.first_ns = now_ns;
+            self.changed_at = Some(Instant::now());
         }
-        (state.change, state.entry.mtime_ns, state.edits.last_ns) = (change, now_ns, now_ns);
+        state.change = change;
+        state.entry.mtime_ns = now_ns;
+        state.edits.last_ns = now_ns;
         Ok(self.save()?)
     }
 }

@@ -20,7 +20,7 @@ pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 pub struct OpenFile {
     pub instance: Instance,
-    /// Held while the content is changed or published, which may take long.
+    /// Held while the content is changed or published, which may take long. It is taken before the draft.
     pub(super) writer: tokio::sync::Mutex<()>,
     pub(super) draft: Mutex<Draft>,
     pub(super) cache: Mutex<KernelView>,

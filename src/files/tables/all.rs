@@ -22,7 +22,7 @@ use super::xattrs::Xattrs;
 use crate::error::Result;
 
 /// The tree as one transaction sees it. Each table, or group of tables, has a type of its own that owns its SQL, and
-/// borrows the [`Transaction`].
+/// borrows the [`Transaction`]. Only the expiry of files and of leases deletes rows from the tables of other types.
 ///
 /// # Life cycle
 ///

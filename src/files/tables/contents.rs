@@ -41,7 +41,8 @@ impl<'a> Contents<'a> {
     pub fn set(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
         self.transaction.format().check_size(size)?;
         self.set_pieces(entry.id, pieces)?;
-        (entry.size, entry.version) = (size, self.transaction.next_number()?);
+        entry.version = self.transaction.next_number()?;
+        entry.size = size;
         self.entries.update(entry)
     }
 

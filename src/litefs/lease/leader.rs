@@ -81,7 +81,8 @@ impl Litefs {
             }
             return;
         };
-        (vacancy.since, vacancy.chosen_at) = (None, None);
+        vacancy.since = None;
+        vacancy.chosen_at = None;
         let lost = timing::lost(Duration::from_millis(holder.ttl_ms));
         let overdue = self.lease.renewals.lock().end_if_overdue(
             vacancy.term,

@@ -107,7 +107,8 @@ impl SendWindow {
         if is_due {
             let percent = (target.as_micros() * 100 / rtt.as_micros().max(1)).clamp(50, 150);
             self.bytes = (base_bytes * percent as usize / 100).clamp(self.bytes_min, BYTES_MAX);
-            (self.adjusted, self.acked_bytes) = (now, info.bytes_acked);
+            self.adjusted = now;
+            self.acked_bytes = info.bytes_acked;
         }
         self.credit_bytes = self.bytes.saturating_sub(pending_bytes).min(CREDIT_BYTES_MAX);
     }

@@ -116,14 +116,14 @@ fn the_mount_of_a_dead_daemon_is_cleared() {
 #[test]
 #[ignore = "runs as the child of another test"]
 fn a_daemon_to_be_killed() {
-    let Some(directory) = std::env::var_os(DIRECTORY_TTL).map(PathBuf::from) else { return };
+    let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from) else { return };
     let mount = start(config(&directory.join("mnt"), &directory.join("data"), false)).unwrap();
     let mut ended = mount.ended();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(ended.wait_for(|ended| *ended)).unwrap();
 }
 
-const DIRECTORY_TTL: &str = "LITEFS_PY_TEST_DIRECTORY";
+const DIRECTORY_VARIABLE: &str = "LITEFS_PY_TEST_DIRECTORY";
 
 /// The daemon has a file of its own mount open, whose pages an application has changed.
 #[test]
@@ -136,7 +136,7 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     fs::create_dir(&data).unwrap();
     let mut daemon = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "tests::session::a_daemon_to_be_killed", "--ignored"])
-        .env(DIRECTORY_TTL, directories.path())
+        .env(DIRECTORY_VARIABLE, directories.path())
         .stdout(Stdio::null())
         .spawn()
         .unwrap();

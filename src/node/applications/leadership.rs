@@ -38,7 +38,8 @@ pub async fn follow_writes(leader: Arc<Leader>) {
         leader.until(|all| !all.is_empty()).await;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         if !leader.membership.leads() {
-            (sample, last_busiest) = (Sample::new(), None);
+            sample = Sample::new();
+            last_busiest = None;
             continue;
         }
         let state = leader.raft.state();

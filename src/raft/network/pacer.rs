@@ -74,7 +74,8 @@ impl Pacer {
         let mut state = self.state.lock();
         // This may be a new term, in which the log is shorter.
         let acknowledged = state.followers.values().filter_map(|other| other.acknowledged).max();
-        (state.newest, state.burst_requests) = (acknowledged.unwrap_or(0), 0);
+        state.newest = acknowledged.unwrap_or(0);
+        state.burst_requests = 0;
         let wake = Arc::new(Notify::new());
         state.followers.insert(node, Follower { wake: Arc::clone(&wake), ..Follower::default() });
         wake
@@ -104,7 +105,8 @@ impl Pacer {
         if index > state.newest {
             let before = if is_recent(state.newest_at, now) { state.burst_requests } else { 0 };
             state.burst_requests = before.saturating_add(1);
-            (state.newest, state.newest_at) = (index, Some(now));
+            state.newest = index;
+            state.newest_at = Some(now);
         }
         state.newest
     }
@@ -122,7 +124,8 @@ impl Pacer {
             !joint && ahead.count() + 1 >= QuorumSet::size(voters.len())
         });
         if let Some(follower) = state.followers.get_mut(&node) {
-            (follower.acknowledged, follower.is_spare) = (Some(index), is_spare);
+            follower.acknowledged = Some(index);
+            follower.is_spare = is_spare;
         }
     }
 

@@ -69,7 +69,8 @@ impl FakeWitness {
 
     /// Starts again, with this record on its disk.
     pub fn restart(&mut self, record: Record) {
-        (self.lender, self.started) = (Lender::new(record), Instant::now());
+        self.lender = Lender::new(record);
+        self.started = Instant::now();
     }
 
     pub fn answer(&mut self, mut question: Question) -> Answer {

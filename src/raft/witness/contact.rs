@@ -62,7 +62,10 @@ impl Meter {
             Some((_, theirs)) if theirs < self.target => {
                 self.lag_ticks = self.lag_ticks.saturating_add(1);
             }
-            lengths => (self.target, self.lag_ticks) = (lengths.map_or(0, |(ours, _)| ours), 0),
+            lengths => {
+                self.target = lengths.map_or(0, |(ours, _)| ours);
+                self.lag_ticks = 0;
+            }
         }
         let keeps_up = self.silence_ticks < TICKS && self.lag_ticks < TICKS;
         self.steady_ticks = if keeps_up { self.steady_ticks.saturating_add(1) } else { 0 };

@@ -93,7 +93,8 @@ fn the_floor_reaches_the_disk_in_time_however_often_it_rises() {
     let mut node = process(A, 0);
     let polls_per_write = WRITE_INTERVAL.as_secs() / POLL.as_secs();
     for index in 0..10 * polls_per_write {
-        (node.last, node.committed) = (entry(1, index), entry(1, index));
+        node.last = entry(1, index);
+        node.committed = entry(1, index);
         witness.poll(&node);
         assert!(witness.disk.floor.unwrap().index + polls_per_write > index);
         witness.uptime += POLL;

@@ -154,7 +154,8 @@ impl World {
     pub fn remove_wal(&mut self, node: usize) {
         let state = &mut self.nodes[node];
         let App::EndingWal(copied) = state.app else { return };
-        (state.database.head, state.database.shown) = (copied, copied);
+        state.database.head = copied;
+        state.database.shown = copied;
         state.habit = Habit::Journal;
         self.unlock(node);
     }

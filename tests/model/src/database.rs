@@ -159,7 +159,9 @@ impl World {
     /// `Database::remove_changes`.
     pub fn remove_changes(&mut self, node: usize) {
         let database = &mut self.nodes[node].database;
-        (database.to_remove, database.has_overlay, database.writing) = (false, false, None);
+        database.to_remove = false;
+        database.has_overlay = false;
+        database.writing = None;
         self.step_gate(node, Event::ChangesRemoved);
     }
 

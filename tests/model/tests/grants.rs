@@ -201,7 +201,8 @@ impl Model for Protocol {
             Action::NewLeader => {
                 let inherits = self.0 == Some(Break::NewLeaderInheritsTheClock);
                 world.scheduler = Scheduler::new(if inherits { Duration::ZERO } else { world.now });
-                (world.proposed, world.has_new_leader) = (None, true);
+                world.proposed = None;
+                world.has_new_leader = true;
             }
             Action::Pause => world.machines[0].is_paused = true,
             Action::Report(node) => world.report(node),

@@ -534,7 +534,9 @@ impl World {
             Fault::Heal => {
                 net.heal();
                 let mut inner = net.inner();
-                (inner.loses, inner.delays, inner.doubles) = (0, 0, 0);
+                inner.loses = 0;
+                inner.delays = 0;
+                inner.doubles = 0;
             }
             Fault::Loses => net.inner().loses = chance.between(10, 200),
             Fault::Delays => net.inner().delays = chance.between(5, 50),
@@ -608,7 +610,9 @@ impl World {
         self.sim.net.heal();
         {
             let mut inner = self.sim.net.inner();
-            (inner.loses, inner.delays, inner.doubles) = (0, 0, 0);
+            inner.loses = 0;
+            inner.delays = 0;
+            inner.doubles = 0;
         }
         for node in self.nodes() {
             machine().disk.health[node] = disk::Health::default();

@@ -271,7 +271,10 @@ impl Application {
                 self.failures.remove(&planned.to);
                 self.planned_move = Some(*planned);
             }
-            Step::ClearFailures => (self.failures, self.last_failure) = (BTreeMap::new(), None),
+            Step::ClearFailures => {
+                self.failures.clear();
+                self.last_failure = None;
+            }
             Step::Stop => {
                 // It starts again where it was, if it can.
                 let back = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };

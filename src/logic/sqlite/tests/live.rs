@@ -186,7 +186,8 @@ fn readers_see_whole_transactions() {
                     .unwrap();
                 assert_eq!(low, high);
                 assert!(low >= last);
-                (last, seen) = (low, seen + 1);
+                last = low;
+                seen = seen + 1;
             }
             db
         });
