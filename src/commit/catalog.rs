@@ -17,7 +17,7 @@ use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
 
 /// Owns the store and its databases. A name has at most one database at a time.
 ///
-/// The lock of the names is taken before a database's mutex. A database cannot reach the catalog.
+/// The lock of the names is taken before a database's mutex. No database owns the catalog.
 pub struct Catalog {
     shared: Arc<Shared>,
     store: Store,

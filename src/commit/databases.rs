@@ -42,7 +42,7 @@ use litefs_py_store::{self as store, Store, StoreError};
 /// # Life cycle
 /// 1. [`Self::new`] takes the databases that the store has, and [`Self::resume`] takes over the files that applications
 ///    had open under the previous daemon. [`Self::with_arbiter`] must follow before the first entry arrives.
-/// 2. Raft replays the log. Applications cannot open a database yet.
+/// 2. Raft replays the log. Only resumed databases are open to applications.
 /// 3. [`Self::begin_to_serve`] checks the files and gives applications access. [`Self::fetch_lost`] replaces those that
 ///    failed the check.
 /// 4. [`Self::closing`] lets running transactions end and makes the files durable. Nothing is applied after that.
@@ -51,8 +51,10 @@ use litefs_py_store::{self as store, Store, StoreError};
 /// - A name has at most one database at a time.
 /// - Entries arrive in the order of the log. Each accepted transaction goes either to the application that waits for
 ///   it, or into its database's queue, before [`Self::applied`] passes it.
-/// - Committed files are removed only for a deletion that is durable in the log. Otherwise they are set aside.
-/// - No part can reach this type, and no database can reach the catalog.
+/// - Committed files are removed only for a deletion that is durable in the log. Otherwise they are set aside,
+///   unless a snapshot replaces a lost or a converted database.
+/// - No part owns this type, and no database owns the catalog. The ways back, through the arbiter and the source of
+///   records, are weak.
 pub struct AllDatabases {
     catalog: Arc<Catalog>,
     ordinary_files: OrdinaryFiles,

@@ -5,7 +5,7 @@
 //! and replaying the log supplies the later ones. Otherwise the total is wrong at the end of recovery, and all pages
 //! are read ([`finish_recovery`]).
 //!
-//! [`finish_recovery`]: super::Database::finish_recovery
+//! [`finish_recovery`]: super::History::finish_recovery
 //!
 //! A page that the disk has damaged meanwhile is found when an application reads it, or by the next scrub.
 

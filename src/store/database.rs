@@ -56,11 +56,12 @@ pub struct Sizes {
 ///
 /// # Life cycle
 ///
-/// 1. `Store` creates it empty or from a snapshot, or finds it at a start. One that was found is *recovering*: the log
-///    is replayed into its file, until [`History::finish_recovery`] has compared the checksum. One that is resumed
-///    with the open files of the previous daemon needs no recovery.
-/// 2. [`Ports::connect`] gives it the lock table and the kernel's cache, and applications may use it. Its first commit
-///    gives it an incarnation.
+/// 1. `Store` creates it empty or from a snapshot, or finds it at a start. [`Ports`] gets the lock table and the log's mark
+///    at once, and the kernel's cache when the mount shows the database.
+/// 2. One that was found with commits is *recovering*: the log is replayed into its file, until
+///    [`History::finish_recovery`] has compared the checksum or a snapshot has replaced its content. One that is resumed
+///    with the open files of the previous daemon needs no recovery. Then applications may use it. Its first commit gives
+///    it an incarnation.
 /// 3. Its files open when they are needed, and [`Self::close_files`] closes them while it is idle.
 /// 4. `Store` deletes it or sets it aside. After [`Self::let_go_of_files`], its files are never opened again.
 ///

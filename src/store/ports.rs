@@ -74,8 +74,7 @@ impl Ports {
     }
 }
 
-/// Grants every lock. It is used while the log is replayed, before any application can open the
-/// database.
+/// Grants every lock. It is used until [`Ports::connect`] is called, before any application can open the database.
 struct NoLocks;
 
 impl DaemonLocks for NoLocks {

@@ -81,11 +81,11 @@ struct InFlight {
 /// Each node has one for as long as it runs, and [`Self::run`] follows the leadership. When this node has applied the
 /// first entry of its own term, the arbiter makes an empty table, and asks all nodes which locks they hold. It grants
 /// locks once they have answered, or their time is up. When the term ends, the table is dropped, and the requests that
-/// wait get [`Answer::NotLeader`]. Only what it knows about ended daemons outlives a term.
+/// wait get [`Answer::NotLeader`]. Only the early proposals, and what it knows about the nodes' restarts, outlive a term.
 ///
 /// # Invariants
 /// - In the table, a database's lock has at most one holder. A request of another term changes nothing.
-/// - No lock is granted while a proposal for its database is in flight, or the holder would begin on a stale base.
+/// - A lock gets no new holder while a proposal for its database is in flight, or the holder would begin on a stale base.
 /// - A proposal does not stay in flight for ever: if its node no longer repeats it, the arbiter abandons it.
 /// - A grant names the last entry that changed the database, which the holder has to apply first.
 /// - The table's actions are performed after its mutex is released.

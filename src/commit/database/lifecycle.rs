@@ -39,8 +39,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 /// or a snapshot brings. The gate's [`Life`] says where it is:
 ///
 /// 1. *Replaying*: entries of the log are applied, and applications cannot open it.
-/// 2. *Serving*, after [`Self::begin_to_serve`] has checked the files. It has no incarnation until its first commit.
-/// 3. *Lost*, if its files do not match the log. Opening it fails until another node's copy is installed.
+/// 2. *Serving*, after [`Self::begin_to_serve`] has checked the files, or at once if it is resumed from the previous
+///    daemon. It has no incarnation until its first commit.
+/// 3. *Lost*, if its files do not match the log. Opening it fails until another node's copy is installed, which
+///    leads back to the replay.
 /// 4. *Deleted*, which is final. Its files are closed with the last handle. A later database of the same name is another
 ///    value.
 ///

@@ -19,7 +19,8 @@ pub enum DatabaseWrite {
     NeedsMark,
 }
 
-/// Each call holds the database's mutex from its check to its change, and has released it when it returns.
+/// Each call holds the database's mutex from its check to its change, and has released it when it returns. But
+/// `shm_truncate` takes no mutex, and `end_wal` takes it only after its change, because the kernel may call back.
 #[derive(Clone, Copy)]
 pub struct PlainWrites<'a> {
     storage: &'a Storage,

@@ -85,7 +85,8 @@ pub enum SnapshotLock {
 /// 1. A new gate is [`Life::Replaying`]. Entries pass through its queue, and no application may open the database.
 /// 2. [`Self::serve`] makes it [`Life::Serving`], and so does [`Self::resume`] with the locks of the previous daemon.
 ///    From then on, holds of local writers alternate with the application of queued entries.
-/// 3. [`Self::lose`] makes it [`Life::Lost`] if the files are damaged. An installed snapshot leads back to the replay.
+/// 3. During the replay, [`Self::lose`] makes it [`Life::Lost`] if the files are damaged. An installed snapshot leads back
+///    to the replay.
 /// 4. [`Life::Deleted`] is the end. Applications keep their open files, but none gets the write lock again.
 ///
 /// # Invariants
