@@ -51,7 +51,8 @@ int main(int argc, char **argv) {
   int writes = argc == 6 && strcmp(argv[1], "write") == 0;
   int runs = argc == 4 && strcmp(argv[1], "run") == 0;
   if (!writes && !runs && !(argc == 3 && strcmp(argv[1], "check") == 0)) return 64;
-  if (sqlite3_open(argv[2], &db) != SQLITE_OK) fail("open", sqlite3_errcode(db));
+  int flags = SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE | SQLITE_OPEN_URI;
+  if (sqlite3_open_v2(argv[2], &db, flags, 0) != SQLITE_OK) fail("open", sqlite3_errcode(db));
   sqlite3_busy_timeout(db, 5000);
   if (runs) {
     int rc = sqlite3_exec(db, argv[3], print_row, 0, 0);

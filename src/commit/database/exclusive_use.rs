@@ -7,7 +7,7 @@ use super::state::State;
 use super::storage::Storage;
 use crate::file_api::{Errno, FileKind, LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_logic::capture::{JournalCapture, WalCapture};
+use litefs_py_logic::capture::JournalCapture;
 use litefs_py_logic::gate::Phase;
 use litefs_py_logic::sqlite::locks;
 
@@ -15,9 +15,7 @@ use litefs_py_logic::sqlite::locks;
 pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Result<(), Errno> {
     let follow = match state.transaction.as_ref().map(|transaction| &transaction.follow) {
         // The application may not have brought the wal-index up to date yet.
-        Some(Follow::Wal(capture)) if file == LockFile::Shm => {
-            Follow::Wal(WalCapture::begin(capture.tip()))
-        }
+        Some(Follow::Wal(capture)) if file == LockFile::Shm => Follow::Wal(capture.next()),
         _ => Follow::begin(storage, file)?,
     };
     state.gate.next_transaction(file);

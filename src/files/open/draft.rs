@@ -294,7 +294,7 @@ impl Draft {
                     part[..stored.len()].copy_from_slice(stored);
                 }
             }
-            at = at + part.len() as u64;
+            at += part.len() as u64;
             rest = after;
         }
         Ok(bytes)

@@ -4,8 +4,8 @@ use super::commit_frame::CommitFrame;
 use super::error::CaptureError;
 use super::spilled::has_no_salts;
 use super::view::{ReadAt, View};
-use super::wal::{Link, WalCapture};
-use crate::sqlite::wal::{FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalHeader, frame_offset};
+use super::wal::{Link, WalCapture, header_of};
+use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalHeader};
 use crate::sqlite::{Salts, WalTip};
 
 impl WalCapture {
@@ -21,6 +21,7 @@ impl WalCapture {
         old: Option<Salts>,
     ) -> Result<Self, CaptureError> {
         let mut capture = Self::begin(tip);
+        capture.last_header = None;
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
         if capture.base.is_none() {
             // The writer may have restarted the WAL, with salts that only the WAL header has (`walFrames`, wal.c).
@@ -58,6 +59,7 @@ impl WalCapture {
         first: u32,
     ) -> Result<Self, CaptureError> {
         let mut capture = Self::begin(Some(tip));
+        capture.last_header = None;
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
         if let Some(header) = frame_header(&view, &WalTip { frame: 0, ..tip }, tip.frame)? {
             let spilled_from = has_no_salts(&header).then_some(first);
@@ -74,7 +76,5 @@ fn frame_header(
     number: u32,
 ) -> Result<Option<FrameHeader>, CaptureError> {
     let Some(frame) = base.frame.checked_add(number) else { return Ok(None) };
-    let mut bytes = [0; FRAME_HEADER_SIZE];
-    let whole = view.fill(frame_offset(base.page_size, frame), &mut bytes)?;
-    Ok(whole.then(|| FrameHeader::parse(&bytes)))
+    header_of(view, base.page_size, frame)
 }

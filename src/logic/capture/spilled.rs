@@ -8,23 +8,23 @@
 //!
 //! So the commit point is the write that completes the commit frame, with or without zeros. The whole transaction is in
 //! the WAL by then, and the headers that are rewritten later do not change its content.
+//!
+//! SQLite 3.55 writes a frame's page before its header, so nothing shows when a frame without a checksum is complete. But
+//! it rewrites all headers, and its commit is found by the chain of checksums like any other.
 
 use super::commit_frame::CommitFrame;
 use super::error::CaptureError;
 use super::view::View;
-use super::wal::{WalCapture, WalTransaction};
+use super::wal::{WalCapture, WalTransaction, header_of};
 use crate::sqlite::Salts;
-use crate::sqlite::wal::{
-    FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size,
-};
+use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size};
 
 pub(super) fn has_no_salts(header: &FrameHeader) -> bool {
     header.salts == Salts::default() && header.checksum == (0, 0)
 }
 
 impl WalCapture {
-    /// Returns the transaction if the write completes a commit frame whose salts and checksum are zero. SQLite writes a
-    /// frame in order, so its last byte comes last.
+    /// Returns the transaction if the write completes a commit frame whose salts and checksum are zero.
     pub(super) fn spilled_commit(
         &mut self,
         view: &View,
@@ -40,6 +40,9 @@ impl WalCapture {
         for number in behind(view.start()) + 1..=behind(view.end()) {
             let Ok(number) = u32::try_from(number) else { return Ok(None) };
             if number <= base.frame || (number - base.frame > self.begun && !self.is_alone) {
+                continue;
+            }
+            if !self.completes(view, page_size, number) {
                 continue;
             }
             let Some(header) = header_of(view, page_size, number)? else { continue };
@@ -64,10 +67,4 @@ impl WalCapture {
         }
         Ok(None)
     }
-}
-
-fn header_of(view: &View, page_size: u32, frame: u32) -> Result<Option<FrameHeader>, CaptureError> {
-    let mut bytes = [0; FRAME_HEADER_SIZE];
-    let whole = view.fill(frame_offset(page_size, frame), &mut bytes)?;
-    Ok(whole.then(|| FrameHeader::parse(&bytes)))
 }

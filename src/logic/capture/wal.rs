@@ -1,8 +1,9 @@
 //! Extracts transactions from the writes to a WAL.
 //!
 //! The commit point is the write after which the chain of salts and checksums reaches from the last committed frame to
-//! a frame with a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). Usually it is
-//! the write of the last page's body. After a cache spill, SQLite writes frames whose salts and checksum are zero,
+//! a frame with a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). That is the
+//! write of the last frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`,
+//! wal.c). After a cache spill, SQLite writes frames whose salts and checksum are zero,
 //! which [`super::spilled`] handles.
 //!
 //! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A write into the chain cuts it
@@ -66,6 +67,8 @@ pub struct WalCapture {
     pub(super) committed: Option<CommitFrame>,
     /// How many frames after `base` were begun in this hold, without a gap.
     pub(super) begun: u32,
+    /// The frame whose header was written last, or 0. `None`: the previous daemon saw that write.
+    pub(super) last_header: Option<u32>,
     /// See [`Self::writer_is_alone`].
     pub(super) is_alone: bool,
     /// The page size that the WAL had when the capture began.
@@ -84,9 +87,16 @@ impl WalCapture {
             chain: Vec::new(),
             committed: None,
             begun: 0,
+            last_header: Some(0),
             is_alone: false,
             body: Vec::new(),
         }
+    }
+
+    /// Begins the capture of the same writer's next transaction, which may already have written a part of its first frame.
+    #[must_use]
+    pub fn next(&self) -> Self {
+        Self { last_header: self.last_header, ..Self::begin(self.base) }
     }
 
     /// Declares that the writer has exclusive use of the database. No lock announces its transactions, and only its own
@@ -120,8 +130,17 @@ impl WalCapture {
             return Ok(WalEvent::Pass);
         }
         let view = View::new(wal, offset, data).ok_or(CaptureError::TooFar { offset })?;
+        let event = self.judge(&view)?;
+        if let Some(frame) = self.base.and_then(|base| last_header_in(&view, base.page_size)) {
+            self.last_header = Some(frame);
+        }
+        Ok(event)
+    }
+
+    fn judge(&mut self, view: &View) -> Result<WalEvent, CaptureError> {
+        let offset = view.start();
         if offset < HEADER_SIZE as u64 {
-            self.write_header(&view)?;
+            self.write_header(view)?;
         }
         if view.end() <= HEADER_SIZE as u64 {
             let repeats = self.committed.is_some();
@@ -135,22 +154,22 @@ impl WalCapture {
             return Err(CaptureError::TooFar { offset });
         }
         if let Some(committed) = self.committed {
-            if committed.is_rewritten(&view, &base)? {
+            if committed.is_rewritten(view, &base)? {
                 return Ok(WalEvent::Repeat);
             }
-            if let Some(offset) = first_frame_change(&view, end_of(&base))? {
+            if let Some(offset) = first_frame_change(view, end_of(&base))? {
                 return Err(CaptureError::SecondTransaction { offset });
             }
-            return self.write_padding(&view, base, committed);
+            return self.write_padding(view, base, committed);
         }
-        let transaction = match self.write_frames(&view, base)? {
-            None => self.spilled_commit(&view, base)?,
+        let transaction = match self.write_frames(view, base)? {
+            None => self.spilled_commit(view, base)?,
             found => found,
         };
         let Some(transaction) = transaction else { return Ok(WalEvent::Pass) };
         // The same write may carry padding; or a second transaction, which is refused with it.
         if let Some(committed) = self.committed {
-            self.write_padding(&view, transaction.tip, committed)?;
+            self.write_padding(view, transaction.tip, committed)?;
         }
         Ok(WalEvent::CommitPoint(transaction))
     }
@@ -170,6 +189,7 @@ impl WalCapture {
         }
         self.base = None;
         self.begun = 0;
+        self.last_header = Some(0);
         self.chain.clear();
         match header {
             Ok(header) => {
@@ -236,8 +256,28 @@ impl WalCapture {
         view: &View,
         tip: &WalTip,
     ) -> Result<Option<(FrameHeader, WalTip)>, CaptureError> {
-        let whole = self.whole_frame(view, tip)?;
-        Ok(whole.and_then(|(header, _)| Some((header, tip.follow(&header, &self.body)?))))
+        let Some((header, _)) = self.whole_frame(view, tip)? else { return Ok(None) };
+        let mut next = tip.follow(&header, &self.body);
+        // After a spilled commit, the writer may go on from a checksum that only the last frame in the file has
+        // (`walRewriteChecksums`, wal.c).
+        if next.is_none()
+            && self.chain.is_empty()
+            && tip.frame != 0
+            && let Some(last) = header_of(view, tip.page_size, tip.frame)?
+            && last.checksum != tip.checksum
+        {
+            next = WalTip { checksum: last.checksum, ..*tip }.follow(&header, &self.body);
+        }
+        Ok(next.map(|next| (header, next)))
+    }
+
+    /// Whether the write ends the page of a frame whose header the writer has just written. Only then is a frame known to
+    /// be complete without its checksum. Before a header that comes second, the file still has that of an older frame.
+    pub(super) fn completes(&self, view: &View, page_size: u32, frame: u32) -> bool {
+        let at = frame_offset(page_size, frame);
+        let has_header = view.start() < at + FRAME_HEADER_SIZE as u64
+            || self.last_header.is_none_or(|last| last == frame);
+        has_header && view.end() >= at + frame_size(page_size)
     }
 
     /// The frame after `tip`, if it is complete and has the salts of the current WAL.
@@ -303,12 +343,12 @@ impl WalCapture {
         while touches_next(view, &tip) {
             let offset = end_of(&tip);
             let is_unchecked = self.is_alone || committed.spilled_from.is_some();
-            if is_unchecked && view.end() < offset + frame_size(tip.page_size) {
-                // The rest of this frame still holds the bytes of an older one.
-                return Ok(WalEvent::Pass);
-            }
-            let followed =
-                if is_unchecked { self.whole_frame(view, &tip)? } else { self.follow(view, &tip)? };
+            let frame = tip.frame.saturating_add(1);
+            let followed = if is_unchecked && self.completes(view, tip.page_size, frame) {
+                self.whole_frame(view, &tip)?
+            } else {
+                self.follow(view, &tip)?
+            };
             let Some((header, next)) = followed else { return Ok(WalEvent::Pass) };
             let mut last = vec![0; self.body.len()];
             let last_body = frame_offset(tip.page_size, tip.frame) + FRAME_HEADER_SIZE as u64;
@@ -332,6 +372,24 @@ impl WalCapture {
 fn touches_next(view: &View, tip: &WalTip) -> bool {
     let next = end_of(tip);
     view.start() < next + frame_size(tip.page_size) && next < view.end()
+}
+
+/// The last frame whose header the write touches.
+fn last_header_in(view: &View, page_size: u32) -> Option<u32> {
+    let before = (view.end() - 1).checked_sub(HEADER_SIZE as u64)? / frame_size(page_size);
+    let frame = u32::try_from(before + 1).ok()?;
+    (view.start() < frame_offset(page_size, frame) + FRAME_HEADER_SIZE as u64).then_some(frame)
+}
+
+/// The header that a frame has in the file, with the write.
+pub(super) fn header_of(
+    view: &View,
+    page_size: u32,
+    frame: u32,
+) -> Result<Option<FrameHeader>, CaptureError> {
+    let mut bytes = [0; FRAME_HEADER_SIZE];
+    let whole = view.fill(frame_offset(page_size, frame), &mut bytes)?;
+    Ok(whole.then(|| FrameHeader::parse(&bytes)))
 }
 
 /// The first byte before `limit` that the write changes, the WAL's header left out.

@@ -345,3 +345,55 @@ fn padding_of_a_spilled_commit_is_recognised_by_its_content() {
         }
     }
 }
+
+/// Writes a frame as SQLite 3.55 does, with its page first. Returns what the header's write means.
+fn page_first(hold: &mut Hold, page: u32, commit: u32, fill: u8) -> Result<WalEvent, CaptureError> {
+    let body = vec![fill; PAGE as usize];
+    let (frame, next) = hold.tip.append(page, commit, &body).unwrap();
+    let at = frame_offset(PAGE, next.frame);
+    assert_eq!(hold.write(at + FRAME_HEADER_SIZE as u64, &body).unwrap(), WalEvent::Pass);
+    let event = hold.write(at, &frame.encode())?;
+    hold.tip = next;
+    Ok(event)
+}
+
+/// no-lost-ack: without a lock between them, only the frames show where a transaction ends.
+#[test]
+fn transactions_of_exclusive_use_are_found_if_the_page_comes_first() {
+    let mut hold = Hold::new();
+    hold.capture.writer_is_alone();
+    assert!(matches!(page_first(&mut hold, 1, 9, 1).unwrap(), WalEvent::CommitPoint(_)));
+    assert!(matches!(page_first(&mut hold, 2, 9, 2), Err(CaptureError::SecondTransaction { .. })));
+    hold.capture = hold.capture.next();
+    hold.capture.writer_is_alone();
+    let WalEvent::CommitPoint(second) = page_first(&mut hold, 2, 9, 2).unwrap() else { panic!() };
+    assert_eq!(second.latest, [(2, 2)]);
+}
+
+#[test]
+fn a_page_that_comes_first_does_not_complete_the_commit_frame_of_a_failed_transaction() {
+    let mut hold = Hold::new();
+    hold.commit(1, 9);
+    let mut hold = hold.again();
+    let at = frame_offset(PAGE, 2);
+    hold.write(at, &rewritten_header(7, 9, 1)).unwrap();
+    let mut hold = hold.again();
+    hold.capture.writer_is_alone();
+    let WalEvent::CommitPoint(found) = page_first(&mut hold, 3, 9, 3).unwrap() else { panic!() };
+    assert_eq!(found.latest, [(3, 2)]);
+}
+
+/// The native library sends whole frames up to the commit frame, and SQLite writes the rest itself.
+#[test]
+fn padding_of_a_spilled_commit_is_recognised_if_the_page_comes_first() {
+    let mut hold = Hold::new();
+    zero_frame(&mut hold, 1, 1, 0);
+    assert!(matches!(zero_frame(&mut hold, 2, 2, 2), WalEvent::CommitPoint(_)));
+    for (page, commit) in [(1, 0), (2, 2)] {
+        let (header, next) = hold.tip.append(page, commit, &[page as u8; PAGE as usize]).unwrap();
+        hold.write(frame_offset(PAGE, next.frame), &header.encode()).unwrap();
+        hold.tip = next;
+    }
+    assert_eq!(page_first(&mut hold, 2, 2, 2).unwrap(), WalEvent::Repeat);
+    assert!(!hold.capture.missed(Some(hold.tip)));
+}

@@ -58,6 +58,8 @@ struct Writer {
     frames: Vec<(u32, u8)>,
     /// Writes to come.
     writes: Vec<(usize, Vec<u8>)>,
+    /// As SQLite 3.55 does.
+    is_page_first: bool,
 }
 
 impl Writer {
@@ -76,6 +78,14 @@ impl Writer {
         self.writes.push((at, bytes.to_vec()));
     }
 
+    fn push_frame(&mut self, at: usize, header: &[u8], fill: u8) {
+        let mut parts = [(at, header.to_vec()), (at + FRAME_HEADER_SIZE, vec![fill; PAGE])];
+        if self.is_page_first {
+            parts.reverse();
+        }
+        self.writes.extend(parts);
+    }
+
     fn step(&mut self, step: &Step) {
         let count = self.frames.len();
         match step {
@@ -85,8 +95,7 @@ impl Writer {
                     let tip = self.tip(self.frames.len());
                     let (header, _) = tip.append(*page, commit, &[*fill; PAGE]).unwrap();
                     let at = self.offset(self.frames.len());
-                    self.push(at, &header.encode());
-                    self.push(at + FRAME_HEADER_SIZE, &[*fill; PAGE]);
+                    self.push_frame(at, &header.encode(), *fill);
                     self.frames.push((*page, *fill));
                 }
             }
@@ -95,8 +104,7 @@ impl Writer {
                     let mut header = [0; FRAME_HEADER_SIZE];
                     header[..4].copy_from_slice(&page.to_be_bytes());
                     let at = self.offset(self.frames.len());
-                    self.push(at, &header);
-                    self.push(at + FRAME_HEADER_SIZE, &[*fill; PAGE]);
+                    self.push_frame(at, &header, *fill);
                     self.frames.push((*page, *fill));
                 }
             }
@@ -176,12 +184,13 @@ proptest! {
         left in proptest::collection::vec((1_u32..6, 0_u8..3), 0..4),
         steps in proptest::collection::vec(step(), 1..14),
         cuts in proptest::collection::vec(1_usize..700, 1..40),
+        is_page_first: bool,
     ) {
         let header = WalHeader {
             big_endian: false, page_size: PAGE as u32, sequence: 0, salts: Salts([5; 8]),
         };
         let mut writer = Writer {
-            file: Vec::new(), base: header.tip(), frames: Vec::new(), writes: Vec::new(),
+            file: Vec::new(), base: header.tip(), frames: Vec::new(), writes: Vec::new(), is_page_first,
         };
         // A WAL with committed frames, and some that a killed writer left.
         writer.push(0, &header.encode());

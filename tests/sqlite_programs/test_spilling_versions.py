@@ -1,8 +1,10 @@
-"""`locking_mode=EXCLUSIVE` by three versions of SQLite: each locks and spills in its own way (no-lost-ack, Rule 20)."""
+"""Three versions of SQLite, which each lock, spill and order the writes of a frame in their own way (no-lost-ack, Rule 20)."""
 
+import pytest
 from conftest import run_in, same_everywhere
 
 from harness.applications import BUSY_DEADLINE
+from harness.programs import native_library
 
 PATIENT = f"PRAGMA busy_timeout = {round(BUSY_DEADLINE * 1000)};"
 EXCLUSIVE = "PRAGMA locking_mode = exclusive;"
@@ -34,4 +36,25 @@ def test_all_kinds_of_exclusive_use(cluster_for, sqlite):
         assert done.code == 0, f"{kind}: {done.output}"
         other.barrier()
         assert other.sql(db, SUM) == [[int(word) for word in done.output.split()[-2:]]], kind
+    same_everywhere(cluster, db)
+
+
+@pytest.mark.parametrize("has_library", [False, True], ids=["plain", "library"])
+def test_spilled_and_padded_transactions(cluster_for, sqlite, has_library):
+    """Without power-safe overwrite, SQLite pads each commit to a sector with copies of its last frame. Rule 42."""
+    cluster, db = cluster_for("wal"), f"padded-{sqlite.name}-{has_library}.db"
+    cluster.create(db, "PRAGMA page_size = 1024", *SCHEMA)
+    node, other = cluster.followers()
+    library = str(native_library()) if has_library else ""
+    # The last of these is larger than the library's buffer.
+    large = f"PRAGMA cache_size = 2000; BEGIN; {FILL * 6} COMMIT;"
+    work = SMALL.join(["PRAGMA synchronous = full;", SPILLS, SAVEPOINT, SPILLS, large, SUM])
+    for psow in (1, 0):
+        for kind, begin in {"shared": "", "alone": READ + EXCLUSIVE}.items():
+            arguments = ["run", f"file:{node.db(db)}?psow={psow}", PATIENT + begin + work]
+            done = run_in("/", sqlite.program("client"), *arguments, LD_PRELOAD=library)
+            assert done.code == 0, f"{kind}, psow={psow}: {done.output}"
+            other.barrier()
+            assert other.sql(db, SUM) == [[int(word) for word in done.output.split()[-2:]]]
+    assert other.sql(db, "PRAGMA integrity_check") == [["ok"]]
     same_everywhere(cluster, db)
