@@ -203,3 +203,12 @@ fn what_is_no_database_is_refused() {
     assert_eq!(DatabaseHeader::parse(&[7; 100]), Err(HeaderError::Magic));
     assert!(!is_database(b"SQLite format 3\0"));
 }
+
+#[test]
+fn a_super_journal_is_recognised_with_the_checksum_of_unsigned_characters() {
+    let record = SuperJournal { name: vec![b'/', 0xc3, 0xa9] };
+    let mut bytes = record.encode(1);
+    let checksum_at = bytes.len() - 12;
+    bytes[checksum_at..][..4].copy_from_slice(&(0x2f_u32 + 0xc3 + 0xa9).to_be_bytes());
+    assert_eq!(SuperJournal::parse(&bytes), Some(record));
+}
