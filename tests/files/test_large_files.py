@@ -130,6 +130,7 @@ def test_a_node_keeps_a_block_whose_row_it_may_not_have_applied_yet(cluster, pro
     write_random(a, "g", MIB)
     a("os.unlink('g')")
     wait_for(lambda: not set(blocks_of(a.node)) - {early}, 60, "a second sweep")
+    assert early.exists()
     early.unlink()
 
 
