@@ -397,3 +397,18 @@ fn padding_of_a_spilled_commit_is_recognised_if_the_page_comes_first() {
     assert_eq!(page_first(&mut hold, 2, 2, 2).unwrap(), WalEvent::Repeat);
     assert!(!hold.capture.missed(Some(hold.tip)));
 }
+
+/// no-lost-ack: after a savepoint was rolled back, SQLite before 3.54 goes on from the checksum of a discarded frame.
+#[test]
+fn a_commit_of_exclusive_use_counts_whatever_its_checksum() {
+    for is_alone in [false, true] {
+        let mut hold = Hold::new();
+        hold.commit(1, 9);
+        let mut hold = hold.again();
+        hold.tip.checksum = (1, 2);
+        if is_alone {
+            hold.capture.writer_is_alone();
+        }
+        assert_eq!(matches!(hold.frame(2, 9, 2).unwrap(), WalEvent::CommitPoint(_)), is_alone);
+    }
+}
