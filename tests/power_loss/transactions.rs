@@ -49,7 +49,7 @@ pub fn history(page_size: u32, wal: bool, statements: &[&str]) -> Vec<Transactio
             next[18..20].copy_from_slice(&[2, 2]);
         }
         let transaction = transaction(page_size as usize, &image, position, next);
-        image = transaction.image.clone();
+        image.clone_from(&transaction.image);
         position = transaction.position;
         made.push(transaction);
     }

@@ -78,8 +78,8 @@ mod tests {
             let mut count = 0;
             let mut elapsed = Duration::ZERO;
             while let Some(wait) = delay(count, elapsed, is_patient) {
-                count = count + 1;
-                elapsed = elapsed + wait;
+                count += 1;
+                elapsed += wait;
             }
             assert!(seconds.contains(&elapsed.as_secs()), "{elapsed:?}");
         }

@@ -187,7 +187,7 @@ fn readers_see_whole_transactions() {
                 assert_eq!(low, high);
                 assert!(low >= last);
                 last = low;
-                seen = seen + 1;
+                seen += 1;
             }
             db
         });

@@ -48,8 +48,8 @@ impl Leader {
 
     /// Sends an entry to all followers, which acknowledge it in their order. Returns the commit index that the first is told.
     fn replicate(&mut self, proposer: u64) -> u64 {
-        self.now = self.now + STEP;
-        self.last = self.last + 1;
+        self.now += STEP;
+        self.last += 1;
         let told = self.followers.iter_mut().map(|pace| {
             let sent = pace.pass(request(Some((self.last, proposer)), self.last - 1), self.now);
             pace.note_acknowledged(self.last);
