@@ -102,7 +102,13 @@ def is_covered(node, path):
 
 
 def until_listed(node, text, timeout=60):
-    node.wait_until_succeeds(f"litefs-py app list | grep -F {shlex.quote(text)}", timeout=timeout)
+    def is_so(last):
+        listed = node.execute("litefs-py app list")[1]
+        if last:
+            node.log(listed)
+        return text in listed
+
+    retry(is_so, timeout_seconds=timeout)
 
 
 def count(client, where=f"{ADDRESS}:8080", other_than="none"):

@@ -46,7 +46,7 @@ pub enum Condition {
     Unknown(String),
     /// It serves clients, but not all of it works as it was observed to.
     Degraded(String),
-    /// Somebody is restarting it, so it gets the time of a start.
+    /// Somebody is restarting it, so it gets the time of a start. A stop looks the same until it has ended.
     Restarting(String),
     Down(String),
     /// Somebody has stopped it or a part of it, as a backup does. Other parts may fail because of that.
@@ -67,6 +67,14 @@ pub enum Stage {
     /// It is ready, but not steady yet.
     Proving,
     Running,
+    /// It was ready, and somebody has stopped or restarted it.
+    Returning,
+}
+
+impl Stage {
+    pub fn awaits_readiness(self) -> bool {
+        matches!(self, Self::Starting | Self::Returning)
+    }
 }
 
 impl Condition {

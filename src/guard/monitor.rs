@@ -30,14 +30,16 @@ pub struct Monitor<'a> {
     pub payload: &'a Payload,
     pub heartbeat: &'a Heartbeat,
     pub epoch: u64,
+    /// The Unix time at which the instance was started.
+    pub started_ms: u64,
 }
 
 impl Monitor<'_> {
     /// Returns why the instance has to be given up. It tells `set_ready` whenever that changes.
     pub async fn run(&self, mut set_ready: impl FnMut(bool)) -> String {
-        let mut limit = self.settings.start_timeout;
+        let mut stage = Stage::Starting;
         loop {
-            if let Err(why) = self.until_ready(limit).await {
+            if let Err(why) = self.until_ready(stage).await {
                 return why;
             }
             self.set_trouble(None);
@@ -48,11 +50,11 @@ impl Monitor<'_> {
                 never = self.prove() => match never {},
             };
             self.heartbeat.note(|findings| findings.steady_epoch = None);
-            match interrupted {
-                Ok(time_to_return) => limit = time_to_return,
-                Err(why) => return why,
+            if let Err(why) = interrupted {
+                return why;
             }
             set_ready(false);
+            stage = Stage::Returning;
         }
     }
 
@@ -60,11 +62,25 @@ impl Monitor<'_> {
         Inquiry { stage, is_probed: !matches!(self.settings.health.probe, Probe::Port) }
     }
 
-    /// Asks systemd or Docker about the instance, and then runs the health check.
+    /// A container may close its ports long before it ends, which is no failure if somebody is stopping it.
     async fn check(&self, stage: Stage) -> Condition {
+        let condition = self.observe(stage).await;
+        let project = self.payload.project().filter(|_| self.payload.observed.is_some());
+        match (condition, project) {
+            (Condition::Down(why), Some(project))
+                if stage != Stage::Starting && project.is_stopping(self.started_ms).await =>
+            {
+                Condition::Restarting(why)
+            }
+            (condition, _) => condition,
+        }
+    }
+
+    /// Asks systemd or Docker about the instance, and then runs the health check.
+    async fn observe(&self, stage: Stage) -> Condition {
         let Settings { health, to, options, .. } = &**self.settings;
         let condition = match self.payload.condition(self.inquiry(stage)).await {
-            Condition::Unknown(_) if stage != Stage::Starting => Condition::Up,
+            Condition::Unknown(_) if !stage.awaits_readiness() => Condition::Up,
             serving @ (Condition::Up | Condition::Degraded(_)) => serving,
             other => return other,
         };
@@ -76,16 +92,21 @@ impl Monitor<'_> {
         }
     }
 
-    async fn until_ready(&self, limit: Duration) -> Result<(), String> {
+    /// How long systemd or Docker may work on the instance before its own time to become ready begins.
+    fn transition_time(&self, stage: Stage) -> Duration {
+        let Some(observed) = &self.payload.observed else { return Duration::ZERO };
+        let activation = Duration::from_secs(observed.activation_seconds);
+        if stage == Stage::Returning { activation.max(STOP_TIME_MAX) } else { activation }
+    }
+
+    async fn until_ready(&self, stage: Stage) -> Result<(), String> {
         let began = Instant::now();
-        let activation = Duration::from_secs(
-            self.payload.observed.as_ref().map_or(0, |it| it.activation_seconds),
-        );
-        // The limit counts from the end of the time that systemd allows a unit.
+        let mut limit = self.settings.start_timeout;
+        // The limit counts from the end of the transition.
         let mut activated = began;
         let mut degraded_since = None;
         loop {
-            let why = match self.check(Stage::Starting).await {
+            let why = match self.check(stage).await {
                 Condition::Up => return Ok(()),
                 Condition::Degraded(why) => {
                     if degraded_since.get_or_insert_with(Instant::now).elapsed()
@@ -96,8 +117,13 @@ impl Monitor<'_> {
                     }
                     why
                 }
-                Condition::Restarting(why) if began.elapsed() < activation => {
+                Condition::Restarting(why) if began.elapsed() < self.transition_time(stage) => {
                     activated = Instant::now();
+                    why
+                }
+                Condition::Stopped(why) if stage == Stage::Returning => {
+                    self.set_trouble(Some(&why));
+                    limit = limit.max(STOP_TIME_MAX);
                     why
                 }
                 Condition::Restarting(why)
@@ -113,9 +139,8 @@ impl Monitor<'_> {
         }
     }
 
-    /// Returns when somebody restarts or stops the instance, with the time that it gets to be ready again. Fails when it
-    /// is unhealthy.
-    async fn until_interrupted(&self) -> Result<Duration, String> {
+    /// Returns when somebody restarts or stops the instance. Fails when it is unhealthy.
+    async fn until_interrupted(&self) -> Result<(), String> {
         let health = &self.settings.health;
         let mut failures = 0;
         loop {
@@ -129,11 +154,7 @@ impl Monitor<'_> {
                     failures = 0;
                     self.set_trouble(Some(&why));
                 }
-                Condition::Restarting(_) => return Ok(self.settings.start_timeout),
-                Condition::Stopped(why) => {
-                    self.set_trouble(Some(&why));
-                    return Ok(STOP_TIME_MAX.max(self.settings.start_timeout));
-                }
+                Condition::Restarting(_) | Condition::Stopped(_) => return Ok(()),
                 Condition::Down(error) if failures + 1 >= health.failures_max => {
                     return Err(format!("its health check fails ({error})"));
                 }

@@ -23,6 +23,7 @@ use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
 use litefs_py_base::applications::{ApplicationState, GuardReport, InstanceReport};
+use litefs_py_base::clock::unix_ms;
 
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -183,6 +184,7 @@ impl Supervisor<'_> {
                 payload: &self.payload,
                 heartbeat: self.heartbeat,
                 epoch: self.epoch,
+                started_ms: unix_ms(),
             };
             let mut unhealthy = pin!(monitor.run(|is_ready| {
                 self.set_ready(is_ready);

@@ -124,7 +124,13 @@ with subtest("a rare health check does not keep a project from being ready"):
     healthcheck: {{{check}, interval: 5m}}
 """
     put(n1, "/srv/media/certificates/site.pem", "old")
-    said(n1, start(n1, "media", web(8004, top=others)) + " --health-interval 1s")
+    # At SIGTERM it closes its port, and then uses all its time, which is that of six health checks.
+    serve_and_linger = (
+        "trap 'kill $$!; sleep infinity' TERM; python3 /usr/local/share/counter.py /data & wait"
+    )
+    slow = f"""stop_grace_period: 6s
+    command: [sh, -c, "{serve_and_linger}"]"""
+    said(n1, start(n1, "media", web(8004, slow, top=others)) + " --health-interval 1s")
     epoch = application(n1, "media")["epoch"]
 
 with subtest("an outage that all machines share moves nothing"):
@@ -139,7 +145,7 @@ with subtest("an outage that all machines share moves nothing"):
         node.succeed("rm /usr/local/share/offline")
     n2.wait_until_fails("litefs-py app list | grep 'not fully working'", timeout=30)
 
-with subtest("a container that a backup stops is left alone"):
+with subtest("a container that a backup stops is left alone, however long the stop takes"):
     n1.succeed("docker stop media-web-1")
     until_listed(n2, "somebody has stopped web")
     n1.succeed("tar -c /srv/media/data 2>/dev/null | tar -t | grep counts.db")

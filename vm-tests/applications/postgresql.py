@@ -26,9 +26,14 @@ with subtest("the real server is fenced and watched"):
     n2.execute("systemctl start postgresql@17-main")
     n2.fail("pgrep -x postgres")
     epoch = application(n1, "pg")["epoch"]
-    n1.succeed("systemctl stop postgresql@17-main")
+    # The stop lasts until the guard has seen it under way, when it still looks like a restart.
+    hold = "[Service]\nExecStopPost=/bin/sh -c 'while test -e /run/hold; do sleep 0.1; done'\n"
+    put(n1, "/run/systemd/system/postgresql@17-main.service.d/hold.conf", hold)
+    n1.succeed("touch /run/hold", "systemctl daemon-reload")
+    n1.succeed("systemctl stop --no-block postgresql@17-main")
+    retry(lambda _: application(n2, "pg")["state"] == "starting", 30)
+    n1.succeed("rm /run/hold")
     until_listed(n2, "somebody has stopped postgresql@17-main.service")
-    retry(lambda _: application(n2, "pg")["state"] == "starting", 10)
     n1.succeed("systemctl start postgresql@17-main")
     until_running(n2, "pg", standbys=1)
     t.assertEqual(application(n2, "pg")["epoch"], epoch)

@@ -45,11 +45,12 @@ fn ended(container: &Container) -> String {
 async fn of_unobserved(container: &Container, inquiry: Inquiry) -> Condition {
     let service = container.service();
     let ports = container.published();
-    let is_unready = match inquiry.stage {
-        Stage::Starting if ports.is_empty() => awaits_verdict(container),
-        Stage::Starting => first_in_use(&ports).await.is_none(),
-        Stage::Proving | Stage::Running => false,
-    };
+    let is_unready = inquiry.stage.awaits_readiness()
+        && if ports.is_empty() {
+            awaits_verdict(container)
+        } else {
+            first_in_use(&ports).await.is_none()
+        };
     if inquiry.is_probed {
         Condition::Up
     } else if container.is_unhealthy() {
@@ -73,13 +74,13 @@ async fn of_observed(
     let by_ports = match observed.ports.get(service) {
         Some(expected) => Condition::of_ports(service, expected, listening, inquiry),
         // It was not running when the definition was made.
-        None if inquiry.stage == Stage::Starting && !container.is_unhealthy() => {
+        None if inquiry.stage.awaits_readiness() && !container.is_unhealthy() => {
             of_unobserved(container, inquiry).await
         }
         None => Condition::Up,
     };
     let crashed = || format!("{service} has crashed, and Docker has restarted it");
-    let is_crashing_at_start = inquiry.stage == Stage::Starting && container.restart_count > 0;
+    let is_crashing_at_start = inquiry.stage.awaits_readiness() && container.restart_count > 0;
     if is_crashing_at_start && matches!(by_ports, Condition::Down(_)) {
         // Its ports are missing because of the crash, which the user should look for.
         Condition::Down(crashed())
@@ -87,7 +88,7 @@ async fn of_observed(
         by_ports
     } else if is_checked && container.is_unhealthy() {
         Condition::Degraded(format!("the health check of {service} fails"))
-    } else if has_just_restarted(container) && inquiry.stage != Stage::Starting {
+    } else if has_just_restarted(container) && !inquiry.stage.awaits_readiness() {
         Condition::Degraded(crashed())
     } else if is_checked && inquiry.stage == Stage::Proving && awaits_verdict(container) {
         Condition::Unknown(format!("the health check of {service} has no verdict yet"))
@@ -116,6 +117,16 @@ impl Project {
                     .docker
                     .has_event(&filters, now_ms.saturating_sub(STOP_AGE_MAX_MS), Some(now_ms))
                     .await)
+    }
+
+    /// Whether somebody has begun to stop a container after this Unix time, and it may still be ending. Its state does not
+    /// show that, but a stop begins with the event `kill` (`killWithSignal` in Moby's `daemon/kill.go`).
+    pub async fn is_stopping(&self, since_ms: u64) -> bool {
+        let filters = json!({"type": ["container"], "event": ["kill"], "label": [self.label()]});
+        let now_ms = unix_ms();
+        let stop_ms = u64::try_from(self.stop_timeout.as_millis()).unwrap_or(u64::MAX);
+        let since_ms = since_ms.max(now_ms.saturating_sub(stop_ms));
+        self.docker.has_event(&filters, since_ms, Some(now_ms)).await
     }
 
     pub async fn condition(&self, observed: Option<&Observed>, inquiry: Inquiry) -> Condition {

@@ -99,9 +99,8 @@ async fn start_update(settings: &Settings) -> std::io::Result<()> {
 
 /// Returns only if the instance has to be started again, with the reason.
 pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
-    let project_label = format!("com.docker.compose.project={}", project.name);
     let filters =
-        json!({"type": ["container"], "event": ["create", "start"], "label": [project_label]});
+        json!({"type": ["container"], "event": ["create", "start"], "label": [project.label()]});
     let mut adopted = BTreeSet::new();
     loop {
         let since_ms = unix_ms();

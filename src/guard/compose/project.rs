@@ -94,6 +94,11 @@ impl Project {
         Ok((project, model, layout))
     }
 
+    /// The label that Compose gives to the project's containers, as a filter of Docker has it.
+    pub(super) fn label(&self) -> String {
+        format!("com.docker.compose.project={}", self.name)
+    }
+
     /// The restart policies stay, so Docker restarts a container that crashes. Without the permit, each start fails.
     fn confine(&mut self, model: &Model, settings: &Settings) {
         let permit = Volume {
