@@ -33,7 +33,7 @@ use super::visibility::Visibility;
 use litefs_py_base::engine::Copy;
 use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
 use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
-use litefs_py_logic::cluster::{Command, Verdict};
+use litefs_py_logic::cluster::{Command, State, Verdict};
 use litefs_py_store::{self as store, Store, StoreError};
 
 /// All databases of this node. It owns the [`Catalog`], and hands each request to the part that has that job. The mount
@@ -121,6 +121,16 @@ impl AllDatabases {
     /// The databases that this node has to fetch.
     pub fn lost(&self) -> Vec<Arc<Database>> {
         self.lost_databases().list()
+    }
+
+    /// Rule 112: the databases whose files are of another history than `log`, which is the state of this node's own log. A
+    /// snapshot brings files that are ahead of the log, and a restored quorum may then continue that log differently.
+    pub fn contradicting(&self, log: &State) -> Vec<DatabaseName> {
+        if self.shared().applied.borrow().index < log.applied().index {
+            return Vec::new();
+        }
+        let found = self.all().into_iter().filter(|one| one.local_copy().contradicts(log));
+        found.map(|one| one.name.clone()).collect()
     }
 
     /// Fetches lost databases until none is left.

@@ -299,6 +299,11 @@ impl RaftNode {
         self.inner.services.joining.is_member()
     }
 
+    /// Whether this process has heard of a commit that its log lacks. It then elects only nodes that have it (Rule 106).
+    pub fn lacks_committed(&self) -> bool {
+        self.inner.services.joining.lacks_committed(self.inner.log.last())
+    }
+
     /// The message for the operator, once this node has halted rather than follow another history (Rule 103). It then
     /// takes no part in the group, and the caller has to stop serving.
     pub fn halted(&self) -> Receiver<Option<String>> {

@@ -87,6 +87,12 @@ impl History {
         self.state.lock().head.entry
     }
 
+    /// [`Self::applied`] and [`Self::head`] of one transaction, also while a writer commits.
+    pub fn applied_and_head(&self) -> (EntryId, Position) {
+        let head = self.state.lock().head;
+        (head.entry, head.position)
+    }
+
     /// The page size in bytes, or 0 while the database is empty.
     pub fn page_size(&self) -> u32 {
         self.state.lock().table.page_size()

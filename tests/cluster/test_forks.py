@@ -100,3 +100,35 @@ def test_the_operator_continues_with_the_data_of_the_leader(tmp_path):
         assert halted.sql(DB, ROWS) == [[6]]
         assert rows_set_aside(halted) == [1, 2, 3, 4, 5]
         wait_for(lambda: differences() == [], LONG, "the end of the report")
+
+
+def test_a_node_that_keeps_a_restored_quorum_from_electing_names_the_way_out(tmp_path):
+    """Rule 106. n3 hears of a commit that it cannot fetch, and the only other machine that returns lacks it too."""
+    site = Site(tmp_path)
+    try:
+        leader, restored, lagging = site.start().nodes
+        leader.sql(DB, "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
+        site.wait_caught_up()
+        image = take_image(restored)
+        staged = lagging.data / "staged"
+        staged.rmdir()
+        staged.touch()
+        leader.sql(DB, "INSERT INTO t VALUES (randomblob(5000000))")
+
+        def reasons():
+            return "; ".join(lagging.ask("/cluster")[1]["not_ready"])
+
+        wait_for(lambda: "behind its leader" in reasons(), LONG, "the lag")
+        assert "restart this one" not in reasons()
+        cut_power(leader, restored)
+        restore_image(restored, image)
+        restored.repair()
+        wait_for(lambda: "restart this one if they are lost" in reasons(), LONG, "the advice")
+
+        lagging.stop()
+        staged.unlink()
+        lagging.start()
+        lagging.sql(DB, "INSERT INTO t VALUES (2)")
+        assert lagging.sql(DB, ROWS) == [[1], [2]]
+    finally:
+        site.clear()

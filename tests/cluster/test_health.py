@@ -111,6 +111,55 @@ def test_nodes_with_different_data_are_failing(tmp_path):
         assert n3.sql("app.db", "SELECT x, count(*) FROM t GROUP BY x") == [["n2", 100]]
 
 
+def test_a_database_from_another_history_than_its_log_is_failing(tmp_path):
+    """Rule 112. n3 has got app.db in a snapshot, ahead of its log, and a restored quorum continues that log differently."""
+    with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as nodes:
+        n1, n2, n3 = nodes
+
+        def restart_all(meanwhile):
+            n3.barrier()
+            for node in nodes:
+                node.stop()
+            meanwhile()
+            for node in nodes:
+                node.start(ready=False)
+            wait_for(lambda: all(node.serves() for node in nodes), LONG, "all nodes")
+
+        def take_images():
+            for node in nodes:
+                run("cp", "-a", node.data, node.directory / "image")
+
+        def restore_all_but_the_databases_of_n3():
+            shutil.rmtree(n3.directory / "image/dbs")
+            (n3.data / "dbs").rename(n3.directory / "image/dbs")
+            for node in nodes:
+                shutil.rmtree(node.data)
+                (node.directory / "image").rename(node.data)
+
+        n1.init().start()
+        n2.become_member(n1)
+        n3.become_member(n1)
+        for name in ("app.db", "other.db"):
+            n1.sql(name, "CREATE TABLE t(x)")
+        wait_until_it_may_stop(n1, n2)
+        restart_all(take_images)
+        n1.sql("app.db", "INSERT INTO t VALUES ('lost')")
+        restart_all(restore_all_but_the_databases_of_n3)
+        n1.sql("new.db", "CREATE TABLE t(x)", *["INSERT INTO t VALUES (1)"] * 100)
+
+        for node in nodes:
+            wait_for_problem(node, "n3 has other data than its log says in app.db; save its copy")
+            assert safety(node)["level"] == "failing"
+        assert [node.sql("app.db", "SELECT x FROM t") for node in nodes] == [[], [], [["lost"]]]
+        assert "other data" in refusal_to_stop(n1, n2)
+
+        n3.stop()
+        shutil.rmtree(n3.data)
+        n3.start()
+        wait_until_it_may_stop(n1, n2)
+        assert n3.sql("app.db", "SELECT x FROM t") == []
+
+
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
     """Three nodes in a network. n3 has a small disk."""

@@ -40,6 +40,8 @@ use crate::witness::SimWitness;
 /// The exit code of a node that has halted (Rule 103).
 pub const HALTED: i32 = 78;
 
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(50);
+
 /// What all nodes of a run have in common.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "a seed combines them freely")]
@@ -363,6 +365,19 @@ fn run(sim: &Arc<Sim>, life: Life) {
     }
 }
 
+/// Rule 112: the daemon's status makes this comparison, which may find something only after a fork.
+async fn compare_with_log(sim: Arc<Sim>, up: Up) {
+    loop {
+        tokio::time::sleep(COMPARISON_INTERVAL).await;
+        let node = up.clone();
+        let compare = move || node.databases.contradicting(&node.raft.state());
+        if let Some(name) = tokio::task::spawn_blocking(compare).await.unwrap_or_default().first() {
+            let why = format!("n{}: the files of {name} contradict its log", up.life.node);
+            return sim.ledger.lock().unwrap().forks("Rule 112", &why);
+        }
+    }
+}
+
 async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     let plan = &sim.plan;
     let me = sim.net.id_of(life.node);
@@ -472,6 +487,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         sim.ledger.lock().unwrap().damaged(life.node, &format!("n{}: databases lost", life.node));
     }
     tokio::spawn(Arc::clone(&databases).fetch_lost());
+    tokio::spawn(compare_with_log(Arc::clone(sim), up.clone()));
     if plan.keeps_mount {
         kernel.serve(&daemon);
         sim.kernels.lock().unwrap().insert(life.node, Arc::clone(&kernel));

@@ -64,10 +64,10 @@ pub struct SafetyProblem {
     pub application: Option<String>,
 }
 
-/// Two nodes have different data. That does not heal by itself.
+/// Two nodes have different data, or the files of one node differ from its own log. That does not heal by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DataDifference {
-    /// The names of the two nodes, sorted.
+    /// The names of the two nodes, sorted, or the name of the one node.
     pub nodes: Vec<String>,
     /// The first 100 databases that differ. The list is empty if they are not known.
     pub databases: Vec<DatabaseName>,
@@ -75,9 +75,22 @@ pub struct DataDifference {
     pub halted: Option<String>,
 }
 
+impl DataDifference {
+    /// A difference that names at most 100 of these databases.
+    pub fn new(mut nodes: Vec<String>, mut databases: Vec<DatabaseName>) -> Self {
+        const DATABASES_MAX: usize = 100;
+        nodes.sort();
+        databases.truncate(DATABASES_MAX);
+        Self { nodes, databases, halted: None }
+    }
+}
+
 impl std::fmt::Display for DataDifference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} have different data", self.nodes.join(" and "))?;
+        match &self.nodes[..] {
+            [node] => write!(f, "{node} has other data than its log says")?,
+            nodes => write!(f, "{} have different data", nodes.join(" and "))?,
+        }
         if let Some(node) = &self.halted {
             return write!(
                 f,
@@ -89,10 +102,13 @@ impl std::fmt::Display for DataDifference {
             let name = if is_tree { "the ordinary files" } else { database.as_str() };
             write!(f, "{}{name}", if at == 0 { " in " } else { ", " })?;
         }
-        f.write_str(
+        f.write_str(if self.nodes.len() == 1 {
+            "; save its copy (litefs-py export), and if other nodes have the rest, stop it, empty its data directory and \
+             start it again"
+        } else {
             "; save both copies (litefs-py export), then stop each node that differs from the leader, empty its data \
-             directory and start it again",
-        )
+             directory and start it again"
+        })
     }
 }
 

@@ -1,8 +1,8 @@
-//! Compares this node's copy of a database with a snapshot.
+//! Compares this node's copy of a database with a snapshot, or with the state of its own log.
 
 use super::monitor::StateMonitor;
 use super::storage::Storage;
-use litefs_py_base::{Incarnation, Position};
+use litefs_py_base::{EntryId, Incarnation, Position};
 use litefs_py_logic::cluster;
 use litefs_py_logic::gate::Life;
 
@@ -45,11 +45,27 @@ impl<'a> LocalCopy<'a> {
             && state.gate.incarnation == Some(incarnation)
             && self.storage.store().head() == position
     }
+
+    /// Whether the files differ from what `log` says of them, although no lag explains that. All entries of `log` must have
+    /// been handed to the databases.
+    pub(crate) fn contradicts(self, log: &cluster::State) -> bool {
+        let state = self.state.lock();
+        let (EntryId { index, .. }, head) = self.storage.store().history().applied_and_head();
+        let is_settled = state.gate.life == Life::Serving && !state.gate.is_applying();
+        // An empty or a converted database has no entry yet.
+        if !is_settled || index == 0 || index > log.applied().index {
+            return false;
+        }
+        let Some(incarnation) = state.gate.incarnation else { return false };
+        log.database(self.storage.name()).is_none_or(|at| {
+            at.index <= index && (at.incarnation != incarnation || at.position != head)
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::TestNode;
+    use crate::testing::{TestNode, name};
 
     #[test]
     fn a_copy_has_reached_a_snapshot_that_it_is_at_or_beyond() {
@@ -64,5 +80,24 @@ mod tests {
         assert!(copy.is_at(database.store().position(), incarnation));
         let older = behind.databases.find(&database.name).unwrap();
         assert!(!older.local_copy().has_reached(&node.group.state.lock()));
+    }
+
+    #[test]
+    fn rule_112_a_copy_contradicts_only_a_log_that_has_other_transactions_up_to_its_entry() {
+        let (node, database) = TestNode::with_database();
+        let before = node.group.state.lock().clone();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        let copy = database.local_copy();
+        assert!(!copy.contradicts(&before), "the log is behind the files");
+        assert!(!copy.contradicts(&node.group.state.lock()));
+
+        let (fork, _) = TestNode::with_database();
+        fork.commit(&name("other.db"), "CREATE TABLE b(x)");
+        assert!(copy.contradicts(&fork.group.state.lock()));
+        let without = fork.databases.find(&name("other.db")).unwrap();
+        assert!(without.local_copy().contradicts(&node.group.state.lock()));
+
+        fork.commit(&database.name, "INSERT INTO a VALUES (2)");
+        assert!(!copy.contradicts(&fork.group.state.lock()), "the files may be lagging");
     }
 }

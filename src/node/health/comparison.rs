@@ -22,9 +22,6 @@ pub type PositionsCall = Endpoint<93, Empty, Postcard<Positions>>;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most databases that a difference names.
-const DATABASES_MAX: usize = 100;
-
 pub struct Comparison {
     peers: Peers,
     raft: Arc<RaftNode>,
@@ -61,9 +58,8 @@ impl Comparison {
 
     async fn describe(&self, node: NodeId) -> DataDifference {
         let theirs = PositionsCall::call(&self.peers, node, &(), ANSWER_TIMEOUT).await;
-        let mut databases =
+        let databases =
             theirs.map(|theirs| self.positions().differences(&theirs)).unwrap_or_default();
-        databases.truncate(DATABASES_MAX);
-        DataDifference { databases, ..self.view.difference_from(node) }
+        self.view.difference_from(node, databases)
     }
 }

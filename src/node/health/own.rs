@@ -203,7 +203,10 @@ impl OwnHealth {
                 warnings.push(format!("{name}: {} has not added it: {why}", status.name));
             }
         }
-        let turn = UpgradeClaim::read(&self.data_dir).map_err(NoCondition::failed)?;
+        let claim = UpgradeClaim::read(&self.data_dir).map_err(NoCondition::failed)?;
+        let mut data_differences = self.view.own_data_differences();
+        let differences = status.data_differences.into_iter();
+        data_differences.extend(differences.filter(|one| one.nodes == [&*status.name]));
         Ok(Condition {
             not_ready,
             blocks,
@@ -211,9 +214,9 @@ impl OwnHealth {
             guards: self.applications.findings(),
             warnings,
             witness: status.witness,
-            upgrade: turn.map(|turn| turn.stage),
+            upgrade: claim.map(|claim| claim.stage),
             unreachable: unreachable.map(|member| member.name).collect(),
-            data_differences: self.view.own_data_differences(),
+            data_differences,
             backup_obstacle: self.targets.obstacle(),
         })
     }

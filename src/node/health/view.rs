@@ -10,8 +10,8 @@ use super::disk::DiskWatch;
 use super::messages::{Room, Standing};
 use crate::parts::Parts;
 use crate::safety::{Conditions, MemberHealth, NoCondition};
-use litefs_py_base::NodeId;
 use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_members::Peers;
 use litefs_py_raft::RaftNode;
 
@@ -93,11 +93,14 @@ impl HealthView {
         self.members.lock().get(&node)?.standing.as_ref()?.room
     }
 
-    /// A difference between this node and another one, without details.
-    pub(super) fn difference_from(&self, node: NodeId) -> DataDifference {
-        let mut nodes = vec![self.peers.name_of(self.peers.me()), self.peers.name_of(node)];
-        nodes.sort();
-        DataDifference { nodes, databases: Vec::new(), halted: None }
+    /// A difference between this node and another one.
+    pub(super) fn difference_from(
+        &self,
+        node: NodeId,
+        databases: Vec<DatabaseName>,
+    ) -> DataDifference {
+        let nodes = vec![self.peers.name_of(self.peers.me()), self.peers.name_of(node)];
+        DataDifference::new(nodes, databases)
     }
 
     /// The differences that this node has found itself. A member that has halted rather than follow another history
@@ -107,7 +110,7 @@ impl HealthView {
         let difference = |node: NodeId| {
             if halted.contains(&node) {
                 let halted = Some(self.peers.name_of(node));
-                return Some(DataDifference { halted, ..self.difference_from(node) });
+                return Some(DataDifference { halted, ..self.difference_from(node, Vec::new()) });
             }
             self.members.lock().get(&node)?.difference.clone()
         };

@@ -87,12 +87,17 @@ impl Joining {
         *floor = committed.max(*floor);
     }
 
+    /// Whether a log that ends with this entry lacks one that this process has heard to be committed.
+    pub fn lacks_committed(&self, last: Option<EntryId>) -> bool {
+        last < *self.floor.lock()
+    }
+
     /// Whether this node may help to elect a candidate whose log ends with this entry, which may be itself.
     ///
     /// Rule 106: a candidate that lacks a committed entry can win only with the vote of a node that has forgotten it.
     pub fn may_elect(&self, last: Option<EntryId>) -> Result<(), LinkError> {
         self.may_vote()?;
-        if last < *self.floor.lock() {
+        if self.lacks_committed(last) {
             return Err(LinkError::new("no vote: the candidate lacks committed entries"));
         }
         Ok(())

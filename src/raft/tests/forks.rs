@@ -426,12 +426,14 @@ async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
     assert!(services.answer(2, VoteCall::NUMBER, &encode(&request)).await.is_err());
     group.campaign(3).await;
     until("its campaign", || group.node(3).status().term > last.term).await;
+    assert_eq!([2, 3].map(|id| group.node(id).lacks_committed()), [false, true]);
 
     group.faults.lock().starved = None;
     group.start([1]).await;
     group.elect(1).await;
     group.commit(1, 1).await;
     assert_eq!(group.net.calls.lock().unwrap().get(&(3, VoteCall::NUMBER)), None);
+    until("its log", || !group.node(3).lacks_committed()).await;
 }
 
 #[tokio::test]

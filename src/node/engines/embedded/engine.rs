@@ -16,9 +16,9 @@ use crate::witness;
 use litefs_py_base::config::{ChangeError, Config, ConfigView, shared_digests};
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CatchUpFailure,
-    CheckedDatabase, Copy, DatabaseStatus, Engine, JournalMode, MemberRole, MemberStatus, Metrics,
-    Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover, SwitchoverError,
-    Unavailable, Writer,
+    CheckedDatabase, Copy, DataDifference, DatabaseStatus, Engine, JournalMode, MemberRole,
+    MemberStatus, Metrics, Quorum, RaftRole, Role, Safety, SnapshotStage, Status, Switchover,
+    SwitchoverError, Unavailable, Writer,
 };
 use litefs_py_base::history::LeaderChange;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
@@ -32,10 +32,15 @@ use litefs_py_raft::RaftNode;
 /// default. With slow heartbeats, it waits longer ([`NodeGroup::quorum_age_max`]).
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 
+/// Rule 106 can keep a quorum that was restored from images from electing anybody, so the status names the way out.
+const LACKS_COMMITTED: &str = "this node has heard of commits that it lacks, and elects only a node that has them; start \
+                               such a node, or restart this one if they are lost for good";
+
 /// The parts of the status that need locks whose holders may be waiting for the disk.
 #[derive(Default)]
 struct LocalData {
     lost_databases: Vec<DatabaseName>,
+    contradicting_databases: Vec<DatabaseName>,
     /// How long the oldest applied entry has been waiting to become visible.
     delay: Duration,
     unpublished_files: Vec<String>,
@@ -220,12 +225,22 @@ impl EmbeddedEngine {
         let files = self.files.as_deref();
         LocalData {
             lost_databases: self.databases.lost().iter().map(|lost| lost.name.clone()).collect(),
+            contradicting_databases: self.databases.contradicting(&self.raft.state()),
             delay: self.databases.visibility().delay(),
             unpublished_files: files.map(|files| files.writeback.unpublished()).unwrap_or_default(),
             unpublished_age: files
                 .map(|files| files.writeback.unpublished_age())
                 .unwrap_or_default(),
         }
+    }
+
+    /// `contradicting` are the databases whose files differ from this node's own log.
+    fn data_differences(&self, contradicting: Vec<DatabaseName>) -> Vec<DataDifference> {
+        let mut differences = self.services.health.data_differences();
+        if !contradicting.is_empty() {
+            differences.push(DataDifference::new(vec![self.name.clone()], contradicting));
+        }
+        differences
     }
 
     /// The status without what the other members report.
@@ -245,6 +260,9 @@ impl EmbeddedEngine {
             not_ready.push("no leader is known".to_owned());
         } else if leading && !quorum.ok {
             not_ready.push("no quorum answers".to_owned());
+        }
+        if quorum.age_ms.is_some_and(|age| age >= LAG_MAX_MS) && self.raft.lacks_committed() {
+            not_ready.push(LACKS_COMMITTED.to_owned());
         }
         let disk = self.services.health.disk.condition();
         if disk.is_stalled() {
@@ -315,7 +333,7 @@ impl EmbeddedEngine {
                 .unwrap_or_default(),
             webhooks: self.services.webhooks.status(),
             config_differences: self.services.health.config_differences(&digests, raft.leader),
-            data_differences: self.services.health.data_differences(),
+            data_differences: self.data_differences(local.contradicting_databases),
             catch_up_failures,
             applications: self.services.applications.list(),
             drained: self.services.applications.drained(),

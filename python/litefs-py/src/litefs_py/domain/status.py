@@ -220,7 +220,7 @@ class Application:
 
 @dataclass(frozen=True)
 class DataDifference:
-    """Two nodes that have different data, and the databases in which they differ."""
+    """Two nodes that have different data, or one whose files differ from its own log."""
 
     nodes: list[str]
     databases: list[str]
