@@ -157,6 +157,31 @@ def test_a_bind_mount_of_the_file_alone_fails_with_advice(cluster, db, tmp_path)
     node.wait_for_log("Bind the directory")
 
 
+READS_UNDER_ANOTHERS_LOCK = """
+import os, sqlite3, sys
+path, opened = sys.argv[1:]
+first = sqlite3.connect(path, isolation_level=None)
+early = sqlite3.connect(path) if opened == "in WAL mode" else None
+first.executescript("PRAGMA journal_mode = delete; BEGIN; SELECT * FROM t")
+second = early or sqlite3.connect(path)
+print(second.execute("SELECT count(*) FROM t").fetchall())
+first.commit()
+first.executescript("INSERT INTO t VALUES (1); PRAGMA journal_mode = wal")
+first.close()
+os.posix_fadvise(os.open(path, os.O_RDONLY), 0, 0, os.POSIX_FADV_DONTNEED)
+print(second.execute("SELECT count(*) FROM t").fetchall())
+"""
+
+
+@pytest.mark.parametrize("opened", ["in WAL mode", "under the lock"])
+def test_a_connection_that_has_never_locked_follows_a_switch_to_wal(cluster, db, opened):
+    """SQLite takes SHARED once for a process, so the daemon does not see that the second connection has read. After the
+    switch, that connection checks its cached pages before it opens the wal-index, as if its file were bound elsewhere."""
+    cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    answer = run(sys.executable, "-c", READS_UNDER_ANOTHERS_LOCK, cluster.leader().db(db), opened)
+    assert answer.stdout == "[(0,)]\n[(1,)]\n"
+
+
 CLOSES_ITS_LAST_CONNECTION = """
 import fcntl, os, sys
 SHARED_FIRST, SHARED_SIZE, DMS = 0x40000002, 510, 128

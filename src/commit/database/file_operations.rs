@@ -137,7 +137,7 @@ impl DatabaseFiles for Database {
         }
         state.refuse_if_closed(&self.storage)?;
         let is_first = state.handles.is_empty();
-        state.handles.add(handle, kind);
+        state.handles.add(handle, kind, self.storage.mode());
         state.record_for_restart(&self.storage, is_first);
         Ok(())
     }

@@ -22,7 +22,7 @@ pub struct Opened {
     /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
     /// What is left at the last close is the open file description itself (open-file locks).
     lockers: Vec<Owner>,
-    /// One of the owners took a lock while the database had a rollback journal.
+    /// Its connection may have read the database while that had a rollback journal.
     before_wal: bool,
     /// It was not opened by its name in the directory.
     elsewhere: bool,
@@ -32,11 +32,11 @@ pub struct Opened {
 }
 
 impl Opened {
-    fn new(kind: FileKind) -> Self {
+    fn new(kind: FileKind, mode: JournalMode) -> Self {
         Self {
             kind,
             lockers: Vec::new(),
-            before_wal: false,
+            before_wal: mode == JournalMode::Rollback,
             elsewhere: false,
             has_used_index: false,
         }
@@ -101,8 +101,8 @@ impl Handles {
         of_main.map(|(handle, _)| *handle).collect()
     }
 
-    pub fn add(&mut self, handle: Handle, kind: FileKind) {
-        self.open.insert(handle, Opened::new(kind));
+    pub fn add(&mut self, handle: Handle, kind: FileKind, mode: JournalMode) {
+        self.open.insert(handle, Opened::new(kind, mode));
     }
 
     /// Records that a file was not opened by its name in the directory. Returns whether it is open.
@@ -143,13 +143,16 @@ impl Handles {
             || (request.file == LockFile::Shm && self.fenced.iter().any(is_of_owner))
     }
 
-    /// Records which owner locks through which handle.
+    /// Records which owner locks through which handle. Any other connection of its process may read under that lock,
+    /// without a request of its own (`unixLock`, `os_unix.c`).
     pub fn note_locker(&mut self, request: LockRequest, mode: JournalMode) {
+        if mode == JournalMode::Rollback {
+            self.open.values_mut().for_each(|opened| opened.before_wal = true);
+        }
         let Some(opened) = self.open.get_mut(&request.handle) else { return };
         if !opened.lockers.contains(&request.owner) {
             opened.lockers.push(request.owner);
         }
-        opened.before_wal |= request.file == LockFile::Database && mode == JournalMode::Rollback;
     }
 
     /// Returns whether the owner had locked through this handle.
@@ -220,10 +223,10 @@ mod tests {
     fn a_fence_covers_the_later_wal_index_of_a_fenced_connection() {
         let mut handles = Handles::default();
         let old = JournalWriter::request(LockKind::Shared, 0, 0);
-        handles.add(old.handle, FileKind::Database);
+        handles.add(old.handle, FileKind::Database, JournalMode::Wal);
         handles.note_locker(old, JournalMode::Wal);
         handles.fence_all();
-        handles.add(Handle(2), FileKind::Shm);
+        handles.add(Handle(2), FileKind::Shm, JournalMode::Wal);
         let index = LockRequest { handle: Handle(2), file: LockFile::Shm, ..old };
         assert!(handles.is_fenced(old) && handles.is_fenced(index));
         assert!(!handles.is_fenced(LockRequest { owner: Owner(99), ..index }));
@@ -237,10 +240,10 @@ mod tests {
     fn a_plain_handle_of_the_main_file_is_no_use_by_sqlite() {
         let mut handles = Handles::default();
         handles.set_backing_id(Some(5));
-        handles.add(Handle(1), FileKind::Database);
+        handles.add(Handle(1), FileKind::Database, JournalMode::Wal);
         assert!(!handles.is_empty() && !handles.is_used());
         assert_eq!(handles.backing_in_use(), None);
-        handles.add(Handle(2), FileKind::Shm);
+        handles.add(Handle(2), FileKind::Shm, JournalMode::Wal);
         assert!(handles.is_used());
         assert_eq!(handles.backing_in_use(), Some((5, 1)));
         assert_eq!(handles.of_main_file(), [Handle(1)]);
