@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from harness import run, shell, wait_for
-from harness.processes import helper_of
+from harness.processes import helper_of, pause_process
 from harness.tiers import pairs
 
 TRY = "flock(f := open('job', 'a'), LOCK_EX | LOCK_NB)"
@@ -67,7 +67,7 @@ def test_a_lock_outlives_the_daemon_and_ends_with_the_node(cluster, programs, se
     assert b.errno(TRY) == "EAGAIN"
     a("import signal; flock(state := open('state', 'wb', 0), LOCK_EX)")
     # The program itself stops the daemon, so that no writeback comes in between.
-    a(f"state.write(b'late'); os.kill({a.node.pid}, signal.SIGSTOP)")
+    a(f"state.write(b'late'); pause_process({a.node.pid})")
     cluster.pause(a.node)
     began = time.monotonic()
     b("flock(f, LOCK_EX); write('state', 'next')", deadline=60)
@@ -91,7 +91,7 @@ def test_a_lock_shows_the_newest_version_if_the_daemon_dies_before_it_tells_the_
     b("write('counter', '2', 'r+'); os.utime('counter', (1, 1))")
     settle()
     (helper,) = helper_of(a.node)
-    os.kill(helper, signal.SIGSTOP)
+    pause_process(helper)
     try:
         a.begin("flock(f, LOCK_EX); os.pread(f, 1, 0).decode()")
         opened = f"/proc/{a.process.pid}/fd/{descriptor}"

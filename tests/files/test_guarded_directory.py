@@ -1,7 +1,6 @@
 """In the directory of a running application, its node is the sole writer, and takes shortcuts (Rules 84 to 87)."""
 
 import os
-import signal
 import time
 
 import pytest
@@ -51,7 +50,7 @@ def test_a_new_name_survives_a_killed_daemon(cluster, goes_on, programs, guard_o
     a, b, _ = programs
     guard_on(a.node)
     a("write('old', 'old'); old = open('old')")
-    a(f"new = open('new', 'xb', 0); new.write(b'first'); os.kill({a.node.pid}, {signal.SIGSTOP})")
+    a(f"new = open('new', 'xb', 0); new.write(b'first'); pause_process({a.node.pid})")
     cluster.kill(a.node)
     cluster.restart(a.node)
     a("new.write(b' second'); new.close()")
@@ -89,7 +88,7 @@ def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_o
     """Rule 86, one-instance, nothing-discarded."""
     a, b, _ = programs
     a("write('first', '')")
-    a(f"new = open('new', 'xb', 0); new.write(b'late'); os.kill({a.node.pid}, {signal.SIGSTOP})")
+    a(f"new = open('new', 'xb', 0); new.write(b'late'); pause_process({a.node.pid})")
     fail_over()
     assert b("os.listdir()") == ["first"]
     b("write('new', 'next', 'x')")

@@ -74,7 +74,7 @@ def test_late_appends_of_a_dead_node_do_not_follow_newer_ones(
     a, b, _ = programs
     a("import signal; log = open('log', 'ab', 0); log.write(b'1'); log.write(b' '); os.fsync(log)")
     # The program itself stops the daemon, so that no writeback comes in between.
-    a(f"log.write(b'2 '); os.kill({a.node.pid}, signal.SIGSTOP)")
+    a(f"log.write(b'2 '); pause_process({a.node.pid})")
     cluster.kill(a.node)
     # Its end waits for the mount.
     a.process.kill()
@@ -93,7 +93,7 @@ def test_a_log_that_is_synced_after_each_append_loses_no_append(cluster, program
     """written-back: the machine is lost between an append and its fsync."""
     a, b, _ = programs
     a("import signal; log = open('log', 'ab', 0); log.write(b'1 '); os.fsync(log)")
-    a(f"log.write(b'2 '); os.kill({a.node.pid}, signal.SIGSTOP)")
+    a(f"log.write(b'2 '); pause_process({a.node.pid})")
     cluster.pause(a.node)
     settle()
     found = b("read('log')")
@@ -113,7 +113,7 @@ def test_a_process_whose_lease_has_ended_publishes_nothing(
     a("flock(files[0], LOCK_EX)")
     settle()
     # The program itself stops the daemon, so that no writeback comes in between.
-    a(f"[file.write(b'late') for file in files]; os.kill({a.node.pid}, signal.SIGSTOP)")
+    a(f"[file.write(b'late') for file in files]; pause_process({a.node.pid})")
     cluster.pause(a.node)
     b("flock(lock := open('locked'), LOCK_EX); write('changed', 'next')", deadline=60)
     cluster.resume(a.node)

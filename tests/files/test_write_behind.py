@@ -1,7 +1,5 @@
 """In the directory of a running application, changes are records in the log, and may be written behind (Rules 131 to 137)."""
 
-import signal
-
 import pytest
 from guarded import BEHIND, SHORT_LEASE, tree_bytes
 
@@ -14,7 +12,7 @@ MODES = pytest.mark.parametrize("mode", [[], BEHIND], ids=["default", "behind"])
 
 def stop(*programs):
     """A statement that pauses their nodes. What follows it runs before the first node has noticed that."""
-    return "; ".join(f"os.kill({it.node.pid}, {signal.SIGSTOP})" for it in programs)
+    return "; ".join(f"pause_process({it.node.pid})" for it in programs)
 
 
 def write_without_the_leader(cluster, programs, statement):

@@ -12,6 +12,7 @@ from harness.processes import (
     LONG,
     count_threads,
     mounts_below,
+    pause_process,
     processes_of,
     unmount_below,
     wait_for,
@@ -75,7 +76,7 @@ class Cluster:
                 self.kill(node)
 
     def pause(self, node):
-        os.kill(node.pid, signal.SIGSTOP)
+        pause_process(node.pid)
         node.paused = True
 
     def resume(self, node):

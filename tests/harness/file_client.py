@@ -10,6 +10,8 @@ import stat
 import sys
 from pathlib import Path
 
+from processes import pause_process
+
 
 def read(path):
     return Path(path).read_text()
@@ -35,7 +37,7 @@ def listing(top=".", times=False):
 
 
 def serve():
-    names = {"read": read, "write": write, "listing": listing}
+    names = {"read": read, "write": write, "listing": listing, "pause_process": pause_process}
     exec("import mmap, os, random, shutil, socket, sqlite3; from fcntl import *", names)
     for line in sys.stdin:
         code = ast.parse(json.loads(line)["code"])

@@ -16,6 +16,7 @@ from harness.processes import (
     complete_lines,
     end_process,
     free_port,
+    pause_process,
     run,
     spawn,
     wait_for,
@@ -87,9 +88,10 @@ class Guard:
     def kill(self, with_watchdog=False):
         # A stopped guard does not notice the end of its watchdog, nor a stopped watchdog that of its guard.
         pids = [self.process.pid, *(children(self.process.pid) if with_watchdog else ())]
-        for how in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in pids:
-                os.kill(pid, how)
+        for pid in pids:
+            pause_process(pid)
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
         end_process(self.process)
 
     def stop(self):

@@ -113,6 +113,13 @@ def stat_of(pid):
         return []
 
 
+def pause_process(pid):
+    """Sends SIGSTOP to each thread. kill(2) reaches only one, and the others run on until that one gets a processor."""
+    tgkill = ctypes.CDLL(None).tgkill
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        tgkill(pid, int(thread), signal.SIGSTOP)
+
+
 def is_alive(pid):
     """A zombie counts as ended."""
     return stat_of(pid)[:1] not in ([], ["Z"])

@@ -12,7 +12,7 @@ from harness.faulty_disk import FaultyDisk
 from harness.guards import Guard, get, status_of, wait_for_state
 from harness.machine import Machine
 from harness.network import Network
-from harness.processes import LONG, children, end_process, is_alive, run, wait_for
+from harness.processes import LONG, children, end_process, is_alive, pause_process, run, wait_for
 from harness.programs import PROGRAM
 from harness.witness import Witness, wait_until_vote_is_free
 
@@ -41,8 +41,11 @@ class SiteMachine(Machine):
 
     def signal(self, how, pids=None):
         for pid in self.pids() if pids is None else pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, how)
+            with suppress(ProcessLookupError, FileNotFoundError):
+                if how == signal.SIGSTOP:
+                    pause_process(pid)
+                else:
+                    os.kill(pid, how)
 
     def set_link(self, state):
         set_link(self.name, state)

@@ -1,9 +1,7 @@
 """The log has LiteFS's cluster id, but LiteFS does not. A slow disk or a crash at the first election leaves that state."""
 
-import os
-import signal
-
 from harness import wait_for
+from harness.processes import pause_process
 
 
 def id_file(node):
@@ -23,7 +21,7 @@ def test_the_most_advanced_node_gets_the_id_when_no_member_has_it(cluster, db):
     wait_for(lambda: cluster.primaries() == [ahead], 10, "the last node to be the only primary")
     cluster_id = id_file(ahead).read_text()
     for node in behind:
-        os.kill(node.litefs_pid(), signal.SIGSTOP)
+        pause_process(node.litefs_pid())
     cluster.write(db, "INSERT INTO log VALUES ('b', 1)")
     cluster.kill(ahead)
     for node in cluster.nodes:

@@ -1,8 +1,6 @@
 """A commit that SQLite had acknowledged, but LiteFS had not processed when it ended, so that only the WAL has it."""
 
-import os
 import shutil
-import signal
 import sqlite3
 import time
 from contextlib import closing, contextmanager
@@ -10,6 +8,7 @@ from contextlib import closing, contextmanager
 from rover import Rover
 
 from harness import LONG, end_process, wait_for
+from harness.processes import pause_process
 from harness.slow_calls import slow_calls
 
 
@@ -32,7 +31,7 @@ def stop_beneath_an_application(cluster, db, log, nodes):
         rover.wrote(time.time())
         leader = cluster.leader()
         # LiteFS ends a moment after its daemon. The application must not close the database meanwhile, and remove its WAL.
-        os.kill(leader.litefs_pid(), signal.SIGSTOP)
+        pause_process(leader.litefs_pid())
         for node in nodes(leader):
             cluster.kill(node)
     return leader

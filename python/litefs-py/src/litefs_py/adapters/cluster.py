@@ -20,7 +20,7 @@ from litefs_py.adapters.binary import find_litefs, find_program
 from litefs_py.adapters.connection import Connection, connect
 from litefs_py.adapters.http.client import Client
 from litefs_py.adapters.mount import Mount
-from litefs_py.adapters.processes import spawn, start_time, stop
+from litefs_py.adapters.processes import is_running, spawn, start_time, stop
 from litefs_py.domain.errors import ApiError, LitefsError, NodeDown, WaitTimeout
 
 if TYPE_CHECKING:
@@ -178,6 +178,8 @@ class Cluster:
         """Freezes the node with SIGSTOP. Any access to its mount blocks."""
         os.kill(node.pid, signal.SIGSTOP)
         node.paused = True
+        # The signal reaches one thread, and the others run on until that one gets a processor.
+        wait_for(lambda: not is_running(node.pid), 30, f"the pause of {node.name}")
 
     def resume(self, node: ClusterNode) -> None:
         """Resumes a paused node with SIGCONT."""

@@ -39,15 +39,26 @@ def spawn(
     )
 
 
-def start_time(pid: int) -> str | None:
-    """Returns when a process began, which tells it from a later one with the same ID, or None if it has ended."""
+def _stat_fields(pid: int) -> list[str]:
+    """Returns the fields of proc_pid_stat(5) from 3 (state) on, or none if the process has ended."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
-        return None
-    # After the name come the fields 3 (state) to 22 (starttime) of proc_pid_stat(5).
+        return []
     fields = text.rpartition(")")[2].split()
-    return None if fields[0] in "ZX" else fields[19]
+    return [] if fields[0] in "ZX" else fields
+
+
+def start_time(pid: int) -> str | None:
+    """Returns when a process began, which tells it from a later one with the same ID, or None if it has ended."""
+    fields = _stat_fields(pid)
+    return fields[19] if fields else None
+
+
+def is_running(pid: int) -> bool:
+    """Whether a process has neither ended nor been stopped by a signal."""
+    fields = _stat_fields(pid)
+    return bool(fields) and fields[0] not in "Tt"
 
 
 def stop(process: subprocess.Popen[bytes], grace: float) -> int:
