@@ -83,6 +83,9 @@ class Run:
         self.events = Events(directory / "events.jsonl")
         self.settings = settings(options.seed, options.nodes)
         self.settings["passthrough"] = options.passthrough
+        if options.write_behind:
+            # On a fast machine, that application writes up to 12 MB a second, which the nodes keep for three minutes.
+            self.settings["disk"] = "4g"
         self.settings["files"] = self.has_files = self.has_files and not options.flat
         nodes = directory / "nodes"
         self.daemons = SupervisedCluster(
