@@ -157,6 +157,27 @@ def test_a_bind_mount_of_the_file_alone_fails_with_advice(cluster, db, tmp_path)
     node.wait_for_log("Bind the directory")
 
 
+WAITS_FOR_WAL_MODE = """
+import sqlite3, subprocess, sys
+path, bound = sys.argv[1:]
+subprocess.run(["mount", "--bind", path, bound], check=True)
+connection = sqlite3.connect(bound, isolation_level=None)
+subprocess.run(["sqlite3", path, "PRAGMA journal_mode = wal"], check=True)
+connection.execute("INSERT INTO t VALUES (1)")
+"""
+
+
+def test_a_bound_file_that_was_opened_before_a_switch_to_wal_fails_too(cluster, db, tmp_path):
+    cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    node, bound = cluster.leader(), tmp_path / "app.db"
+    assert node.sql(db, "PRAGMA journal_mode = delete") == [["delete"]]
+    bound.touch()
+    program = [sys.executable, "-c", WAITS_FOR_WAL_MODE, node.db(db), bound]
+    answer = run("unshare", "--mount", *program, check=False)
+    assert answer.stdout == "wal\n"
+    assert "disk I/O error" in answer.stderr
+
+
 READS_UNDER_ANOTHERS_LOCK = """
 import os, sqlite3, sys
 path, opened = sys.argv[1:]

@@ -109,6 +109,7 @@ impl Handles {
     pub fn note_elsewhere(&mut self, handle: Handle) -> bool {
         let Some(opened) = self.open.get_mut(&handle) else { return false };
         opened.elsewhere = true;
+        opened.before_wal = false;
         true
     }
 
@@ -144,10 +145,13 @@ impl Handles {
     }
 
     /// Records which owner locks through which handle. Any other connection of its process may read under that lock,
-    /// without a request of its own (`unixLock`, `os_unix.c`).
+    /// without a request of its own (`unixLock`, `os_unix.c`). That is not assumed of a file that may be bound elsewhere,
+    /// because an error is better than commits that reach no node.
     pub fn note_locker(&mut self, request: LockRequest, mode: JournalMode) {
         if mode == JournalMode::Rollback {
-            self.open.values_mut().for_each(|opened| opened.before_wal = true);
+            for (handle, opened) in &mut self.open {
+                opened.before_wal |= *handle == request.handle || !opened.elsewhere;
+            }
         }
         let Some(opened) = self.open.get_mut(&request.handle) else { return };
         if !opened.lockers.contains(&request.owner) {
