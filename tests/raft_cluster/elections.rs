@@ -119,10 +119,13 @@ async fn members_are_added_and_removed() {
     world.node(leader).set_voters([NodeId(1), NodeId(2)], true).await.unwrap();
     world.write("a.db", 100).await;
     world.converged(leader).await;
-    assert_eq!(world.node(NodeId(2)).status().voters, [NodeId(1), NodeId(2)]);
+    // The status comes from openraft's metrics, which may follow a change only after its answer.
+    let votes = || world.node(NodeId(2)).status().voters == [NodeId(1), NodeId(2)];
+    until("two voters", || async { votes().then_some(()) }).await;
     world.node(leader).set_voters([NodeId(1)], true).await.unwrap();
     world.node(leader).remove_learner(NodeId(2)).await.unwrap();
-    assert_eq!(world.node(leader).status().members.len(), 1);
+    let is_alone = || world.node(leader).status().members.len() == 1;
+    until("one member", || async { is_alone().then_some(()) }).await;
 }
 
 /// Run by hand: what a commit costs on three nodes with a real fdatasync each.

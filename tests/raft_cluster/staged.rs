@@ -58,6 +58,11 @@ async fn large_commit_without_a_node() -> (World, NodeId, NodeId) {
     world.retention = Duration::from_secs(3);
     let (mut world, leader) = world.started().await;
     let absent = NodeId(leader.0 % 3 + 1);
+    // The purge takes all entries before the large one. A leader that does not know that the node has them sends a snapshot.
+    until("the leader's note of its log", || async {
+        (world.node(leader).status().peers[&absent].lag == 0).then_some(())
+    })
+    .await;
     world.kill(absent).await;
     let name = stage(&world.running[&leader].staged, &vec![7; 500_000]).unwrap();
     let payload = Payload::Staged { sha256: name.sha256, len: name.len };
