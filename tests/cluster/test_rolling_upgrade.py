@@ -15,6 +15,7 @@ import pytest
 from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, taken_down, wait_for
 from harness.backups import Target, back_up, configure, refusal
 from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
+from harness.machine import leader_of
 from harness.witness import Witness, witness_of
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
@@ -168,11 +169,19 @@ def test_an_application_moves_between_the_versions(nodes):
     guards = {node: Guard(node, "web", *LONG_LEASE, program=EARLIER) for node in nodes}
     answers = []
 
-    def count_on(holder):
+    def move_to(holder):
+        """A leader of 0.3.0 or earlier refuses a listed standby until its node has caught up. Later ones wait."""
         move = [guards[holder].program, "app", "move", "web", "--to", holder.name]
+        moved = run(*move, "--config", holder.config, deadline=90, check=False)
+        if "no guard is ready" in moved.stderr and guards[leader_of(nodes)].program != PROGRAM:
+            return False
+        assert moved.returncode == 0, moved.stderr
+        return True
+
+    def count_on(holder):
         if wait_for_state(holder, "web", "running")["node"] != holder.name:
             wait_for(lambda: holder.name in status_of(holder, "web")["standbys"], LONG, holder)
-            run(*move, "--config", holder.config, deadline=90)
+            wait_for(lambda: move_to(holder), LONG, f"the move to {holder}")
         for node, guard in guards.items():
             wait_for_state(node, "web", "running", node=holder.name)
             answers.append(guard.get("/count"))
