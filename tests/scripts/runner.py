@@ -9,10 +9,10 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from reports import Counts, Result, count_nothing, count_one, fail_unlisted_skips
+from reports import Counts, Result, count_junit, count_nothing, count_one, fail_unlisted_skips
 from skips import SKIPS_FILE, AllowedSkips
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -34,6 +34,7 @@ class Step:
 
     name: str
     commands: list[list[str]]
+    # With `count_junit`, the last command is pytest, and the runner tells it where to write.
     count: Callable[[Path], Counts] = count_one
     environment: dict[str, str] = field(default_factory=dict)
     # Where its commands run.
@@ -55,10 +56,13 @@ def temporary_of(name: str) -> Path:
     return Path(tempfile.gettempdir()) / f"pytest-{os.getpid()}-{name.replace(' ', '-')}"
 
 
-def pytest_options(name: str, logs: Path = LOGS) -> list[str]:
+def with_pytest_paths(step: Step, log: Path) -> Step:
     """Without `--basetemp`, pytest keeps the directories of its last three runs, so later steps would delete this one's."""
-    report = log_of(name, logs).with_suffix(".xml")
-    return [f"--junitxml={report}", f"--basetemp={temporary_of(name)}"]
+    if step.count is not count_junit:
+        return step
+    *before, last = step.commands
+    paths = [f"--junitxml={log.with_suffix('.xml')}", f"--basetemp={temporary_of(step.name)}"]
+    return replace(step, commands=[*before, [*last, *paths]])
 
 
 def last_lines(log: Path, number: int) -> str:
@@ -104,7 +108,7 @@ def run_step(step: Step, logs: Path = LOGS) -> Result:
     """Runs it, counts its tests, and prints how it ended."""
     log, began = log_of(step.name, logs), time.monotonic()
     log.with_suffix(".xml").unlink(missing_ok=True)
-    is_good, cpu_seconds = run_commands(step, log)
+    is_good, cpu_seconds = run_commands(with_pytest_paths(step, log), log)
     counts = step.count(log)
     if not is_good and not counts.failed:
         counts.passed = 0 if step.count is count_one else counts.passed

@@ -26,7 +26,7 @@ from reports import (
     report,
     write_times,
 )
-from runner import LOGS, ROOT, SLOTS, Step, log_of, pytest_options, run_all
+from runner import LOGS, ROOT, SLOTS, Step, log_of, run_all
 
 VENV = ROOT / ".venv" / "bin"
 TOOLS = ROOT / "target" / "tools" / "bin"
@@ -199,8 +199,7 @@ def simulation_step(*arguments: str) -> Step:
 
 def pytest_step(name: str, *arguments: str, slots: int = 1) -> Step:
     """A suite of tests/, with the program of the step `build`."""
-    options = [*pytest_options(name), *parallel_options(slots)]
-    command = [str(VENV / "pytest"), "-q", *options, *arguments]
+    command = [str(VENV / "pytest"), "-q", *parallel_options(slots), *arguments]
     return Step(
         name, [command], count_junit, dict(TEST_ENVIRONMENT), needs=("build", "tools"), slots=slots
     )

@@ -7,7 +7,7 @@ import pytest
 import rust_tests
 import steps
 from reports import count_cargo, count_closing_line, count_junit, report
-from runner import ROOT, Step, pytest_options, run_all
+from runner import ROOT, Step, run_all
 from skips import AllowedSkips
 
 NO_NIXPKGS = "LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs"
@@ -95,7 +95,7 @@ def test_only_a_failed_step_keeps_the_files_of_its_tests(tmp_path, monkeypatch, 
             f"    (tmp_path / 'node.txt').write_text('{name}')\n"
             f"    assert {name == 'good'}\n"
         )
-        command = [sys.executable, "-m", "pytest", *pytest_options(name, tmp_path), str(test)]
+        command = [sys.executable, "-m", "pytest", str(test)]
         plan.append(Step(name, [command], count_junit, directory=tmp_path))
     assert totals(tmp_path, *plan) == ([(0, 1, 0), (1, 0, 0)], 1)
     (kept,) = tmp_path.glob("*/test_it0/node.txt")

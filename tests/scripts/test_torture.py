@@ -3,11 +3,12 @@
 import re
 import runpy
 import subprocess
+from dataclasses import replace
 
 import pytest
 import steps
-from runner import ROOT, Step
-from torture_parts import ALWAYS, SHIPPED, Part, parts
+from runner import ROOT, Step, run_step
+from torture_parts import ALWAYS, SHIPPED, Part, parts, suite
 
 # The name `torture` is also that of a directory and of a module of tests/litefs.
 torture = runpy.run_path(str(ROOT / "tests/scripts/torture.py"))
@@ -31,7 +32,7 @@ def test_each_suite_with_slow_cases_is_in_a_part():
     }
     words = {word for part in parts(1).values() for word in part.step.commands[-1]}
     # The tests of the scripts only mention the marker.
-    assert {suite for suite in marked if f"tests/{suite}" not in words} == {"scripts"}
+    assert {name for name in marked if f"tests/{name}" not in words} == {"scripts"}
 
 
 def test_each_input_exists():
@@ -48,12 +49,21 @@ def test_a_part_builds_the_program_that_it_runs():
         assert any(command[-1] == "static" for command in step.commands), name
 
 
+def test_the_tests_of_a_part_are_counted_under_its_name(tmp_path):
+    test = tmp_path / "test_two.py"
+    test.write_text("def test_one(): pass\ndef test_two(): pass\n")
+    step = suite(1, str(test)).step
+    # The commands before the last one build the program.
+    step = replace(step, name="part", commands=step.commands[-1:])
+    counts = run_step(step, tmp_path).counts
+    assert (counts.passed, counts.failed) == (2, 0)
+
+
 @pytest.mark.parametrize(("edited", "runs"), [("input", 2), ("other", 1)])
 def test_an_edit_discards_only_the_results_that_it_can_affect(tmp_path, monkeypatch, edited, runs):
     subprocess.run(["git", "init", "-q", tmp_path], check=True)
     monkeypatch.setattr(steps, "ROOT", tmp_path)
     run_part = torture["run_part"]
-    run_step = run_part.__globals__["run_step"]
     replaced = {
         "ROOT": tmp_path,
         "RESULTS": tmp_path,

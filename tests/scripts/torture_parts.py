@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass, replace
 
 from reports import count_cargo, count_closing_line, count_junit
-from runner import ROOT, Step, pytest_options
+from runner import ROOT, Step
 from steps import (
     PYTHON_TOOLS,
     SETUP,
@@ -62,7 +62,7 @@ def cargo(minutes: int, test: str, *arguments: str) -> Part:
 
 
 def pytest(minutes: int, path: str, *arguments: str, marker: str = "slow") -> Part:
-    command = [str(VENV / "pytest"), "-q", "-ra", *pytest_options("torture"), "-m", marker]
+    command = [str(VENV / "pytest"), "-q", "-ra", "-m", marker]
     suite = "/".join(path.split("/")[:2])
     return shipped(Step("", [[*command, path, *arguments]], count_junit), (*NODES, suite), minutes)
 
@@ -97,7 +97,7 @@ def over_io_uring(part: Part) -> Part:
 
 
 def python(minutes: int, *arguments: str) -> Part:
-    return shipped(python_step("torture", *arguments), (*NODES, "python", "docs"), minutes)
+    return shipped(python_step("", *arguments), (*NODES, "python", "docs"), minutes)
 
 
 def wheels() -> Part:
