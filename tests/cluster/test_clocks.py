@@ -13,7 +13,6 @@ from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, Writer, taken_down, toke
 from harness.applications import Program
 from harness.backups import Target, back_up, backing_up
 from harness.exit_codes import CONFIG, TRY_AGAIN, UNAVAILABLE
-from harness.tiers import slow
 from harness.witness import Witness, wait_until_vote_is_free
 
 OFF = 600
@@ -21,6 +20,7 @@ OFF = 600
 ABSENCE = 200 * 86_400
 
 # Shifts the wall clock of one program. A time namespace cannot do that, because it shifts only the other clocks.
+# The static program of `make torture` ignores LD_PRELOAD, so no case of this file can have the marker `slow`.
 SOURCE = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -230,7 +230,7 @@ def form(machines):
         machine.barrier()
 
 
-@pytest.mark.parametrize("count", [2, 3, slow(5)])
+@pytest.mark.parametrize("count", [2, 3, 5])
 def test_nodes_return_after_their_certificates_have_expired(library, tmp_path, count):
     """Rule 116. All machines were off, and the last node returns to a cluster that runs. Two nodes have a witness."""
     machines = [Machine(tmp_path, f"n{number}") for number in range(1, count + 1)]

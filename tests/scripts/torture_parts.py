@@ -49,7 +49,10 @@ class Part:
 def shipped(step: Step, inputs: tuple[str, ...], minutes: int) -> Part:
     """Builds the program as it is shipped, and makes the step use it."""
     build = ["make", f"--directory={ROOT}", "static"]
-    return Part(step, inputs, minutes).after(build, LITEFS_PY=SHIPPED, LITEFS_PY_STATIC=SHIPPED)
+    # The tests have no network, and those that build a package read the licences of all crates.
+    fetch = ["cargo", "fetch", "--locked"]
+    part = Part(step, inputs, minutes)
+    return part.after(fetch, build, LITEFS_PY=SHIPPED, LITEFS_PY_STATIC=SHIPPED)
 
 
 def cargo(minutes: int, test: str, *arguments: str) -> Part:
