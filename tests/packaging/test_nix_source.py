@@ -103,7 +103,7 @@ def test_nix_selects_the_same_files(source, tmp_path):
     ("source", "targets"), [("program", []), ("checks", ["--workspace", "--all-targets"])]
 )
 def test_cargo_compiles_the_filtered_source(source, targets, tmp_path):
-    """The dependencies come from the checkout's own `target`."""
-    environment = {"CARGO_TARGET_DIR": str(ROOT / "target"), **os.environ}
+    """It has a directory of its own. The checkout's builds would reuse this copy's build script, which found no commit."""
+    environment = {**os.environ, "CARGO_TARGET_DIR": str(ROOT / "target/nix-source")}
     command = ["cargo", "check", "--locked", *targets]
     subprocess.run(command, cwd=copied(source, tmp_path), env=environment, check=True)
