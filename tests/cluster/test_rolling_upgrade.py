@@ -301,4 +301,5 @@ def test_either_version_borrows_the_vote_of_either_witness(tmp_path, is_witness_
             failed.start()
         old.ask_cli("member", "can-stop", new.name, "--wait")
         assert old.sql("app.db", "SELECT count(*) FROM t") == [[2]]
-        assert bool(witness_of(new)["warning"]) != is_witness_upgraded
+        is_outdated = run(program, "--version").stdout.split()[1] == "0.3.0"
+        assert bool(witness_of(new)["warning"]) == is_outdated

@@ -43,6 +43,8 @@ DATABASES = {
     "deleted.db": (WAL, ""),
     "shop/orders.db": (WAL, ""),
 }
+# The databases that get the last rows.
+CHANGED = ["wal.db", "rollback.db", "small-pages.db"]
 # A file of each kind: of several pieces, in blocks, linked, empty, sparse, appended to, replaced, renamed, and of another
 # user.
 FILES = """
@@ -89,10 +91,10 @@ def configure(place):
     path.write_text(text)
 
 
-def found(places):
-    """Creates the cluster with only n1."""
+def found(places, options=""):
+    """Creates the cluster with only n1. The options are those of `init`."""
     n1 = places["n1"]
-    n1.sh("litefs-py init --cluster released --name n1 --address 10.0.0.1:4321")
+    n1.sh(f"litefs-py init --cluster released --name n1 --address 10.0.0.1:4321 {options}")
     path = n1.directory / "etc/litefs-py/config.yml"
     text = path.read_text()
     assert "  tls:\n" in text, text
@@ -164,9 +166,18 @@ def run_application(place):
 def change(places):
     """The last writes, on all nodes."""
     places["n3"].sh(f"litefs-py barrier{LATER_FILES}")
+    add_last_rows(places)
+
+
+def add_last_rows(places):
     for place in places.values():
-        for name in ("wal.db", "rollback.db", "small-pages.db"):
+        place.sh("litefs-py barrier")
+        for name in CHANGED:
             sql(place, name, MANY.format(20, f"the last of {place.name}"))
+
+
+def tree(place):
+    return json.loads(place.sh(f"{sys.executable} {HERE / 'tree.py'} /litefs").stdout)
 
 
 def told(place):
@@ -177,7 +188,7 @@ def told(place):
     applications = json.loads(place.sh("litefs-py app list --json").stdout)
     files = place.sh("ls /litefs").stdout.split()
     return {
-        "tree": json.loads(place.sh(f"{sys.executable} {HERE / 'tree.py'} /litefs").stdout),
+        "tree": tree(place),
         "databases": {one["name"]: one["position"] for one in databases},
         "files": sorted(name for name in files if name.endswith(".db")),
         "contents": json.loads(place.sh(f"{sys.executable} {HERE / 'contents.py'} {paths}").stdout),
@@ -192,9 +203,9 @@ def kill(places):
         place.stop(signal.SIGKILL)
 
 
-def pack(places, archive):
+def pack(places, archive, directories=DIRECTORIES):
     """Archives the nodes with their holes, but without the files that only a running process has."""
-    parts = [f"{name}/{directory}" for name in places for directory in DIRECTORIES]
+    parts = [f"{name}/{directory}" for name in places for directory in directories]
     above = places["n1"].directory.parent
     command = ["tar", "--sparse", "--owner=0", "--group=0", "--exclude=lock", "--exclude=spare-*"]
     # A higher level takes minutes for what repeats itself, and gains little.

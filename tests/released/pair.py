@@ -16,7 +16,7 @@ from harness.witness import Witness, wait_until_vote_is_free, witness_of
 
 # Each instance of the application records its epoch.
 ADD = """
-litefs-py app add notes --yes --lease 1m -- sh -c 'echo $LITEFS_PY_APP_EPOCH >>/litefs/notes/epochs; exec sleep 600'
+litefs-py app add notes --yes --lease 1m {} -- sh -c 'echo $LITEFS_PY_APP_EPOCH >>/litefs/notes/epochs; exec sleep 600'
 """
 ROWS = 200
 DESCRIPTION = """
@@ -69,13 +69,16 @@ def rows(place):
     )
 
 
-def add_application(place):
+@contextmanager
+def added(place, options=""):
+    """Adds the application with these options, and runs it during the block."""
     systemctl = place.directory / "bin" / "systemctl"
     systemctl.symlink_to(shutil.which("true"))
-    adding = place.begin(ADD)
+    adding = place.begin(ADD.format(options))
     with guarded(place):
         assert adding.wait(60) == 0, place.log()
         wait_for(lambda: epochs(place), 60, "an instance of the application")
+        yield
     systemctl.unlink()
 
 
@@ -97,7 +100,8 @@ def record(places, directory):
         n1.sh(f"litefs-py member add-witness {witness.address} --token {witness.token}")
         wait_until_vote_is_free([n1, n2])
         nodes.sql(n2, "wal.db", nodes.WAL + nodes.ROWS + nodes.MANY.format(ROWS // 2, "both"))
-        add_application(n1)
+        with added(n1):
+            pass
         n2.stop(signal.SIGKILL)
         wait_for(lambda: witness_of(n1).get("holder") and n1.is_ready(), 60, "the loan")
         nodes.sql(n1, "wal.db", nodes.MANY.format(ROWS // 2, "n1 alone"))

@@ -6,10 +6,12 @@ import signal
 import subprocess
 
 import backups
+import flat
 import nodes
 import pair
 import pytest
-from releases import RELEASED
+import unfinished
+from releases import RELEASED, read
 
 from harness import wait_for
 from harness.certificates import Authority
@@ -19,6 +21,8 @@ from harness.witness import wait_until_vote_is_free
 RELEASES = sorted(RELEASED.glob("*/nodes.tar.xz"))
 BACKUPS = sorted(RELEASED.glob("*/backups.tar.xz"))
 PAIRS = sorted(RELEASED.glob("*/pair.tar.xz"))
+FLAT = sorted(RELEASED.glob("*/flat.tar.xz"))
+UNFINISHED = sorted(RELEASED.glob("*/unfinished.tar.xz"))
 WRITE = "INSERT INTO t(word) VALUES ('written by {}')"
 
 
@@ -41,45 +45,61 @@ def renew_certificate(place):
             (tls / name).write_bytes((made / name).read_bytes())
 
 
+def install(archive, places):
+    """Replaces the machines' data with that of a release."""
+    for place in places.values():
+        place.renew()
+    nodes.unpack(archive, places)
+    for place in places.values():
+        # A witness has none.
+        if (place.directory / "etc/litefs-py/tls").exists():
+            renew_certificate(place)
+
+
 def start_all(places):
     for place in places.values():
         place.spawn()
     wait_for(lambda: all(place.serves() for place in places.values()), 60, "all nodes")
 
 
-@pytest.mark.parametrize("archive", RELEASES, ids=lambda path: path.parent.name)
-def test_the_nodes_of_a_release_start_with_their_data(places, archive):
-    """no-lost-ack across versions: every row, pragma and position is there, and new writes persist."""
-    for place in places.values():
-        place.renew()
-    nodes.unpack(archive, places)
-    has_backups = archive.with_name("backups.tar.xz") in BACKUPS
-    if has_backups:
-        backups.unpack(archive.with_name("backups.tar.xz"), places)
-    for place in places.values():
-        renew_certificate(place)
-    start_all(places)
-    expected = json.loads((archive.parent / "nodes.json").read_text())
+def check_shown(places, expected):
     for name, place in places.items():
         told = nodes.told(place)
         for what, value in expected[name].items():
             assert told[what] == value, f"{what} on {name}"
-    if expected["n1"].get("applications"):
-        recorded, newest = nodes.run_application(places["n2"])
-        assert newest > recorded
-    names = list(expected["n1"]["databases"])
+
+
+def check_new_writes(places, databases):
+    """Each node writes to each database, and all are killed and started again. Returns what they show."""
     for name, place in places.items():
-        for database in names:
+        for database in databases:
             nodes.sql(place, database, WRITE.format(name))
-        if "tree" in expected[name]:
-            place.sh(f"litefs-py barrier; echo {name} >>/litefs/shop/log")
     written = {name: nodes.told(place) for name, place in places.items()}
     for what in ("databases", "contents", "tree"):
         assert written["n1"][what] == written["n2"][what] == written["n3"][what], what
     nodes.kill(places)
     start_all(places)
+    check_shown(places, written)
+    return written
+
+
+@pytest.mark.parametrize("archive", RELEASES, ids=lambda path: path.parent.name)
+def test_the_nodes_of_a_release_start_with_their_data(places, archive):
+    """no-lost-ack across versions: every row, pragma and position is there, and new writes persist."""
+    install(archive, places)
+    has_backups = archive.with_name("backups.tar.xz") in BACKUPS
+    if has_backups:
+        backups.unpack(archive.with_name("backups.tar.xz"), places)
+    start_all(places)
+    expected = read(archive.with_name("nodes.json"))
+    check_shown(places, expected)
+    if expected["n1"].get("applications"):
+        recorded, newest = nodes.run_application(places["n2"])
+        assert newest > recorded
     for name, place in places.items():
-        assert nodes.told(place) == written[name], name
+        if "tree" in expected[name]:
+            place.sh(f"litefs-py barrier; echo {name} >>/litefs/shop/log")
+    written = check_new_writes(places, expected["n1"]["databases"])
     if has_backups:
         assert places["n1"].sh("cat /litefs/shop/log").stdout.split()[-3:] == list(places)
         backups.take(places)
@@ -90,11 +110,7 @@ def test_the_nodes_of_a_release_start_with_their_data(places, archive):
 @pytest.mark.parametrize("archive", PAIRS, ids=lambda path: path.parent.name)
 def test_a_pair_of_a_release_keeps_its_loan_and_its_added_application(places, archive):
     n1, n2, third = places.values()
-    for place in places.values():
-        place.renew()
-    nodes.unpack(archive, places)
-    for place in (n1, n2):
-        renew_certificate(place)
+    install(archive, places)
     with pair.witness_on(third):
         n1.start()
         assert pair.rows(n1) == pair.ROWS
@@ -108,15 +124,39 @@ def test_a_pair_of_a_release_keeps_its_loan_and_its_added_application(places, ar
             wait_for(lambda: pair.epochs(n2)[-1] > recorded, 120, "the application on n2")
 
 
+@pytest.mark.parametrize("archive", FLAT, ids=lambda path: path.parent.name)
+def test_a_flat_cluster_of_a_release_stays_flat_and_keeps_its_data(places, archive):
+    install(archive, places)
+    start_all(places)
+    expected = read(archive.with_name("flat.json"))
+    check_shown(places, expected)
+    check_new_writes(places, expected["n1"]["databases"])
+    flat.check_is_flat(places)
+
+
+@pytest.mark.parametrize("archive", UNFINISHED, ids=lambda path: path.parent.name)
+def test_the_unfinished_work_of_a_release_is_finished(places, archive):
+    """nothing-discarded across versions: all nodes get the records and the drafts, and the observed definition runs."""
+    n1, n2, _ = places.values()
+    install(archive, places)
+    start_all(places)
+    expected = read(archive.with_name("unfinished.json"))
+    wait_for(lambda: unfinished.is_finished(n1), 60, "the end of the drafts and the records")
+    for place in places.values():
+        place.sh("litefs-py barrier")
+        assert unfinished.shown(place) == expected, place
+    (recorded,) = pair.epochs(n2)
+    with pair.guarded(n1):
+        wait_for(lambda: pair.epochs(n2)[-1] > recorded, 120, "the application on n1")
+        n1.sh(f"cmp /var/lib/app/data/made/file {unfinished.DATA}/made/file")
+        assert n1.sh("cat /var/lib/app/settings.yml").stdout == "colour: blue\n"
+
+
 def test_the_files_of_format_1_are_upgraded(places):
     """The command is refused while a member is down, can be interrupted, and changes nothing that programs see."""
     release = RELEASED / "0.1.0-5e6680d"
-    for place in places.values():
-        place.renew()
-    nodes.unpack(release / "nodes.tar.xz", places)
+    install(release / "nodes.tar.xz", places)
     backups.unpack(release / "backups.tar.xz", places)
-    for place in places.values():
-        renew_certificate(place)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LITEFS_PY_DEV_EXPIRY_MS", "6000")
         start_all(places)
@@ -157,6 +197,6 @@ def test_the_backups_of_a_release_are_restored(places, archive, target, state):
     for place in places.values():
         place.stop()
     backups.unpack(archive, places)
-    expected = json.loads(archive.with_name("backups.json").read_text())[state]
+    expected = read(archive.with_name("backups.json"))[state]
     options = ["--at", expected.pop("at")] if "at" in expected else []
     assert backups.restore_cluster(places["n1"], target, *options) == expected

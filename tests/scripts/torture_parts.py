@@ -21,7 +21,8 @@ from steps import (
 
 SHIPPED = str(ROOT / f"target/{os.uname().machine}-unknown-linux-musl/dist/litefs-py")
 # The releases that run in one cluster with this version.
-FIRST_RELEASE, SECOND_RELEASE, PREVIOUS_RELEASE = "af7d2a4", "105d7ca", "a5a12653"
+FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "af7d2a4", "105d7ca", "a5a12653"
+PREVIOUS_RELEASE = "9a6b12a0"
 # The simulation's seeds with a witness begin here.
 WITNESS_SEED = 1_000_000
 
@@ -157,6 +158,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "applications": suite(15, "tests/applications").after([SETUP, "applications"]),
         "upgrade": beside(FIRST_RELEASE, upgrade),
         "upgrade-0.2.0": beside(SECOND_RELEASE, upgrade),
+        "upgrade-0.3.0": beside(THIRD_RELEASE, upgrade),
         "upgrade-previous": beside(PREVIOUS_RELEASE, upgrade),
         "power": cargo(30, "power_loss", "--show-output", "--ignored"),
         "power-cuts": cargo(15, "power_loss", "--skip=nodes::").after(POWER_LOSS_THOROUGH="1"),
