@@ -13,6 +13,7 @@
 #     uv      python/.venv with the Python packages and their tools, by uv
 #     nextest  cargo-nextest in target/tools
 #     web     nginx and Chromium, for the page and the examples of python/
+#     restic  Debian's package, for the tests that copy databases
 #     go      Go and its LTX module, for the test that exchanges LTX files with it
 #     litefs  LiteFS in target/tools, built by Go, for the packages and the tests of that engine
 #     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
@@ -279,6 +280,10 @@ setup_web() {
     optional "${missing[@]}"
 }
 
+setup_restic() {
+    has restic || optional restic
+}
+
 setup_go() {
     command -v go >/dev/null || optional golang-go
     # The test itself has no network.
@@ -473,7 +478,7 @@ setup_applications() {
     prometheus_program prometheus
 }
 
-(($# > 0)) || set -- system rust lints python uv nextest web go litefs s3 static packages deny nix actions
+(($# > 0)) || set -- system rust lints python uv nextest web restic go litefs s3 static packages deny nix actions
 for part in "$@"; do
     declare -F "setup_$part" >/dev/null || fail "there is no part '$part'; see the head of this file"
     # These parts only say what is missing, and need nothing but bash for that.
