@@ -8,13 +8,16 @@
   ...
 }:
 let
+  nix = config.nix.package;
   install = pkgs.writeShellApplication {
     name = "litefs-py-install";
     runtimeInputs = [
       pkgs.dosfstools
       pkgs.e2fsprogs
       pkgs.gawk
+      pkgs.gnused
       pkgs.util-linux
+      nix
       config.system.build.nixos-install
     ];
     text = ''

@@ -1,19 +1,27 @@
-"""Tests images/install, which puts the appliance on a disk. It uses a disk on this machine, and a fake
-`nixos-install` that records its arguments. Only Nix can test what NixOS does with the disk."""
+"""Tests images/install, which puts the appliance on a disk. It uses a disk on this machine, a store of its own, and
+a fake `nixos-install` that records its arguments. test_nixos_install.py has the real one."""
 
 import os
 import shutil
 import subprocess
+import tempfile
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 from conftest import ROOT, need
 
-INSTALL = ROOT / "images" / "install"
+from harness.processes import TIMEOUT_FACTOR
+
+# As `writeShellApplication` runs it.
+INSTALL = ["bash", "-o", "pipefail", ROOT / "images" / "install"]
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample operator\n"
 SEED = (ROOT / "tests/fixtures/seed-v1/litefs-py.seed").read_text()
+JOINING = "TOKEN=secret\nSERVERS=n1:4321\n"
 SECURE_BOOT = "firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
+# Like pkgs/by-name/ni/nixos-install/nixos-install.sh, it refuses a root that others cannot reach.
 INSTALLED = """#!/bin/sh
+setpriv --reuid=65534 --regid=65534 --clear-groups ls "$2" >/dev/null || exit 1
 echo "$@" > "$TOLD"
 findmnt -rno TARGET,LABEL --target "$2" >> "$TOLD"
 findmnt -rno TARGET,LABEL --target "$2/boot" >> "$TOLD"
@@ -96,55 +104,78 @@ def medium(tmp_path):
     (files / "litefs-py.seed").write_text(SEED)
     with loop_device(tmp_path / "stick", 8 << 20) as name:
         subprocess.run(["mkfs.ext4", "-q", "-L", "CIDATA", "-d", files, name], check=True)
-        (tmp_path / "CIDATA").symlink_to(name)
+        (tmp_path / "labels").mkdir(exist_ok=True)
+        (tmp_path / "labels/CIDATA").symlink_to(name)
         yield name
 
 
+def write_programs(directory, programs):
+    directory.mkdir(exist_ok=True)
+    for name, text in programs.items():
+        (directory / name).write_text(text)
+        (directory / name).chmod(0o755)
+
+
 @pytest.fixture
-def install(tmp_path):
-    programs = tmp_path / "bin"
-    programs.mkdir()
-    stood_in = {} if reads_vfat() else NO_VFAT
-    for name, text in {"nixos-install": INSTALLED, **stood_in}.items():
-        (programs / name).write_text(text)
-        (programs / name).chmod(0o755)
+def environment(tmp_path):
+    """A machine with UEFI. Its TMPDIR is not below `tmp_path`, which others cannot reach."""
+    write_programs(tmp_path / "bin", {} if reads_vfat() else NO_VFAT)
     (tmp_path / "key").write_text(KEY)
     (tmp_path / SECURE_BOOT).parent.mkdir(parents=True)
     (tmp_path / SECURE_BOOT).write_bytes(b"\6\0\0\0\0")
     (tmp_path / "firmware/efi/fw_platform_size").write_text("64\n")
-    (tmp_path / "scratch").mkdir()
-    environment = {
-        **os.environ,
-        "PATH": f"{programs}:{os.environ['PATH']}:/usr/sbin:/sbin",
-        "SYSTEM": "/nix/store/appliance",
-        "TOLD": str(tmp_path / "told"),
-        "LITEFS_PY_INSTALL_FIRMWARE": str(tmp_path / "firmware"),
-        "LITEFS_PY_INSTALL_MEDIUM": str(tmp_path / "CIDATA"),
-        "TMPDIR": str(tmp_path / "scratch"),
-    }
+    (tmp_path / "labels").mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir="/tmp") as scratch:
+        os.chmod(scratch, 0o755)
+        yield {
+            **os.environ,
+            "PATH": f"{tmp_path}/bin:{os.environ['PATH']}:/usr/sbin:/sbin",
+            "LITEFS_PY_INSTALL_FIRMWARE": str(tmp_path / "firmware"),
+            "LITEFS_PY_INSTALL_LABELS": str(tmp_path / "labels"),
+            "NIX_REMOTE": "local",
+            "TMPDIR": scratch,
+        }
+        assert os.listdir(scratch) == [], "a mount or a secret is left"
+
+
+@pytest.fixture
+def system(environment, tmp_path):
+    """A file in a store of its own."""
+    need("nix-store", "lsblk")
+    (tmp_path / "appliance").write_text("a system\n")
+    for name in ("STORE", "STATE", "LOG"):
+        environment[f"NIX_{name}_DIR"] = str(tmp_path / "nix" / name.lower())
+    environment["NIX_CONFIG"] = "build-users-group =\nfsync-metadata = false"
+    command = ["nix-store", "--add", tmp_path / "appliance"]
+    return Path(subprocess.check_output(command, env=environment, text=True).strip())
+
+
+@pytest.fixture
+def install(environment, system, tmp_path):
+    write_programs(tmp_path / "bin", {"nixos-install": INSTALLED})
+    environment |= {"SYSTEM": str(system), "TOLD": str(tmp_path / "told")}
 
     def run(*arguments, typed=""):
         return subprocess.run(
-            ["sh", INSTALL, *map(str, arguments)],
+            [*INSTALL, *map(str, arguments)],
             input=typed,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=60 * TIMEOUT_FACTOR,
             env=environment,
             cwd=tmp_path,
         )
 
-    yield run
-    assert list((tmp_path / "scratch").iterdir()) == [], "a mount or a secret is left"
+    return run
 
 
-def test_a_disk_becomes_a_node(install, disk, tmp_path):
+def test_a_disk_becomes_a_node(install, disk, system, tmp_path):
     first_boot = tmp_path / "first-boot"
     first_boot.write_text("CLUSTER=app\n")
     done = install(disk, "--key", "key", "--first-boot", first_boot, "--yes")
     assert done.returncode == 0, done.stderr
     told, root, boot = (tmp_path / "told").read_text().splitlines()
-    assert "--system /nix/store/appliance --no-root-passwd" in told
+    assert "--no-root-passwd" in told and told.endswith(f"--system {system}")
     assert root.endswith(" nixos") and boot.endswith("/boot ESP")
     made = partitions(disk)
     assert list(made) == ["ESP vfat" if reads_vfat() else "ESP ext4", "nixos ext4"]
@@ -160,13 +191,14 @@ def test_a_disk_becomes_a_node(install, disk, tmp_path):
     [
         ([], {"seed": SEED}),
         (["--seed", "other"], {"seed": SEED + "\n"}),
-        (["--first-boot", "other", "--key", "key"], {"first-boot": SEED + "\n"}),
+        (["--first-boot", "joining", "--key", "key"], {"first-boot": JOINING}),
     ],
 )
 def test_the_medium_gives_the_seed_unless_an_argument_names_a_file(
     install, disk, medium, tmp_path, arguments, files
 ):
     (tmp_path / "other").write_text(SEED + "\n")
+    (tmp_path / "joining").write_text(JOINING)
     done = install(disk, *arguments, "--yes")
     assert done.returncode == 0, done.stderr
     with installed(disk, tmp_path) as at:
@@ -230,6 +262,83 @@ def test_a_small_disk_is_refused(install, tmp_path):
         assert is_blank(disk)
 
 
+def test_a_key_from_a_pipe_is_installed(install, disk, tmp_path):
+    done = install(disk, "--key", "/dev/stdin", "--yes", typed=KEY)
+    assert done.returncode == 0, done.stderr
+    with installed(disk, tmp_path) as at:
+        assert (at / "root/.ssh/authorized_keys").read_text() == KEY
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "said"),
+    [
+        ("--seed", SEED[:-10], "is cut short"),
+        ("--first-boot", "TOKEN=secret\nSERVERS=\n", "needs either CLUSTER"),
+        ("--first-boot", "CLUSTER=app\nTOKEN=secret\n", "needs either CLUSTER"),
+    ],
+    ids=["half a seed", "no servers", "both forms"],
+)
+def test_a_file_that_the_first_boot_would_refuse_is_refused(
+    install, disk, tmp_path, option, text, said
+):
+    (tmp_path / "given").write_text(text)
+    done = install(disk, option, "given", "--key", "key", "--yes")
+    assert done.returncode == 1 and said in done.stderr
+    assert is_blank(disk)
+
+
+@pytest.mark.parametrize("program", ["mkfs.vfat", "mkfs.ext4", "mount", "nixos-install"])
+def test_a_step_that_would_fail_is_found_before_the_disk_is_erased(
+    install, disk, tmp_path, program
+):
+    write_programs(tmp_path / "bin", {program: "#!/bin/sh\necho its reason >&2; exit 1\n"})
+    done = install(disk, "--key", "key", "--yes")
+    assert done.returncode == 1 and "its reason" in done.stderr
+    assert is_blank(disk)
+
+
+def test_a_damaged_or_missing_system_is_found_before_the_disk_is_erased(
+    install, disk, system, environment
+):
+    system.write_text("a sistem\n")
+    done = install(disk, "--key", "key", "--yes")
+    assert done.returncode == 1 and "this medium is damaged" in done.stderr
+    environment["SYSTEM"] += "-other"
+    done = install(disk, "--key", "key", "--yes")
+    assert done.returncode == 1 and "lacks the system" in done.stderr
+    assert is_blank(disk)
+
+
+def test_a_partition_is_not_taken_for_a_disk(install, tmp_path):
+    with loop_device(tmp_path / "large", 8 << 30) as disk:
+        subprocess.run(["sfdisk", "-q", disk], input=b"size=7GiB\n", check=True)
+        subprocess.run(["partx", "--update", disk], check=True)
+        done = install(f"{disk}p1", "--key", "key", "--yes")
+        assert done.returncode == 1 and "not a whole disk" in done.stderr
+        assert "PTTYPE" not in subprocess.getoutput(f"blkid -p {disk}p1")
+
+
+def test_a_disk_that_a_program_holds_is_refused_before_the_question(install, disk):
+    """A RAID and LVM claim a disk in the same way."""
+    held = os.open(disk, os.O_RDONLY | os.O_EXCL)
+    try:
+        done = install(disk, "--key", "key")
+    finally:
+        os.close(held)
+    assert done.returncode == 1 and "is in use" in done.stderr
+
+
+def test_only_the_disk_itself_may_have_the_label_of_the_system(install, disk, medium, tmp_path):
+    label = tmp_path / "labels/nixos"
+    label.symlink_to(medium)
+    done = install(disk, "--yes")
+    assert done.returncode == 1 and f"{medium} has the label nixos" in done.stderr
+    assert is_blank(disk)
+    label.unlink()
+    label.symlink_to(disk)
+    assert "will be lost" in install(disk).stdout
+
+
 def test_the_installer_asks_before_it_erases_a_disk(install, disk):
     subprocess.run(["mkfs.ext4", "-q", "-L", "precious", disk], check=True)
     for typed in ("", "/dev/other\n"):
@@ -264,7 +373,6 @@ def test_a_disk_in_use_is_left_alone(install, disk, tmp_path):
     ],
 )
 def test_invalid_arguments_are_reported(install, arguments, said):
-    need("lsblk")
     done = install(*arguments)
     assert done.returncode == 1 and said in done.stderr
 

@@ -165,7 +165,7 @@ def test_the_check_lints_the_scripts_that_make_lint_does():
 # findutils, grep and systemd.
 PACKAGE_OF = {
     "agetty": "util-linux", "awk": "gawk", "curl": "curl", "getent": "getent", "ip": "iproute2", "jq": "jq",
-    "blkid": "util-linux", "mount": "util-linux",
+    "blkid": "util-linux", "nix-store": "nix", "mount": "util-linux",
     "lsblk": "util-linux", "mkfs.ext4": "e2fsprogs", "mkfs.vfat": "dosfstools", "nft": "nftables",
     "nixos-install": "nixos-install", "partx": "util-linux", "sed": "gnused", "sfdisk": "util-linux",
     "sqlite3": "sqlite", "wipefs": "util-linux",
