@@ -105,7 +105,7 @@ let
   servicesOf = set: lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues set);
 
   # The options of each guarded application, with what follows from its units. Earlier releases required `uid`, and replicated
-  # only `stateDirectory`. So with `uid`, nothing else is replicated unasked, and a mismatch is only a warning.
+  # only `stateDirectory`. So with `uid`, nothing else is replicated unasked.
   apps = lib.mapAttrs (
     name: app:
     let
@@ -242,25 +242,24 @@ let
     in
     map (path: ''d "${path}" 0750 ${owner} -'') paths;
 
-  mismatchesOf =
+  # What is wrong with an application. With `uid`, a mismatch that loses no data is only a warning.
+  problemsOf =
     app:
     let
       missing = lib.filter (service: !config.systemd.services ? ${service}) app.services;
       user = read.userOf app.service;
       list = lib.concatStringsSep ", ";
-    in
-    map (why: "services.litefs-py.apps.${app.name}: ${why}.") (
-      if missing != [ ] then
-        [ "there is no service ${list missing}; enable it, or correct `service` and `companions`" ]
-      else
+      messages = map (why: "services.litefs-py.apps.${app.name}: ${why}.");
+      losses =
         optional (!app.isNamed && !lib.elem "stateDirectory" app.stated) (
           "${app.service} does not say where it keeps its data; set `stateDirectory`"
         )
-        ++ optional (!app.isNamed && read.stateOf app.service != [ ]) (
-          "${app.service} keeps its data in ${list (read.stateOf app.service)}; remove `stateDirectory`"
-        )
         ++ optional (app.undecided != [ ]) (
           "it can write to ${list app.undecided}; name each in `replicate` or in `local`"
+        );
+      mismatches =
+        optional (!app.isNamed && read.stateOf app.service != [ ]) (
+          "${app.service} keeps its data in ${list (read.stateOf app.service)}; remove `stateDirectory`"
         )
         ++ optional (lib.any (
           path: read.outside ([ app.home ] ++ app.replicate) [ path ] == [ ]
@@ -270,11 +269,23 @@ let
         )
         ++ optional (app.uid == null && app.subdirectories != [ ] && read.isDynamic app.service) (
           "a dynamic user cannot own `subdirectories`; add them to the service's StateDirectory"
-        )
-    );
+        );
+    in
+    if missing != [ ] then
+      {
+        errors = messages [
+          "there is no service ${list missing}; enable it, or correct `service` and `companions`"
+        ];
+        warnings = [ ];
+      }
+    else
+      {
+        errors = messages (lib.optionals (app.uid == null) mismatches ++ losses);
+        warnings = messages (lib.optionals (app.uid != null) mismatches);
+      };
 
   all = lib.attrValues apps;
-  mismatches = isChosen: lib.concatMap mismatchesOf (lib.filter isChosen all);
+  problems = map problemsOf all;
   withUid = make: lib.mkMerge (map make (lib.filter (app: app.uid != null) (lib.attrValues guarded)));
   allowsGuards = cfg.engine == "embedded" && cfg.settings.mount.files != false;
 in
@@ -318,8 +329,8 @@ in
         ++ map (message: {
           assertion = false;
           inherit message;
-        }) (mismatches (app: app.uid == null));
-        warnings = mismatches (app: app.uid != null);
+        }) (lib.concatMap (each: each.errors) problems);
+        warnings = lib.concatMap (each: each.warnings) problems;
 
         systemd.services = lib.mapAttrs' (
           name: _: lib.nameValuePair "litefs-py-app-${name}" (guard apps.${name})

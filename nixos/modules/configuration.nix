@@ -85,11 +85,7 @@ let
 
   fixedEtc =
     (config.system.etc.overlay.enable or false) && !(config.system.etc.overlay.mutable or true);
-  # Whether the machine's own configuration is on a file system other than `/`.
-  isKept = lib.any (point: point != "/" && lib.hasPrefix "${point}/" cfg.configFile) (
-    lib.attrNames config.fileSystems
-  );
-  wipedRoot = (config.fileSystems."/".fsType or "") == "tmpfs" && !isKept;
+  isInMemory = import ./is-in-memory.nix config;
 in
 {
   options.services.litefs-py = {
@@ -135,6 +131,15 @@ in
 
   config = mkIf cfg.enable (
     lib.mkMerge [
+      {
+        assertions = [
+          {
+            assertion = !isInMemory cfg.settings.data_dir;
+            message = "services.litefs-py: ${cfg.settings.data_dir} is in memory, so the node's data is lost with each boot: mount a file system there that stays, or set `settings.data_dir`.";
+          }
+        ];
+      }
+
       (mkIf cfg.declarative {
         services.litefs-py.settings.engine = lib.mkDefault cfg.engine;
         environment.etc."litefs-py/config.yml".source = configuration;
@@ -152,10 +157,11 @@ in
             assertion = !(fixedEtc && lib.hasPrefix "/etc/" cfg.configFile);
             message = "services.litefs-py: /etc of this system cannot be written, and the node's identity would be in ${cfg.configFile}: name another configFile, or use `declarative`.";
           }
+          {
+            assertion = !isInMemory (dirOf cfg.configFile);
+            message = "services.litefs-py: ${dirOf cfg.configFile} is in memory, so the node's identity is lost with each boot: name a configFile on a file system that stays.";
+          }
         ];
-        warnings = lib.optional wipedRoot ''
-          services.litefs-py: `/` of this system is a tmpfs, so that the node's identity in ${cfg.configFile} is lost with each boot: name a configFile on a file system that stays.
-        '';
 
         services.litefs-py.settings.engine = mkIf (cfg.engine == "litefs") (lib.mkDefault cfg.engine);
         # The link is not in `environment.etc`, because the directory may be mounted after that is set up.

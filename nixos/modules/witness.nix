@@ -3,6 +3,8 @@
 
 let
   inherit (config.services.litefs-py) package witness;
+  # Its unit has a dynamic user, whose StateDirectory is here (systemd.exec(5)).
+  directory = "/var/lib/private/litefs-py-witness";
 in
 {
   options.services.litefs-py.witness = {
@@ -22,6 +24,12 @@ in
   };
 
   config = lib.mkIf witness.enable {
+    assertions = [
+      {
+        assertion = !import ./is-in-memory.nix config directory;
+        message = "services.litefs-py.witness: ${directory} is in memory, so the witness's vote is lost with each boot: mount a file system there that stays.";
+      }
+    ];
     environment.systemPackages = [ package ];
     networking.firewall.allowedTCPPorts = lib.mkIf witness.openFirewall [ witness.port ];
     systemd.packages = lib.mkIf (!config.services.litefs-py.enable) [ package ];

@@ -116,10 +116,10 @@ def test_the_guard_starts_only_the_companions_that_start_by_themselves(evaluate)
 
 
 def test_a_configuration_of_an_earlier_release_keeps_its_user_and_its_layout(evaluate):
-    options = 'apps.web = { uid = 700; subdirectories = [ "a b" ]; };'
+    stated = 'stateDirectory = "/var/lib/web"; local = [ "/srv/media" ];'
+    options = f'apps.web = {{ uid = 700; subdirectories = [ "a b" ]; {stated} }};'
     told = evaluate(options, web('ProtectSystem = "strict"; ReadWritePaths = "/srv/media";'))
-    assert told["failed"] == []
-    assert any("/srv/media" in warning for warning in told["warnings"])
+    assert (told["failed"], told["warnings"]) == ([], [])
     assert (told["users"]["web"]["uid"], told["groups"]["web"]["gid"]) == (700, 700)
     assert told["services"]["web"]["serviceConfig"]["User"] == "web"
     assert (guard(told)["data"], guard(told)["data-at"]) == (["/litefs/web"], ["/var/lib/web"])
@@ -164,6 +164,9 @@ STATE = 'StateDirectory = "web";'
         ("apps.web = { };", 'WorkingDirectory = "/opt/web";', "set `stateDirectory`"),
         ("apps.web = { };", f'{STATE} BindPaths = [ "/srv/a:/a" ];', "can write to /srv/a;"),
         ('apps.web.stateDirectory = "/srv/a";', STATE, "keeps its data in /var/lib/web"),
+        ("apps.web.uid = 700;", 'WorkingDirectory = "/opt/web";', "set `stateDirectory`"),
+        ("apps.web.uid = 700;", f'{STATE} ReadWritePaths = "/srv/a";', "can write to /srv/a;"),
+        ("apps.web.uid = 700;", 'StateDirectory = "web other";', "can write to /var/lib/other;"),
         ('apps.web.local = [ "/var/lib/web/cache" ];', STATE, "inside a replicated one"),
         ('apps.web.subdirectories = [ "a" ];', f"{STATE} DynamicUser = true;", "a dynamic user"),
     ],

@@ -92,6 +92,7 @@ let
           networking.firewall.allowedTCPPorts = list;
           programs.fuse.enable = mkOption { type = types.bool; };
           networking.hostName = mkOption { type = types.str; };
+          systemd.mounts = list;
           systemd.packages = list;
           systemd.paths = anything;
           systemd.services = anything;
