@@ -6,6 +6,12 @@
   pkgs,
   ...
 }:
+let
+  inherit (config.virtualisation) diskSize;
+  # The build holds a raw disk beside the qcow2, and its cptofs can hang on a large one. So a qcow2
+  # is made as small as a raw image, and enlarged at the end. Its root file system grows at the first boot.
+  isEnlarged = config.image.format == "qcow2" && diskSize != "auto";
+in
 {
   imports = [ ./metal.nix ];
 
@@ -15,7 +21,10 @@
     import (modulesPath + "/../lib/make-disk-image.nix") {
       inherit config lib pkgs;
       inherit (config.image) baseName format;
-      inherit (config.virtualisation) diskSize;
+      diskSize = if isEnlarged then "auto" else diskSize;
+      postVM = lib.optionalString isEnlarged ''
+        ${pkgs.qemu-utils}/bin/qemu-img resize -f qcow2 $diskImage ${toString diskSize}M
+      '';
       partitionTableType = "efi";
       bootSize = "1024M";
       additionalSpace = "2048M";

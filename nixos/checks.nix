@@ -67,6 +67,8 @@ in
   python-tests = over "python-tests" [ python ] ''
     cd python
     export LITEFS_PY=${lib.getExe litefs-py} HOME=$TMPDIR
+    # stdenv names a file that does not exist, and `withPackages` drops the hook of httpx that would undo that.
+    unset SSL_CERT_FILE
     # The versions come from nixpkgs and not from the lock file, so their warnings are not failures.
     python -m pytest -q -p no:cacheprovider -W default
   '';

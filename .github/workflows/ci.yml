@@ -55,12 +55,14 @@ jobs:
       matrix:
         command:
           - flake check --max-jobs 2
-          - build .#image-qemu-efi
-          - build .#container
+          - build .#vm-image
+          - build .#wheels .#container
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      # A runner promises 14 GB, and the build of the disk image holds its system four times. No job uses these SDKs.
+      - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/hostedtoolcache && df -h /
       - uses: cachix/install-nix-action@v31
         with:
           enable_kvm: true

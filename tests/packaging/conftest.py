@@ -7,6 +7,7 @@ LITEFS_PY_DYNAMIC=/path         an ordinary build, as in `make verify`
 
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -22,8 +23,8 @@ sys.path[:0] = [
 # tests/scripts/setup.sh puts promtool there.
 os.environ["PATH"] += f":{ROOT / 'target' / 'tools' / 'bin'}"
 
-# It needs the result of `make release`, so it runs only when it is named.
-collect_ignore = ["test_release.py"]
+# They need the result of `make release` or of `tests/scripts/setup.sh sandbox`, so they run only when they are named.
+collect_ignore = ["test_release.py", "test_sandbox.py", "test_nixos_install.py"]
 
 # The scenarios that NixOS runs.
 SCENARIOS = sorted(
@@ -57,6 +58,17 @@ def named_nixpkgs():
     if not nixpkgs:
         pytest.skip("LITEFS_PY_TEST_NIXPKGS names no copy of nixpkgs")
     return nixpkgs
+
+
+def copy_checkout(directory):
+    """Copies the files that a flake sees, which are those that git tracks or would add."""
+    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    for name in filter(None, listed.stdout.split("\0")):
+        if (ROOT / name).exists():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, directory / name)
+    return directory
 
 
 def need(*programs, root=False, fuse=False):

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 from conftest import ROOT, SCENARIOS, named_nixpkgs, need
 
 from harness import PROGRAM, run
@@ -66,6 +67,44 @@ def test_the_lock_file_has_only_one_input():
     original = lock["nodes"]["nixpkgs"]["original"]
     url = f"github:{original['owner']}/{original['repo']}/{original['ref']}"
     assert re.findall(r'inputs\.(\w+)\.url = "(.+)";', flake) == [("nixpkgs", url)]
+
+
+@pytest.mark.parametrize(
+    ("file_systems", "mounts", "expected"),
+    [
+        ({}, {}, False),
+        ({"/": "tmpfs"}, {}, True),
+        ({"/": "tmpfs", "/etc/lite": "ext4"}, {}, True),
+        ({"/": "tmpfs", "/etc/litefs-py": "none"}, {}, False),
+        ({"/": "tmpfs"}, {"/etc/litefs-py": "none"}, False),
+        ({"/": "ext4", "/etc": "tmpfs"}, {}, True),
+        ({"/": "ext4"}, {"/etc": "ramfs"}, True),
+    ],
+)
+def test_the_deepest_mount_decides_whether_a_path_is_in_memory(file_systems, mounts, expected):
+    config = {
+        "fileSystems": {point: {"fsType": kind} for point, kind in file_systems.items()},
+        "systemd": {"mounts": [{"where": point, "type": kind} for point, kind in mounts.items()]},
+    }
+    function = f"import {ROOT}/nixos/modules/is-in-memory.nix (builtins.fromJSON config)"
+    expression = f'{{ config }}: map ({function}) [ "/etc/litefs-py" "/run/litefs-py" ]'
+    given = ("--argstr", "config", json.dumps(config))
+    done = nix("--eval", "--strict", "--json", *given, "--expr", expression)
+    assert json.loads(done.stdout) == [expected, True], done.stderr
+
+
+def test_the_workflow_builds_what_the_flakes_checks_only_evaluate():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    commands = " ".join(workflow["jobs"]["nix"]["strategy"]["matrix"]["command"])
+    assert {"wheels", "container", "vm-image"} <= set(re.findall(r"\.#(\S+)", commands))
+
+
+def test_no_unit_test_sets_a_mode_that_the_sandbox_refuses():
+    """Nix filters the set-user-ID and set-group-ID bits (`setupSeccomp` in its source). The tests of src/mount/tests
+    need root, and do not run there."""
+    sets_bit = re.compile(r"chmod ([2-7][0-7]{3}|[ug]\+s)\b|from_(raw_)?mode\(0o[2-7][0-7]{3}\)")
+    files = [file for file in (ROOT / "src").rglob("*.rs") if "src/mount/tests" not in str(file)]
+    assert [file for file in files if sets_bit.search(file.read_text())] == []
 
 
 def test_each_scenario_names_its_machines_in_its_first_line():
@@ -399,9 +438,13 @@ def test_the_identity_must_be_on_persistent_storage(evaluate):
     fixed = "system.etc.overlay = { enable = true; mutable = false; };"
     wiped = 'fileSystems."/".fsType = "tmpfs";'
     assert "/etc of this system cannot be written" in evaluate(module("", fixed))["failed"][0]
-    assert "is lost with each boot" in evaluate(module("", wiped))["warnings"][0]
+    data, identity = sorted(evaluate(module("", wiped))["failed"], reverse=True)
+    assert "/var/lib/litefs-py is in memory" in data and "/etc/litefs-py is in memory" in identity
+    witness = evaluate(f"{{ {wiped} services.litefs-py.witness.enable = true; }}")
+    assert "vote is lost with each boot" in witness["failed"][0]
     kept = 'configFile = "/persist/litefs-py/config.yml";'
-    told = evaluate(module(f"{kept} {JOIN}", fixed + wiped + 'fileSystems."/persist" = { };'))
+    disks = 'fileSystems."/persist".fsType = "ext4"; fileSystems."/var/lib".fsType = "none";'
+    told = evaluate(module(f"{kept} {JOIN}", fixed + wiped + disks))
     assert (told["failed"], told["warnings"]) == ([], [])
     assert told["folders"] == [
         "d /persist/litefs-py 0750 root litefs-py -",

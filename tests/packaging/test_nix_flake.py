@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, SCENARIOS, need
+from conftest import ROOT, SCENARIOS, copy_checkout, need
 from test_nix import nix, scenarios, shared_scenarios, whole_nixpkgs
 from test_nix_apps import flags_of
 
@@ -56,13 +56,7 @@ APPLIANCES = ["qemu-efi", "raw-efi", "installed"]
 def source(tmp_path_factory):
     """The files that a flake sees, which are those that git tracks, and those that the user adds to the template."""
     whole_nixpkgs()
-    directory = tmp_path_factory.mktemp("flake") / "source"
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    for name in filter(None, listed.stdout.split("\0")):
-        if (ROOT / name).exists():
-            (directory / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, directory / name)
+    directory = copy_checkout(tmp_path_factory.mktemp("flake") / "source")
     for name in ("n1", "n2", "n3"):
         (directory / f"nixos/examples/fleet/hardware-{name}.nix").write_text(HARDWARE)
     (directory / "nixos/examples/fleet/authorized_keys").write_text("ssh-ed25519 AAAA operator\n")
@@ -217,13 +211,12 @@ def test_each_image_finds_its_disk(told, name):
     assert f"console={port},115200" in system["kernelParameters"]
 
 
-@pytest.mark.parametrize(
-    ("name", "size"), [("qemu-efi", "truncate -s 32768M"), ("raw-efi", "'2048M'")]
-)
-def test_each_disk_image_has_room(told, name, size):
+@pytest.mark.parametrize("name", ["qemu-efi", "raw-efi"])
+def test_each_disk_image_has_room_and_is_built_small(told, name):
     path = told(f"named.image-{name}")
     text = needed_by(told, [path])[path]
-    assert size in text and "--from=iec '1024M'" in text
+    assert "--from=iec '2048M'" in text and "--from=iec '1024M'" in text
+    assert ("qemu-img resize -f qcow2 $diskImage 32768M" in text) == (name == "qemu-efi")
     assert told(f"systems.{name}")["generations"] == 5
 
 

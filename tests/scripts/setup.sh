@@ -22,6 +22,7 @@
 #     packages  what packages are built and tried with
 #     images  what the disk image is made of, and started with
 #     nix     deadnix and nixfmt in target/tools
+#     sandbox  a Nix that can evaluate all of nixpkgs, and the tools that are lent to its sandbox; needs root
 #     actions  actionlint in target/tools; without micromamba, Go builds it
 #     deny    cargo-deny in target/tools
 #     posix   pjdfstest and fsx in target/tools, always compiled
@@ -50,6 +51,7 @@ MINIO_CLIENT=2025.08.13.08.35.41
 ACTIONLINT=1.7.12
 DEADNIX=1.3.1
 NIXFMT=0.5.3
+NIX_PYTHON=3.13
 ZIG=0.17.1
 ZIGBUILD=0.24.1
 PJDFSTEST=0.2.2
@@ -344,7 +346,7 @@ image_missing() {
 static_target() {
     local target=$1-unknown-linux-musl
     command -v rustup >/dev/null || return 0
-    rustup target list --installed | grep -qx "$target" && return
+    grep -qx "$target" <<<"$(rustup target list --installed)" && return
     say "rustup target add $target"
     rustup target add "$target" || say "without it, no static program for $1"
 }
@@ -418,6 +420,40 @@ setup_nextest() {
 setup_nix() {
     prebuilt deadnix "$DEADNIX"
     crate nixfmt nixfmt_rs "$NIXFMT"
+}
+
+# nixpkgs needs Nix 2.18, and Debian 12 has 2.8. So the Nix of Debian 13 runs here with its own libraries.
+unpack_nix() {
+    local name libraries
+    mkdir -p "$1/bin"
+    mmdebstrap --quiet --variant=extract --include=nix-bin trixie "$1/debian" || return
+    libraries=$1/debian/usr/lib/$(uname -m)-linux-gnu
+    for name in nix nix-build nix-env nix-instantiate nix-store; do
+        printf '#!/bin/sh\nexec %q --library-path %q --argv0 %s %q "$@"\n' \
+            "$libraries"/ld-linux-*.so.? "$libraries:$1/debian/usr/lib" "$name" "$1/debian/usr/bin/nix" >"$1/bin/$name"
+        chmod +x "$1/bin/$name"
+    done
+}
+
+locked_packages_into() {
+    local uv
+    uv=$(command -v uv || echo target/tools/uv/bin/uv)
+    "$uv" export --quiet --locked --project python --no-emit-workspace --no-hashes |
+        "$uv" pip install --quiet --python target/tools/nix-python/bin/python --prefix "$1" \
+            -r - -r tests/packaging/sandbox/requirements.txt
+}
+
+setup_sandbox() {
+    local wanted
+    has mmdebstrap || optional mmdebstrap
+    has patchelf || optional patchelf
+    has file || optional file
+    cached nix debian-13 unpack_nix
+    has micromamba || fail "no micromamba, which installs the version of Python that nixpkgs has"
+    cached nix-python "$NIX_PYTHON" conda_into "python=$NIX_PYTHON"
+    setup_uv
+    wanted=$(cat python/uv.lock tests/packaging/sandbox/requirements.txt | sha256sum | cut -c1-12)
+    cached nix-python-packages "$NIX_PYTHON-$wanted" locked_packages_into
 }
 
 setup_actions() {

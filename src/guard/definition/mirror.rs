@@ -390,7 +390,7 @@ mod tests {
         let mut mirror = Mirror::new("from", &from, &to);
         for script in [
             "mkdir -p a/b c; seq 30000 > big; echo 1 > a/b/f; ln a/b/f hard; ln -s big link; mkfifo pipe; truncate -s 200k holes",
-            "printf x | dd of=big bs=1 seek=70000 conv=notrunc status=none; echo 2 >> hard; chmod 2750 c; echo y >> holes",
+            "printf x | dd of=big bs=1 seek=70000 conv=notrunc status=none; echo 2 >> hard; chmod 1750 c; echo y >> holes",
             "truncate -s 65536 big; rm -r a; echo 3 > a; ln -sf c link; rmdir c; ln hard c",
             "truncate -s 140000 big; rm hard; echo 4 > hard; : > holes; rm a; mkdir -p a/b; ln c a/b/g",
             "truncate -s 10 big; mv a z",
