@@ -15,7 +15,7 @@ let
       pname = "litefs-py-${name}";
       src = (import ./source.nix { inherit lib; }).checks;
       nativeBuildInputs = package.nativeBuildInputs ++ inputs;
-      buildPhase = command;
+      buildPhase = "CARGO_BUILD_JOBS=$NIX_BUILD_CORES ${command}";
       installPhase = "touch $out";
       dontFixup = true;
     });

@@ -113,6 +113,14 @@ def wheels() -> Part:
     return part.after(build, [*build, "--arch", "aarch64", "--or-skip"], LITEFS_PY_DIST=dist)
 
 
+def nix_sandbox() -> Part:
+    """The flake's builds and its installer, with the nixpkgs that LITEFS_PY_TEST_NIXPKGS names."""
+    files = [f"tests/packaging/test_{name}.py" for name in ("nixos_install", "sandbox")]
+    step = Step("", [[str(VENV / "pytest"), "-q", "-ra", *files]], count_junit)
+    inputs = (*MACHINES, "flake.nix", "nixos", "python", "tests")
+    return Part(step, inputs, 25).after([SETUP, "nix", "sandbox"], ["cargo", "fetch", "--locked"])
+
+
 def machines(minutes: int, *options: str, before: tuple[list[str], ...] = ()) -> Part:
     part = Part(machines_step("", *options), MACHINES, minutes)
     return part.after(["make", "deb", "oci"], *before, LITEFS_PY_STATIC=SHIPPED)
@@ -174,6 +182,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "packages": replace(
             suite(5, "tests/packaging"), inputs=(*MACHINES, "nixos", "tests/packaging")
         ),
+        "nix": nix_sandbox(),
         "release": replace(
             suite(35, "tests/packaging/test_release.py"),
             inputs=(*MACHINES, "python", "tests/packaging"),
