@@ -62,7 +62,7 @@ pub use announcements::Announced;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
 pub use consensus::rpc::WriteCall;
-pub use database::{Database, Shared, StateMonitor};
+pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
 pub use ordinary_files::Except;
 pub use own_database::WriteReservation;

@@ -6,6 +6,7 @@ use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::link_counts::LinkCounts;
+use super::lock_check::LockCheck;
 use super::open::Change;
 use super::open_files::OpenFiles;
 use super::queue::{CommitQueue, Kind};
@@ -136,6 +137,7 @@ impl Attributes {
     pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
         if let Ok(open) = self.open_files.get(instance) {
             let _writer = open.writer.lock().await;
+            LockCheck::of_call_now()?;
             let may_be_first = {
                 let state = &open.draft.lock().state;
                 state.is_unnamed()

@@ -8,9 +8,11 @@ use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::holdings::{Holder, Holdings, Lease};
+use super::instance::inode_of;
 use super::open::Draft;
 use super::process::Lineage;
 use super::tables::{FileId, Locker};
+use litefs_py_commit::LOST_LOCK;
 
 /// The locks that programs on this node have, and whether they may still trust them.
 pub struct HeldLocks {
@@ -34,6 +36,13 @@ impl HeldLocks {
         holdings.holders.iter().chain(&holdings.lost).any(|(locker, holder)| which(locker, holder))
     }
 
+    /// The lockers of some holders, whether those still have their locks or not.
+    pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
+        let holdings = self.holdings.lock();
+        let all = holdings.holders.iter().chain(&holdings.lost);
+        all.filter(|(_, holder)| which(holder)).map(|(locker, _)| *locker).collect()
+    }
+
     pub fn holder(&self, locker: Locker) -> Option<Holder> {
         self.holdings.lock().holders.get(&locker).copied()
     }
@@ -49,35 +58,61 @@ impl HeldLocks {
         self.holdings.lock().release(which, &self.directory);
     }
 
+    /// Rule 142: fails if a thread works under a lock that another node may have by now.
+    pub fn check(&self, thread: u32) -> Result<()> {
+        self.check_with(thread, |_| false)
+    }
+
+    /// Like [`Self::check`]. `has_ended` knows of further locks that are lost. Unless any is, this reads nothing.
+    pub fn check_with(&self, thread: u32, has_ended: impl Fn(&Locker) -> bool) -> Result<()> {
+        let doubtful: Vec<(Locker, Holder)> = {
+            let holdings = self.holdings.lock();
+            let is_expired = !holdings.holders.is_empty() && holdings.is_expired(self.lease);
+            let ended =
+                holdings.holders.iter().filter(|(locker, _)| is_expired || has_ended(locker));
+            ended.chain(&holdings.lost).map(|(locker, holder)| (*locker, *holder)).collect()
+        };
+        if doubtful.is_empty() {
+            return Ok(());
+        }
+        let process = Lineage::of(thread);
+        let works_under = |(locker, holder): &(Locker, Holder)| {
+            holder.acts_for(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
+        };
+        if doubtful.iter().any(works_under) {
+            return Err(FileError::refused(libc::EIO, LOST_LOCK));
+        }
+        Ok(())
+    }
+
+    /// Whether a process has inherited a lock from a holder that has ended, as a daemon does that forks after locking.
+    /// It has the file open, and has not locked that by itself.
+    fn is_heir(&self, process: &Lineage, locker: Locker) -> bool {
+        let others = self.holders(|other, _| other.file == locker.file && *other != locker);
+        process.has_open(inode_of(locker.file))
+            && !others.iter().any(|(_, holder)| holder.acts_for(process))
+    }
+
     /// Rule 45: notes the locks under which a thread changes a draft, so that it is not published without them. These are
     /// the locks on the file itself, and those of the thread's process and its ancestors. Fails if that process may have
     /// lost a lock.
     pub fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
-        {
+        let generation = {
             let holdings = self.holdings.lock();
             let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
             let is_noted = draft.guarded == Some((thread, holdings.generation));
             if !has_locks || (is_noted && !holdings.is_expired(self.lease)) {
                 return Ok(());
             }
-        }
+            holdings.generation
+        };
         let writer = Lineage::of(thread);
         let file = draft.instance().file;
-        let holdings = self.holdings.lock();
-        let is_expired = holdings.is_expired(self.lease);
-        let doubtful = holdings.holders.values().filter(|_| is_expired);
-        if holdings.lost.values().chain(doubtful).any(|holder| holder.acts_for(&writer)) {
-            return Err(FileError::refused(
-                libc::EIO,
-                "the program's lock could not be renewed, and another node may have it; close the locked file, and lock it again",
-            ));
-        }
-        let guards = holdings
-            .holders
-            .iter()
-            .filter(|(locker, holder)| locker.file == file || holder.acts_for(&writer));
-        draft.state.edits.guards.extend(guards.map(|(locker, _)| *locker));
-        draft.guarded = Some((thread, holdings.generation));
+        let guards = self.holders(|locker, holder| locker.file == file || holder.acts_for(&writer));
+        // In this order, a lock that is lost meanwhile is either among the guards, or found here.
+        self.check(thread)?;
+        draft.state.edits.guards.extend(guards.into_iter().map(|(locker, _)| locker));
+        draft.guarded = Some((thread, generation));
         Ok(())
     }
 

@@ -63,7 +63,7 @@ impl Holder {
         (self.pid, self.start_ticks)
     }
 
-    fn is_alive(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         parent_and_start_ticks(self.pid).is_some_and(|(_, ticks)| Some(ticks) == self.start_ticks)
     }
 

@@ -1,6 +1,20 @@
 //! What an inode of the kernel stands for.
 
-use super::tables::FileId;
+use super::tables::{FileId, ROOT};
+
+/// Programs see an entry's id plus this as its inode number, which is the same on all nodes and for all versions.
+const FIRST_INODE: u64 = 1 << 40;
+const ROOT_INODE: u64 = 1;
+
+/// The inode number that programs see.
+pub fn inode_of(file: FileId) -> u64 {
+    if file == ROOT { ROOT_INODE } else { FIRST_INODE + file.cast_unsigned() }
+}
+
+/// The reverse of [`inode_of`].
+pub fn file_of_inode(inode: u64) -> Option<FileId> {
+    if inode == ROOT_INODE { Some(ROOT) } else { inode.checked_sub(FIRST_INODE)?.try_into().ok() }
+}
 
 /// One of the versions of a file that are open on this node. Rule 32: the kernel has an inode for each, so that readers
 /// do not share a cache of mixed versions.

@@ -34,7 +34,7 @@ pub struct Leases {
     queue: Arc<CommitQueue>,
     open_files: Arc<OpenFiles>,
     lease: Lease,
-    held: HeldLocks,
+    held: Arc<HeldLocks>,
     /// When the last renewal began. It stays locked while the tree's locks are changed.
     last_renewal: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -53,7 +53,7 @@ impl Leases {
             queue: Arc::clone(queue),
             open_files: Arc::clone(open_files),
             lease,
-            held: HeldLocks::load(&tree.directory, lease, is_resumed),
+            held: Arc::new(HeldLocks::load(&tree.directory, lease, is_resumed)),
             last_renewal: tokio::sync::Mutex::default(),
         }
     }
@@ -63,7 +63,7 @@ impl Leases {
         self.lease.time * 2 / 15
     }
 
-    pub fn held(&self) -> &HeldLocks {
+    pub fn held(&self) -> &Arc<HeldLocks> {
         &self.held
     }
 
@@ -105,7 +105,8 @@ impl Leases {
             if draft.state.is_fenced {
                 continue;
             }
-            if !guards.is_subset(&in_tree)
+            // A file without a name is never published, so its guards need not stay.
+            if (draft.state.is_unpublished() && !guards.is_subset(&in_tree))
                 || lost.iter().any(|(locker, _)| locker.file == open.instance.file)
             {
                 draft.fence();

@@ -3,6 +3,7 @@
 //! As on NFS, a lock shows its holder the newest version, and its release publishes what the holder wrote. Here that
 //! holds for all files that the holder has open.
 
+use std::collections::BTreeSet;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use super::error::{FileError, Result};
 use super::holdings::Holder;
 use super::kernel::Notifier;
 use super::leases::{Leases, LockChange};
+use super::lock_check::LockCheck;
 use super::open::{OpenFile, Opener};
 use super::open_files::OpenFiles;
 use super::process::Lineage;
@@ -123,6 +125,16 @@ impl FileLocks {
         self.leases.held().has_lock(which)
     }
 
+    /// The lockers of some holders, whether those still have their locks or not.
+    pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
+        self.leases.held().lockers(which)
+    }
+
+    /// Runs a call of a thread. Rule 142: each of its changes of the tree fails if that thread has lost a lock.
+    pub async fn unless_lost<T>(&self, thread: u32, call: impl Future<Output = T>) -> T {
+        LockCheck { held: Arc::clone(self.leases.held()), thread }.during(call).await
+    }
+
     /// The conflicting lock, as far as this node knows. One that a program here has released does not count, although its
     /// release may not be committed yet.
     pub fn conflict(
@@ -141,6 +153,28 @@ impl FileLocks {
         request: LockRequest,
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
+        let LockRequest { locker, holder, thread, .. } = request;
+        let is_new = self.leases.held().holder(locker).is_none();
+        self.take(request, give_up).await?;
+        let shown = self.show_newest(locker, holder).await;
+        if shown.is_err() && is_new {
+            self.unlock(|other, _| *other == locker, thread).await?;
+        }
+        shown
+    }
+
+    /// Like [`Self::lock`], for a lock that the kernel has granted earlier. The holder may have read its open files
+    /// since, so they are not refreshed: a write that rests on such a read would pass for one of the newest version.
+    pub async fn lock_directory(
+        &self,
+        request: LockRequest,
+        give_up: impl Future<Output = i32>,
+    ) -> Result<()> {
+        self.take(request, give_up).await?;
+        self.cache.until_cache_is_current().await
+    }
+
+    async fn take(&self, request: LockRequest, give_up: impl Future<Output = i32>) -> Result<()> {
         let LockRequest { locker, holder, thread, .. } = request;
         // A process whose mount has ended cannot release what it had locked there, and would wait for itself.
         let is_its_own = |other: &Locker, earlier: &Holder| {
@@ -162,11 +196,7 @@ impl FileLocks {
             }
             return Err(error);
         }
-        let shown = self.show_newest(locker, holder).await;
-        if shown.is_err() && held.is_none() {
-            self.unlock(|other, _| *other == locker, thread).await?;
-        }
-        shown
+        Ok(())
     }
 
     async fn acquire(

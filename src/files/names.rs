@@ -8,6 +8,7 @@ use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::finding::{Found, POSITION, find_at, find_to_change, last_name_of, remove_entry};
 use super::hiding::COMPANIONS;
+use super::lock_check::LockCheck;
 use super::open_files::OpenFiles;
 use super::publish::{Cause, Publisher};
 use super::queue::Kind;
@@ -164,6 +165,7 @@ impl Names {
         how: Renaming,
         (thread, process): (u32, u32),
     ) -> Result<()> {
+        LockCheck::of_call_now()?;
         let mut databases = Vec::new();
         let mut companions: &[&str] = &[];
         for ((parent, name), is_moved) in [(from, true), (to, matches!(how, Renaming::Exchange(_)))]

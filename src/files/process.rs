@@ -1,6 +1,6 @@
 //! What `/proc` says about the processes that use files.
 
-use litefs_py_base::procfs::{Stat, process_and_parent};
+use litefs_py_base::procfs::{Descriptor, Stat, process_and_parent};
 
 /// A chain of parents is not followed further than this.
 const ANCESTORS_MAX: usize = 64;
@@ -28,6 +28,12 @@ impl Lineage {
 
     pub fn contains(&self, pid: u32) -> bool {
         self.0.contains(&pid)
+    }
+
+    /// Whether one of the processes has a file of this inode number open, as far as the daemon may see that.
+    pub fn has_open(&self, inode: u64) -> bool {
+        let mut all = self.0.iter().flat_map(|pid| Descriptor::all_of(*pid).unwrap_or_default());
+        all.any(|descriptor| descriptor.inode == inode)
     }
 }
 

@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::error::{FileError, Result};
+use super::lock_check::LockCheck;
 use super::space::CONTENT_RESERVE_BYTES;
 use super::tables::{PIECE_BYTES, Tables};
 use super::tree::Tree;
@@ -132,9 +133,16 @@ impl CommitQueue {
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     {
         let (answer, answered) = oneshot::channel();
+        let check = LockCheck::of_call();
+        let work = move |tables: &Tables<'_>| {
+            check.iter().try_for_each(|check| check.in_transaction(tables))?;
+            work(tables)
+        };
         let work = Box::new(Pending { work, outcome: None, answer });
         let change = Change { kind, deadline: self.0.tree.deadline(), work };
-        if let Some(waiting) = &mut *self.0.waiting.lock() {
+        if let Err(error) = LockCheck::of_call_now() {
+            change.work.answer(Some(error));
+        } else if let Some(waiting) = &mut *self.0.waiting.lock() {
             insert(waiting, change);
         }
         self.0.arrived.notify_one();

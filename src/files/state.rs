@@ -137,6 +137,8 @@ impl Files {
         let fetcher = Fetcher::new(&tree);
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, is_resumed));
+        let held = Arc::clone(leases.held());
+        tree.databases.shared().find_lost_locks_by(Box::new(move |pid| held.check(pid).is_err()));
         let publisher = Arc::new(Publisher::new(
             &tree,
             &queue,

@@ -93,9 +93,13 @@ impl Shared {
     }
 
     pub(super) fn open_directory(&self, reply: Reply) {
+        reply.opened(&Opened::new(self.new_listing(), FopenFlags::empty()));
+    }
+
+    pub(super) fn new_listing(&self) -> FileHandle {
         let handle = self.next_handle();
         self.listings.0.lock().insert(handle.0, None);
-        reply.opened(&Opened::new(handle, FopenFlags::empty()));
+        handle
     }
 
     pub(super) fn list(&self) -> Vec<Entry> {

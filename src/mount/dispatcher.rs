@@ -52,7 +52,8 @@ impl Dispatcher {
                 .thread_name("fuse-task")
                 .enable_time()
                 .build()?;
-            let directories = Directories::new(Arc::clone(&shared), files, connection);
+            let directories = Directories::new(Arc::clone(&shared), files, connection)?;
+            runtime.spawn(Arc::clone(&directories.directory_locks).watch());
             Ok::<_, io::Error>(Arc::new(Tasks {
                 directories,
                 handle: runtime.handle().clone(),

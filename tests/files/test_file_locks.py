@@ -188,3 +188,52 @@ def test_500_waiters_cost_no_threads_and_get_the_lock_in_turn(programs, program_
 def test_5000_waiters_cost_no_threads_and_get_the_lock_in_turn(programs, program_on):
     """lock-protects: the load does not end the node's lease either."""
     check_waiters(programs, program_on, 5000)
+
+
+@pytest.mark.parametrize("removed_by", [None, 0, 1])
+def test_a_file_without_a_name_outlives_the_lock_that_it_was_written_under(
+    programs, settle, removed_by
+):
+    """It comes from O_TMPFILE, or a program on the same node or on another one removes it."""
+    a = programs[0]
+    if removed_by is None:
+        a("scratch = os.open('.', os.O_RDWR | os.O_TMPFILE)")
+    else:
+        a("scratch = os.open('scratch', os.O_RDWR | os.O_CREAT)")
+        settle()
+        programs[removed_by]("os.unlink('scratch')")
+    a("flock(lock := open('lock', 'w'), LOCK_EX); os.write(scratch, b'work'); flock(lock, LOCK_UN)")
+    a("flock(lock, LOCK_EX); flock(lock, LOCK_UN); os.write(scratch, b' and more')")
+    assert a("os.pread(scratch, 99, 0).decode()") == "work and more"
+    a("os.close(scratch)")
+
+
+def test_a_lock_file_that_is_removed_after_use_can_always_be_opened(programs, program_on, settle):
+    """An open can lose several races in a row, and the kernel retries it only once after ESTALE."""
+    programs[0]("write('counter', '0')")
+    settle()
+    workers = [*programs, *(program_on(program.node) for program in programs)]
+    for worker in workers:
+        worker.begin("""
+            done = 0
+            while done < 8:
+                with open('lock', 'a') as lock:
+                    flock(lock, LOCK_EX)
+                    try: is_current = os.stat('lock').st_ino == os.fstat(lock.fileno()).st_ino
+                    except FileNotFoundError: is_current = False
+                    if is_current:
+                        write('counter', str(int(read('counter')) + 1))
+                        os.unlink('lock')
+                        done += 1""")
+    assert [worker.finish() for worker in workers] == [{"value": None}] * 6
+    settle()
+    assert programs[0]("read('counter')") == "48"
+
+
+def test_a_file_that_all_nodes_create_and_remove_can_always_be_opened(programs):
+    for program in programs:
+        program.begin("""
+            for _ in range(50):
+                os.close(os.open('file', os.O_CREAT | os.O_RDWR))
+                calls.remove('file')""")
+    assert [program.finish() for program in programs] == [{"value": None}] * 3

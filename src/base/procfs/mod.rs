@@ -2,6 +2,7 @@
 //!
 //! A process is missing there if it has ended, or if it is in another PID namespace.
 
+mod descriptors;
 mod mounts;
 mod stat;
 mod status;
@@ -9,9 +10,10 @@ mod status;
 use std::path::PathBuf;
 use std::{fs, io};
 
+pub use descriptors::{Descriptor, Flock};
 pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
 pub use stat::Stat;
-pub use status::{has_signal, ignores_hangup, process_and_parent};
+pub use status::{groups_of, has_signal, ignores_hangup, process_and_parent};
 
 /// The ids of all processes.
 pub fn pids() -> impl Iterator<Item = u32> {

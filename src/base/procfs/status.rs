@@ -16,6 +16,13 @@ pub fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
     id("Tgid:").zip(id("PPid:"))
 }
 
+/// The supplementary groups of a thread.
+pub fn groups_of(thread: u32) -> Vec<u32> {
+    let status = fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    field(&status, "Groups:").unwrap_or_default().split(' ').flat_map(str::parse).collect()
+}
+
 /// Whether the process has a pending signal that it does not block.
 pub fn has_signal(pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| is_signalled(&status))

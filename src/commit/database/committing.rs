@@ -20,7 +20,7 @@ use super::open_transaction::{InheritedProposal, JournalAnswer, JournalEnd, With
 use super::shared::Shared;
 use super::staging::{open_payload, payload_bytes};
 use super::state::State;
-use super::{exclusive_use, restart_state};
+use super::{exclusive_use, locking, restart_state};
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
 use crate::counters::count;
@@ -81,6 +81,13 @@ impl Database {
         built: Result<Option<Built>, Errno>,
         deferred: &mut Deferred,
     ) {
+        let program = state.gate.hold.filter(|hold| hold.application().is_some());
+        let has_lost_lock =
+            || program.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid));
+        let built = match built {
+            Ok(Some(_)) if has_lost_lock() => Err(Errno(libc::EIO)),
+            built => built,
+        };
         let built = match built {
             Ok(Some(built)) => built,
             // Nothing changed: it was a ROLLBACK, or it wrote the same pages again (Rule 8).

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::lifecycle::Database;
+use super::shared::LOST_LOCK;
 use super::state::State;
 use super::storage::Storage;
 use super::{exclusive_use, lock_caches};
@@ -29,6 +30,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
             deferred.answer(reply, Ok(()));
         } else if state.journal_choice.locks_out(request)
             || is_fenced_off(&database.storage, state, request)
+            || (request.is_to_write() && has_lost_lock(&database.storage, request.pid))
         {
             deferred.answer(reply, Err(Errno(libc::EAGAIN)));
         } else {
@@ -81,6 +83,15 @@ fn is_fenced_off(storage: &Storage, state: &State, request: LockRequest) -> bool
         storage.log().refuse("no grant", request.pid, why);
     }
     is_fenced_off
+}
+
+/// Rule 142: whether a process must not write, because it has lost the lock of a file.
+pub fn has_lost_lock(storage: &Storage, pid: u32) -> bool {
+    let has_lost_lock = storage.shared().has_lost_lock(pid);
+    if has_lost_lock {
+        storage.log().refuse("lost lock", pid, LOST_LOCK);
+    }
+    has_lost_lock
 }
 
 pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Option<File> {

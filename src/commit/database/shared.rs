@@ -33,6 +33,13 @@ const SILENCE_MAX: Duration = Duration::from_millis(2500);
 /// Looks up the name of a node.
 pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
 
+/// Says whether a process works under a lock of a file that another node may have by now.
+pub type LostLocks = Box<dyn Fn(u32) -> bool + Send + Sync>;
+
+/// Why the changes of such a process are refused.
+pub const LOST_LOCK: &str = "the program's lock could not be renewed, and another node may have it; close the locked \
+                             file, and lock it again";
+
 /// The node's connection to the cluster, its settings and its counters, as every database needs them.
 pub struct Shared {
     pub group: SharedGroup,
@@ -44,6 +51,7 @@ pub struct Shared {
     pub staged: std::path::PathBuf,
     pub counters: Counters,
     names: OnceLock<Names>,
+    lost_locks: OnceLock<LostLocks>,
     /// Pages that reads have found corrupt.
     pub corrupt: CorruptPages,
     /// The gates count time from this instant.
@@ -87,6 +95,7 @@ impl Shared {
             staged,
             counters: Counters::default(),
             names: OnceLock::new(),
+            lost_locks: OnceLock::new(),
             corrupt: CorruptPages::default(),
             started: Instant::now(),
             tickets: AtomicU64::new(1),
@@ -105,6 +114,16 @@ impl Shared {
     /// must not commit.
     pub fn is_granted(&self, name: &DatabaseName) -> bool {
         self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
+    }
+
+    /// Call it once, before anything is served.
+    pub fn find_lost_locks_by(&self, lost_locks: LostLocks) {
+        let _ = self.lost_locks.set(lost_locks);
+    }
+
+    /// Rule 142: such a process must not commit, because the next holder of its lock may do the same work.
+    pub(crate) fn has_lost_lock(&self, pid: u32) -> bool {
+        self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
     }
 
     pub fn is_read_only_for(&self, name: &DatabaseName) -> bool {

@@ -10,6 +10,7 @@ use super::committer::Committer;
 use super::own_record::{Promise, Writer};
 use super::reservations::{Need, RESERVED_NUMBERS, Reservations};
 use crate::error::Result;
+use crate::lock_check::LockCheck;
 use crate::queue::{CommitQueue, Kind};
 use crate::tables::{FileId, Tables};
 use crate::tree::Tree;
@@ -127,6 +128,7 @@ impl Recorder {
         }
         self.tree.check_writable()?;
         self.reserve(writer, scope.above).await?;
+        LockCheck::of_call_now()?;
         let promise = match scope.promise {
             Promise::Behind if !self.may_be_behind(writer) => Promise::Awaited,
             promise => promise,

@@ -1,13 +1,16 @@
 //! One request about the tree, and the answers that it can have.
 
 use std::collections::{HashMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::directory_locks::DirectoryLocks;
 use super::interrupts::Interrupts;
 use super::kernel::FileCache;
+use crate::mountpoint;
 use crate::nodes::attributes::of_entry;
 use crate::nodes::inodes::{instance_of, node_of};
 use crate::process;
@@ -41,20 +44,28 @@ pub(crate) struct Directories {
     /// The threads whose `open` was answered ESTALE.
     retrying: Mutex<VecDeque<u32>>,
     pub interrupts: Interrupts,
+    pub directory_locks: Arc<DirectoryLocks>,
 }
 
 impl Directories {
-    pub fn new(shared: Arc<Shared>, files: Arc<Files>, connection: &Arc<Connection>) -> Self {
+    pub fn new(
+        shared: Arc<Shared>,
+        files: Arc<Files>,
+        connection: &Arc<Connection>,
+    ) -> io::Result<Self> {
+        let minor = mountpoint::device_of(&mountpoint::resolve(&shared.path))?;
+        let minor = minor.ok_or(io::ErrorKind::NotFound)?;
         let cache = FileCache::new(connection, shared.path.clone());
         files.notifier.attach(Arc::new(cache));
-        Self {
+        Ok(Self {
+            directory_locks: Arc::new(DirectoryLocks::new(Arc::clone(&files), minor)),
             shared,
             files,
             binding: tokio::sync::Mutex::default(),
             aliases: RwLock::default(),
             retrying: Mutex::default(),
             interrupts: Interrupts::default(),
-        }
+        })
     }
 }
 

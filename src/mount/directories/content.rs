@@ -16,7 +16,7 @@ impl Call<'_> {
         let done = match self.request.operation {
             Operation::SetAttributes(wanted) => return self.set_attributes(instance, wanted).await,
             Operation::Open { flags } => {
-                let handle = self.open(instance, flags).await?;
+                let handle = self.open_instance(instance, flags, self.is_retry()).await?;
                 // An inode that was made for a database has its own pages.
                 let keeps =
                     files.cache.keeps_cache(instance) && self.request.node == node_of(instance);
@@ -81,9 +81,14 @@ impl Call<'_> {
         }
     }
 
-    async fn open(&self, instance: Instance, flags: OpenFlags) -> Result<FileHandle> {
+    /// `is_retry` says that the kernel would not look the name up once more.
+    pub async fn open_instance(
+        &self,
+        instance: Instance,
+        flags: OpenFlags,
+        is_retry: bool,
+    ) -> Result<FileHandle> {
         let files = self.files;
-        let is_retry = self.is_retry();
         let writes = flags.writes() || flags.truncates();
         let is_unflushed =
             !writes && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));

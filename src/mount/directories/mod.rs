@@ -6,6 +6,8 @@
 mod call;
 mod content;
 mod databases;
+mod descriptors;
+mod directory_locks;
 mod interrupts;
 mod kernel;
 mod locks;

@@ -15,12 +15,13 @@ use crate::nodes::inodes::{GENERATION, instance_of, number_of};
 use crate::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::process;
 use litefs_py_base::DatabaseName;
+use litefs_py_base::procfs::groups_of;
 use litefs_py_files::{
     Asked, CacheTimes, FileError, FileId, Found, Instance, Links, NewEntry, Permissions, ROOT,
     Renaming, Subject,
 };
 use litefs_py_fuse::{
-    DirectoryListing, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation,
+    DirectoryListing, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation, Request,
 };
 
 fn is_reserved(directory: FileId, name: &OsStr) -> bool {
@@ -36,6 +37,28 @@ fn check_name(directory: FileId, name: &OsStr) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Whether a user with these groups may open an existing file with `O_CREAT` (`path_resolution(7)`). In a sticky
+/// directory, a stranger's file is refused, as with `fs.protected_regular` (`may_create_in_sticky`, fs/namei.c).
+fn may_open(
+    file: Permissions,
+    directory: Permissions,
+    (uid, groups): (u32, &[u32]),
+    flags: OpenFlags,
+) -> bool {
+    let is_protected =
+        directory.mode & libc::S_ISVTX != 0 && ![uid, directory.uid].contains(&file.uid);
+    let granted = if file.uid == uid {
+        file.mode >> 6
+    } else if groups.contains(&file.gid) {
+        file.mode >> 3
+    } else {
+        file.mode
+    };
+    let may_read = granted & libc::S_IROTH != 0 || (flags.writes() && !flags.reads_and_writes());
+    let may_write = granted & libc::S_IWOTH != 0 || !(flags.writes() || flags.truncates());
+    !is_protected && (uid == 0 || (may_read && may_write))
 }
 
 impl Call<'_> {
@@ -155,7 +178,8 @@ impl Call<'_> {
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
-        self.is_retry();
+        // All threads that the daemon cannot see have the same id, so any call of theirs may be a retry.
+        let is_retry = self.is_retry() || self.request.thread == 0;
         if let Found::Companion(database, suffix) =
             self.files.names.find(directory, name.as_bytes())?
             && !self.turn_into_file_if_closed(&database).await?
@@ -181,16 +205,42 @@ impl Call<'_> {
         {
             return Ok(Answer::Created(self.attributes(instance)?, self.new_handle()));
         }
-        let (instance, attributes) = match self.make(directory, name, mode, "".as_ref()).await {
-            // Another node has created the file first. On the retry, the kernel checks that file's permissions.
-            Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => self.retry_open(),
-            made => made,
-        }?;
+        let (instance, attributes) = loop {
+            match self.make(directory, name, mode, "".as_ref()).await {
+                Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => {}
+                made => break made?,
+            }
+            // Another node has created the file first. The kernel retries only once, and checks its permissions then.
+            match self.files.names.look_up(directory, name.as_bytes()).await?.0 {
+                Found::Nothing => {}
+                Found::Entry(entry) if is_retry && entry.is_file() => {
+                    return self.open_instead_of_creating(entry, flags).await;
+                }
+                _ => return self.retry_open(),
+            }
+        };
         match self.files.content.open(instance, user.0, flags.writes(), user.1) {
             // SQLite on another node has already found the new file.
             Err(FileError::IsDatabase(_)) => self.retry_open(),
             opened => opened.map(|()| Answer::Created(attributes, self.new_handle())),
         }
+    }
+
+    /// The kernel takes the file for a new one, and checks no permissions (`do_open`, fs/namei.c). So this does.
+    async fn open_instead_of_creating(
+        &self,
+        entry: litefs_py_files::Entry,
+        flags: OpenFlags,
+    ) -> Result<Answer> {
+        let Request { uid, gid, thread, .. } = *self.request;
+        let groups = [groups_of(thread), vec![gid]].concat();
+        let directory = self.files.attributes.stat(Instance { file: entry.parent, number: 0 })?;
+        if !may_open(entry.permissions, directory.entry.permissions, (uid, &groups), flags) {
+            return errno(libc::EACCES);
+        }
+        let (instance, _) = self.show(entry)?;
+        let handle = self.open_instance(instance, flags, true).await?;
+        Ok(Answer::Created(self.attributes(instance)?, handle))
     }
 
     async fn unlink(&self, directory: FileId, name: &OsStr) -> Result<Answer> {
@@ -238,6 +288,13 @@ impl Call<'_> {
             Err(FileError::Errno(libc::ENOENT)) if self.request.is_resent() => Ok(Answer::Done),
             done => done.map(|()| Answer::Done),
         }
+    }
+
+    pub fn open_directory(&self, directory: FileId) -> Answer {
+        let handle = self.shared.new_listing();
+        let inode = number_of(directory).0;
+        self.directories.directory_locks.note_opened(handle, inode, self.request.thread);
+        Answer::Opened(handle, false)
     }
 
     /// READDIRPLUS. Names whose entries the kernel may not cache are only listed.
@@ -318,5 +375,24 @@ impl Call<'_> {
         listing.retain(|entry| seen.insert(entry.name.clone()));
         self.shared.listings.0.lock().insert(handle.0, Some(Arc::new(listing)));
         Ok(Answer::Database)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_another_node_has_created_first_is_opened_only_with_permission() {
+        let file = Permissions { mode: 0o640, uid: 5, gid: 7 };
+        let opens = |directory_mode, uid, groups: &[u32]| {
+            let directory = Permissions { mode: directory_mode, uid: 0, gid: 0 };
+            [libc::O_RDONLY, libc::O_WRONLY, libc::O_RDONLY | libc::O_TRUNC].map(|flags| {
+                may_open(file, directory, (uid, groups), OpenFlags(flags.cast_unsigned()))
+            })
+        };
+        assert_eq!([opens(0o777, 0, &[]), opens(0o1777, 5, &[])], [[true; 3]; 2]);
+        assert_eq!(opens(0o777, 6, &[1, 7]), [true, false, false]);
+        assert_eq!([opens(0o777, 6, &[1]), opens(0o1777, 0, &[7])], [[false; 3]; 2]);
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use super::call::{Answer, Call, Directories, Result, is_unflushed};
+use super::locks::{is_change, relies_on_locks};
 use super::xattrs::is_about_xattrs;
 use crate::lock_caches::key_of;
 use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
@@ -51,6 +52,8 @@ impl Directories {
             Operation::Write { .. } => main().is_none_or(|known| known.files.is_used()),
             Operation::SetLock(asked) => {
                 !asked.is_flock
+                    && (asked.kind == libc::F_UNLCK
+                        || self.directory_locks.has_all_of(request.thread))
                     && main().is_none_or(|known| known.main.get() == Some(&request.node))
             }
             Operation::Release { handle, .. } => {
@@ -65,7 +68,7 @@ impl Directories {
         let call = Call { directories: self, shared: &self.shared, files: &self.files, request };
         let mut node = self.resolve(request.node);
         loop {
-            match call.run(node).await {
+            match call.run_under_locks(node).await {
                 Ok(answer) => return self.give(answer, node, request, reply),
                 // Rule 35: the file has become a database meanwhile, or the database a file.
                 Err(_) if self.resolve(request.node) != node => node = self.resolve(request.node),
@@ -127,6 +130,19 @@ impl Directories {
 }
 
 impl Call<'_> {
+    /// Runs the call if the caller has the locks that it works under, and for as long as it has them.
+    async fn run_under_locks(&self, node: INodeNo) -> Result<Answer> {
+        let Request { operation, thread, .. } = self.request;
+        let directory_locks = &self.directories.directory_locks;
+        if relies_on_locks(operation) && !directory_locks.has_all_of(*thread) {
+            Box::pin(directory_locks.claim(self.request)).await?;
+        }
+        if is_change(operation) {
+            return Box::pin(self.files.locks.unless_lost(*thread, self.run(node))).await;
+        }
+        self.run(node).await
+    }
+
     /// The futures that wait are boxed, so that a lookup or a read allocates little.
     async fn run(&self, node: INodeNo) -> Result<Answer> {
         let Some(instance) = instance_of(node) else {
@@ -138,6 +154,11 @@ impl Call<'_> {
             Operation::GetAttributes => self.get_attributes(instance).await,
             Operation::Read { offset, len, .. } => self.read(instance, offset, len).await,
             Operation::ReadLink => self.files.names.read_link(instance.file).map(Answer::Data),
+            Operation::OpenDirectory => Ok(self.open_directory(directory)),
+            Operation::ReleaseDirectory { handle } => {
+                self.directories.directory_locks.note_closed(handle);
+                Ok(Answer::Database)
+            }
             Operation::ReadDirectory { handle, offset, len, is_plus: true } => {
                 Box::pin(self.list_plus(directory, handle, offset, len)).await
             }

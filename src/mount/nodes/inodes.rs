@@ -6,7 +6,7 @@
 //! [`KnownDatabase::wal_number`](crate::nodes::table::KnownDatabase::wal_number) explains.
 
 use crate::nodes::names::{Part, Special};
-use litefs_py_files::{FileId, Instance, ROOT};
+use litefs_py_files::{FileId, Instance, ROOT, inode_of};
 use litefs_py_fuse::{Generation, INodeNo};
 
 /// Inode numbers are never reused, so there is only one generation.
@@ -61,9 +61,6 @@ const IN_TREE: u64 = 1 << 62;
 /// The inode numbers of lock caches. Those of databases never get this high either.
 pub(crate) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
 
-/// Programs see an entry's id plus this as its inode number, which is the same on all nodes and for all versions.
-const FIRST_IN_TREE: u64 = 1 << 40;
-
 pub(crate) fn node_of(instance: Instance) -> INodeNo {
     INodeNo(IN_TREE | instance.file.cast_unsigned() << u16::BITS | u64::from(instance.number))
 }
@@ -77,7 +74,7 @@ pub(crate) fn instance_of(node: INodeNo) -> Option<Instance> {
 }
 
 pub(crate) fn number_of(file: FileId) -> INodeNo {
-    if file == ROOT { INodeNo::ROOT } else { INodeNo(FIRST_IN_TREE + file.cast_unsigned()) }
+    INodeNo(inode_of(file))
 }
 
 /// The second number of a database's WAL.
