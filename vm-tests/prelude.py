@@ -7,7 +7,8 @@ PORT = 4321
 # With `engine: litefs` only the primary's machine writes, and what it had not sent yet is lost with it.
 EVERYWHERE = ENGINE == "embedded"
 # A writer of its own: each row a transaction, with a number that no other has; what was acknowledged goes to a
-# file, what failed to another. Told that only the primary may, it waits where another node is that.
+# file that survives a power cut, what failed to another. Told that only the primary may, it waits where another node is
+# that.
 WRITER = """
 import os, signal, sqlite3, sys, time
 name, database = sys.argv[1], sys.argv[2]
@@ -29,12 +30,15 @@ while going:
             connection = sqlite3.connect(f"file:{database}?mode=rw", uri=True, timeout=20, isolation_level=None)
         connection.execute("insert into written values (?, ?)", (name, number))
         print(number, file=acked, flush=True)
+        os.fsync(acked.fileno())
     except sqlite3.Error as error:
         print(number, error, file=failed, flush=True)
         connection = None
         time.sleep(0.05)
     time.sleep(0.01)
 """
+# The rows of each writer that `remember` has found on every node since the last `load`.
+REPLICATED: dict[str, set[int]] = {}
 
 
 def address(machine):
@@ -56,7 +60,8 @@ def ready(machine, timeout=60):
 def choose_engine(machine):
     """A newly written configuration has the default engine."""
     if ENGINE != "embedded":
-        machine.succeed(f"echo 'engine: {ENGINE}' >> /etc/litefs-py/config.yml")
+        config = "/etc/litefs-py/config.yml"
+        machine.succeed(f"echo 'engine: {ENGINE}' >> {config} && sync {config}")
 
 
 def begin(machine):
@@ -117,19 +122,48 @@ def load(*nodes):
     """Starts a writer on each node that accepts writes, until `stop_load`."""
     if not EVERYWHERE:
         lead_among(nodes)
+    REPLICATED.clear()
     for node in nodes:
         node.succeed(
             f"cat > /root/writer.py <<'END'\n{WRITER}\nEND\nrm -f /root/acked /root/failed",
-            "touch /root/acked /root/failed",
+            "cd /root && touch acked failed && sync writer.py acked failed .",
         )
-        # LiteFS that ends beneath an open database can end its program too (SIGBUS).
-        node.succeed(
-            "systemd-run --unit=writer -p Restart=on-failure -p RestartSec=100ms "
-            f'"$(command -v python3)" /root/writer.py {node.name} /litefs/app.db '
-            + ("" if EVERYWHERE else "primary")
-        )
+        start_writer(node)
     for node in nodes if EVERYWHERE else [leader(*nodes)]:
         node.wait_until_succeeds("test -s /root/acked", timeout=30)
+
+
+def start_writer(node):
+    """Starts the writer that `load` has put there. A machine has none after a boot."""
+    # LiteFS that ends beneath an open database can end its program too (SIGBUS).
+    node.succeed(
+        "systemd-run --unit=writer -p Restart=on-failure -p RestartSec=100ms "
+        f'"$(command -v python3)" /root/writer.py {node.name} /litefs/app.db '
+        + ("" if EVERYWHERE else "primary")
+    )
+
+
+def whole_lines(node, path, width):
+    """Returns the lines of this width. A power cut can leave a line short, or with NUL bytes in it."""
+    lines = node.succeed(f"cat {path}").split()
+    return {line for line in lines if len(line) == width and line.isalnum()}
+
+
+def acknowledged(node):
+    """Returns the rows that the node has acknowledged to its writer. Their numbers count microseconds since 1970."""
+    return {int(number) for number in whole_lines(node, "/root/acked", 16)}
+
+
+def remember(*nodes):
+    """Notes the rows that are acknowledged by now, so that `nothing_lost_but` demands them even of a node that was hit.
+    With asynchronous replication, it waits until all these nodes have them."""
+    for writer in nodes:
+        numbers = acknowledged(writer)
+        if numbers and not EVERYWHERE:
+            last = f"name = '{writer.name}' and number = {max(numbers)}"
+            for node in nodes:
+                sees(node, f"select count(*) from written where {last}", "1")
+        REPLICATED[writer.name] = numbers
 
 
 def may_write(*nodes):
@@ -180,7 +214,7 @@ def stop_load(*nodes):
     acked, failed = {}, {}
     for node in nodes:
         node.execute("systemctl stop writer", timeout=60)
-        acked[node.name] = {int(number) for number in node.succeed("cat /root/acked").split()}
+        acked[node.name] = acknowledged(node)
         failed[node.name] = node.succeed("cat /root/failed").splitlines()
     return acked, failed
 
@@ -242,20 +276,26 @@ def contents(*nodes):
 
 def nothing_lost(acked, *nodes):
     """No-lost-ack and converges: every node has each row that was acknowledged, and all have the same."""
+    counts = {name: len(numbers) for name, numbers in acked.items()}
+    # With LiteFS, a writer has no rows unless its node has been the primary.
+    enough = any(counts.values()) and (all(counts.values()) or not EVERYWHERE)
+    t.assertEqual(enough, True, f"a writer has no acknowledged row to check: {counts}")
     rows = contents(*nodes)
     for name, numbers in acked.items():
         lost = numbers - {int(number) for writer, number in rows if writer == name}
         t.assertEqual(lost, set(), f"acknowledged rows of {name} are lost")
+    print(f"acknowledged rows that every node has: {counts}")
     return len(rows)
 
 
 def nothing_lost_but(hit, acked, *nodes):
-    """Works like `nothing_lost`, after a fault. With asynchronous replication, the last rows of the affected primary
-    may be lost, but no others."""
+    """Works like `nothing_lost`, after a fault. With asynchronous replication, a primary that was hit may lose its rows
+    since `remember`, but no others."""
     spared = [] if EVERYWHERE else [node.name for node in hit]
-    kept = nothing_lost(
-        {name: numbers for name, numbers in acked.items() if name not in spared}, *nodes
-    )
-    for name in spared:
-        print(f"{name} was hit: {len(acked.get(name, ()))} of its rows were acknowledged")
-    return kept
+    wanted = {}
+    for name, numbers in acked.items():
+        before = REPLICATED.get(name, set())
+        # The writer may not have synced its last line yet.
+        t.assertEqual(len(before - numbers) <= 1, True, f"{name} has lost its list of rows")
+        wanted[name] = before if name in spared else before | numbers
+    return nothing_lost(wanted, *nodes)

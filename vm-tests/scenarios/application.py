@@ -45,6 +45,7 @@ KillMode=mixed
 Restart=always
 RestartSec=1
 """
+answered: list[int] = []
 
 
 def install(node):
@@ -66,7 +67,10 @@ def start_guard(node):
 def answer(other_than="none"):
     """The machine and the process that answer."""
     said = n3.wait_until_succeeds(f"curl -sf -m 2 {URL} | grep -v '{other_than}'", timeout=60)
-    name, pid, _ = said.split()
+    name, pid, count = said.split()
+    # An instance that lacks an answered row would answer that number again.
+    t.assertEqual(int(count) > max(answered, default=0), True, f"{count} after {answered}")
+    answered.append(int(count))
     return {"n1": n1, "n2": n2}[name], pid
 
 

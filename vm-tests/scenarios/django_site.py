@@ -23,7 +23,7 @@ simple.make_server("127.0.0.1", 8000, application, Server, Quiet).serve_forever(
 """
 # A user: takes the page, sends its form, writes down what was answered.
 USER = """
-import http.cookiejar, re, sys, time, urllib.parse, urllib.request
+import http.cookiejar, os, re, sys, time, urllib.parse, urllib.request
 board, acked = sys.argv[1], open("/root/forms", "a")
 jar = http.cookiejar.CookieJar()
 browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor(jar))
@@ -35,6 +35,7 @@ while True:
         answer = browser.open(board + "/add", sent, timeout=30)
         if answer.status == 200:
             print(fields["form"].replace("-", ""), file=acked, flush=True)
+            os.fsync(acked.fileno())
     except OSError as error:
         print(error, flush=True)
     time.sleep(0.05)
@@ -49,7 +50,7 @@ def django(node):
 
 
 def users(node):
-    node.succeed("touch /root/forms")
+    node.succeed("touch /root/forms && sync /root/forms /root")
     node.succeed(
         f"systemd-run --unit=users -p Restart=always {PYTHON} -c {shlex.quote(USER)} "
         f"{BOARD} {node.name}"
@@ -85,6 +86,7 @@ with subtest("the leader's daemon is killed"):
 with subtest("a machine loses its power"):
     crashed = leader(n1, n2, n3)
     others = [node for node in (n1, n2, n3) if node is not crashed]
+    before_the_cut = whole_lines(crashed, "/root/forms", 32)
     crashed.crash()
     for node in others:
         answered(node)
@@ -95,7 +97,10 @@ with subtest("a machine loses its power"):
 
 for node in machines:
     node.succeed("systemctl stop users", timeout=60)
-forms = {node.name: set(node.succeed("cat /root/forms").split()) for node in machines}
+forms = {node.name: whole_lines(node, "/root/forms", 32) for node in machines}
+# The user may not have synced its last line yet.
+t.assertEqual(len(before_the_cut - forms[crashed.name]) <= 1, True, "the list of forms is lost")
+t.assertEqual(all(forms.values()), True, "a machine has no answered form to check")
 for node in machines:
     node.wait_until_succeeds("litefs-py barrier", timeout=60)
     kept = set(sql(node, "select form from board_entry", "board.db").split())

@@ -3,6 +3,7 @@
 start_all()
 form(n1, n2, n3)
 load(n1, n2, n3)
+remember(n1, n2, n3)
 
 with subtest("the leader freezes"):
     frozen = leader(n1, n2, n3)

@@ -4,6 +4,7 @@
 start_all()
 form(n1, n2, n3)
 load(n1, n2, n3)
+remember(n1, n2, n3)
 
 hit = []
 for round in (1, 2):

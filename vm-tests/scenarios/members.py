@@ -14,6 +14,7 @@ with subtest("a fourth machine"):
 with subtest("the leader is removed"):
     removed = leader(n1, n2, n3, n4)
     rest = [node for node in (n1, n2, n3, n4) if node is not removed]
+    remember(n1, n2, n3)
     rest[0].succeed(f"litefs-py member remove {removed.name}", timeout=60)
     removed.wait_until_succeeds("systemctl is-failed litefs-py", timeout=60)
     t.assertEqual(removed.get_unit_property("litefs-py", "ExecMainStatus"), "78")
@@ -22,6 +23,5 @@ with subtest("the leader is removed"):
     for node in may_write(*rest):
         sql(node, f"insert into written values ('after', {node.name[1:]})")
 
-writers = [node for node in (n1, n2, n3) if node is not removed]
-acked, failed = stop_load(*writers)
-nothing_lost(acked, *rest)
+acked, failed = stop_load(n1, n2, n3)
+nothing_lost_but([removed], acked, *rest)

@@ -18,12 +18,13 @@ n1.wait_until_succeeds("litefs-py backup now", timeout=60)
 
 def check_backup(node, large):
     """The backup gets the large file, and every row that was acknowledged to the node's writer so far."""
-    wanted = set(node.succeed("cat /root/acked").split())
+    wanted = acknowledged(node)
+    t.assertEqual(bool(wanted), True, "there is no acknowledged row to check")
     node.succeed("litefs-py backup now", timeout=120)
     node.succeed(f"litefs-py restore . /root/restored --from file://{backup}", timeout=120)
     node.succeed(f"cmp {large} /root/restored/$(basename {large})")
     rows = node.succeed("sqlite3 /root/restored/app.db 'select number from written'")
-    t.assertEqual(wanted - set(rows.split()), set(), "the backup lacks acknowledged rows")
+    t.assertEqual(wanted - set(map(int, rows.split())), set(), "the backup lacks acknowledged rows")
 
 
 acked = {}
