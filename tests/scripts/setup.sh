@@ -334,7 +334,7 @@ image_missing() {
     local pair
     for pair in mmdebstrap:mmdebstrap mkfs.ext4:e2fsprogs mkfs.vfat:dosfstools sfdisk:fdisk mcopy:mtools \
         grub-mkimage:grub-common qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 \
-        ssh-keygen:openssh-client; do
+        ssh-keygen:openssh-client depmod:kmod; do
         PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null || echo "${pair#*:}"
     done
     [[ -e /usr/lib/grub/i386-pc ]] || echo grub-pc-bin

@@ -126,6 +126,14 @@ def machines(minutes: int, *options: str, before: tuple[list[str], ...] = ()) ->
     return part.after(["make", "deb", "oci"], *before, LITEFS_PY_STATIC=SHIPPED)
 
 
+def with_site(minutes: int, *options: str) -> Part:
+    """The scenario with a Django site, which is installed from our wheels."""
+    site = [sys.executable, "tests/scripts/wheels_for_machines.py"]
+    part = machines(minutes, "django_site", *options, before=(site,))
+    part = replace(part, inputs=(*MACHINES, "python"))
+    return part.after(LITEFS_PY_SITE=str(ROOT / "target/site"))
+
+
 def parts(seed: int, scale: int = 1) -> dict[str, Part]:
     """All parts by name. Those with random faults derive their seeds from `seed`, and run `scale` times as long."""
     chosen = f"--seed={seed}"
@@ -136,7 +144,6 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
     programs = "tests/sqlite_programs"
     image = [sys.executable, "images/packaging/qcow2.py"]
     compose = ("compose_failover", "compose_trials", "compose_shapes", "compose_gitea")
-    site = [sys.executable, "tests/scripts/wheels_for_machines.py"]
     everything = (*NODES, "tests")
     table = {
         "nemesis-3": nemesis(12, *series),
@@ -201,12 +208,17 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "added-servers": machines(20, "debian_servers", "postgresql"),
         "added-commands": machines(10, "app_commands", "node_in_compose"),
         "added-services": machines(10, "service_shapes"),
+        "flake-embedded": machines(35, "--flake"),
+        "flake-litefs": machines(30, "--flake", "--engine=litefs"),
+        "flake-modules": replace(
+            machines(15, "--flake", "module", "module_seed", "apps"),
+            inputs=(*MACHINES, "nixos", "tests/packaging/nix"),
+        ),
+        "flake-site": with_site(10, "--flake"),
         "qemu": machines(25, "appliance", before=(image,)),
         "seeded": machines(35, "seeded", before=(image,)),
         "old-kernel": machines(20, "old_kernel", before=([*image, "--debian=12"],)),
-        "site": replace(
-            machines(10, "django_site", before=(site,)), inputs=(*MACHINES, "python")
-        ).after(LITEFS_PY_SITE=str(ROOT / "target/site")),
+        "site": with_site(10),
     }
     for number in range(1, 5):
         step = django_step("--part", f"{number}/4")

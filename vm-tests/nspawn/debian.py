@@ -25,6 +25,9 @@ FOR_SERVERS = [
     "mariadb-server", "prometheus", "mosquitto", "mosquitto-clients", "radicale", "pdns-server", "pdns-backend-sqlite3",
     "bind9-dnsutils", "mumble-server", "openssl", "ntfy",
 ]  # fmt: skip
+# Debian 13 for the guests of qemu/direct.py. NixOS has systemd-coredump too.
+GUESTS = "guests"
+FOR_GUESTS = ["kmod", "systemd-coredump"]
 # A scenario enables those that it needs.
 DISABLED = [
     "postgresql", "nginx", "mariadb", "prometheus", "mosquitto", "radicale", "pdns", "mumble-server", "ntfy",
@@ -64,6 +67,8 @@ def contents(release):
         return SUITES["13"], INCLUDED + FOR_DOCKER
     if release == SERVERS:
         return SUITES["13"], INCLUDED + FOR_DOCKER + FOR_SERVERS
+    if release == GUESTS:
+        return SUITES["13"], INCLUDED + FOR_GUESTS
     return SUITES[release], INCLUDED + DEBIAN_ONLY
 
 

@@ -7,26 +7,26 @@ import subprocess
 import time
 from pathlib import Path
 
+from .container import Container
+
 
 class RequestedAssertionFailed(AssertionError):
     """What a scenario asked for did not hold."""
 
 
-# The pause between two tries. The NixOS driver waits a second, but our machines answer at once.
-PAUSE = 0.1
 # A command that says nothing for so long has hung, whatever the scenario allows.
 LONGEST = 120
 # Multiplies the deadlines on a busy machine, as in tests/harness/processes.py.
 TIMEOUT_FACTOR = float(os.environ.get("LITEFS_PY_TIMEOUT_FACTOR", "1"))
 
 
-def retry(fn, timeout_seconds=900):
+def retry(fn, timeout_seconds=900, pause=Container.PAUSE):
     """Calls `fn` until it returns true. Its argument says whether this is the last try."""
     end = time.monotonic() + timeout_seconds * TIMEOUT_FACTOR
     while time.monotonic() < end:
         if fn(False):
             return
-        time.sleep(PAUSE)
+        time.sleep(pause)
     if not fn(True):
         raise RequestedAssertionFailed(f"not within {timeout_seconds} s")
 
@@ -66,17 +66,18 @@ class Machine:
 
         if self.container.init is None:
             retry(answers, self.container.BOOT)
+            self.log("answers")
 
     def shutdown(self):
         if self.is_up():
             self.log("shuts down")
             self.connect()
-            self.container.run("systemctl poweroff", 60)
+            self.container.run("systemctl poweroff", 60 * TIMEOUT_FACTOR)
             self.wait_for_shutdown()
 
     def wait_for_shutdown(self):
         if self.container.process is not None:
-            self.container.wait(LONGEST)
+            self.container.wait(LONGEST * TIMEOUT_FACTOR)
 
     def crash(self):
         if self.is_up():
@@ -141,7 +142,7 @@ class Machine:
                 self.log(f"at last: {command!r}: exit code {code}: {output}")
             return (code == 0) == succeed
 
-        retry(tried, timeout)
+        retry(tried, timeout, self.container.PAUSE)
         return output
 
     # systemd
@@ -165,7 +166,7 @@ class Machine:
                     raise RequestedAssertionFailed(f"{self.name}: {unit} is not to be started")
             return state == "active"
 
-        retry(active, timeout)
+        retry(active, timeout, self.container.PAUSE)
 
     def wait_for_file(self, filename, timeout=900):
         self.wait_until_succeeds(f"test -e {filename}", timeout)

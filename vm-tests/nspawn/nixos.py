@@ -18,6 +18,14 @@ UNITS = "etc/systemd/system"
 # Where the module finds the programs.
 STORE = {"litefs-py/bin/litefs-py": "/usr/bin/litefs-py"}
 SCRIPTS = {"preStart": "ExecStartPre", "script": "ExecStart", "postStop": "ExecStopPost"}
+# What switch-to-configuration does with a changed unit that has `stopIfChanged = false`.
+SWITCH = """#!/bin/sh -e
+sed 's|/usr/bin/litefs-py|{system}/bin/litefs-py|g' /usr/lib/systemd/system/litefs-py.service \\
+    >/etc/systemd/system/litefs-py.service
+ln -sfn {system} /run/current-system
+systemctl daemon-reload
+systemctl restart litefs-py
+"""
 
 
 def missing():
@@ -59,6 +67,19 @@ def set_up(root, name, modules):
         drop_in = root / UNITS / f"{name}.path.d" / "overrides.conf"
         drop_in.parent.mkdir(exist_ok=True)
         drop_in.write_text("[Path]\n" + "".join(starmap(lines_of, options["pathConfig"].items())))
+
+
+def add_newer(root):
+    """Stands in for a system with the specialisation `newer` of nixos/vm-checks.nix, which has the same program under
+    another path."""
+    before, newer = "/nix/store/system", "/nix/store/system/specialisation/newer"
+    for system in (before, newer):
+        programs = root / system.lstrip("/") / "bin"
+        programs.mkdir(parents=True)
+        shutil.copy(root / "usr/bin/litefs-py", programs)
+        (programs / "switch-to-configuration").write_text(SWITCH.format(system=system))
+        (programs / "switch-to-configuration").chmod(0o755)
+    (root / "usr/lib/tmpfiles.d/nixos.conf").write_text(f"L /run/current-system - - - - {before}\n")
 
 
 def accounts(told: dict) -> str:

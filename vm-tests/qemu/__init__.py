@@ -1,2 +1,2 @@
-"""Machines of QEMU that boot the disk image of `make qcow2`, beside or in place of containers. Standard library
-only."""
+"""Machines of QEMU, beside or in place of containers. They boot the disk image of `make qcow2` (image.py), or resemble
+those of a NixOS test (direct.py). Standard library only."""

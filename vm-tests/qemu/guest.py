@@ -1,191 +1,99 @@
-"""One machine of QEMU: the same to a scenario as a container (nspawn/container.py). eth0 is the way in, by SSH;
-eth1 the network between the machines. Cloud-init finds who it is on a second disk (NoCloud).
-
-After `build`, it resembles a physical machine instead. It has one card, and gets nothing but the seed that is inserted."""
+"""One machine of QEMU: the same to a scenario as a container (nspawn/container.py). Its subclasses say what it boots, and
+how commands get into it."""
 
 import os
 import shlex
+import shutil
 import socket
 import subprocess
+from abc import ABC, abstractmethod
 from pathlib import Path
 
 from nspawn import network
 from nspawn.container import Container
+from nspawn.machine import TIMEOUT_FACTOR
 from nspawn.place import CGROUPS, remove_tree
 
-# The image has 7 GiB: it grows at the first boot.
-DISK = "10G"
-MEMORY = "2048"
-# Emulation works everywhere, while nested KVM often only seems to.
-ACCELERATOR = "kvm" if os.environ.get("LITEFS_PY_TEST_KVM") == "1" else "tcg"
+# The time allowed for the connection of a command, in addition to the command itself.
+WAY_IN = 30
+
+
+def has_kvm() -> bool:
+    """A /dev/kvm without the processor's support, such as that of PVM, boots only kernels that are made for it."""
+    if chosen := os.environ.get("LITEFS_PY_TEST_KVM"):
+        return chosen == "1"
+    flags = set(Path("/proc/cpuinfo").read_text().split())
+    return os.access("/dev/kvm", os.R_OK | os.W_OK) and bool(flags & {"vmx", "svm"})
+
+
+ACCELERATOR = "kvm" if has_kvm() else "tcg"
 # Programs choose instructions of a newer processor that are slow to emulate.
 PROCESSOR = "max" if ACCELERATOR == "kvm" else "qemu64,+rdrand"
-# Debian's ovmf. Without it a machine starts by its BIOS.
-UEFI = "/usr/share/ovmf/OVMF.fd"
-# The time allowed for the SSH connection of a command, in addition to the command itself.
-WAY_IN = 30
-# QEMU's devices for each kind of system disk.
-DISKS = {
-    "virtio": "virtio-blk-pci",
-    "sata": "ide-hd,bus=ide.0",
-    "nvme": "nvme,serial=1",
-    "usb": "usb-storage",
-}
-SEED_DRIVES = {"cd": "ide-cd,bus=ide.1", "usb": "usb-storage,removable=on"}
-# The address from which SSH reaches a guest with only one card.
-OWN_ADDRESS = "192.168.1.254/24"
 
 
-def missing(image):
-    """Returns the reason why no guest can be started, or nothing."""
-    from shutil import which
-
-    for program, package in (
-        ("qemu-system-x86_64", "qemu-system-x86"),
-        ("qemu-img", "qemu-utils"),
-        ("ssh-keygen", "openssh-client"),
-        ("mcopy", "mtools"),
-    ):
-        if not which(program):
+def missing(packages: dict[str, str]) -> str | None:
+    """Returns the reason why no guest can be started, or nothing. `packages` has Debian's for each further program."""
+    for program, package in {"qemu-system-x86_64": "qemu-system-x86", **packages}.items():
+        if not shutil.which(program, path=with_sbin()["PATH"]):
             return f"there is no {program} (Debian: {package})"
-    if not Path(UEFI).exists():
-        return f"there is no {UEFI} (Debian: ovmf)"
     if not Path("/dev/net/tun").exists():
         return "there is no /dev/net/tun"
-    if image is None or not image.exists():
-        return "there is no disk image: make qcow2, or make torture PART=old-kernel"
     return None
 
 
-def quiet(*command, **options):
-    subprocess.run([str(part) for part in command], check=True, capture_output=True, **options)
+def quiet(*command, **options) -> str:
+    """Returns the output of a program, and shows its messages only if it fails."""
+    words = [str(part) for part in command]
+    done = subprocess.run(words, capture_output=True, text=True, env=with_sbin(), **options)
+    if done.returncode:
+        raise OSError(f"{shlex.join(words)} failed: {done.stderr[-2000:]}")
+    return done.stdout
 
 
-class Guest:
+class Guest(ABC):
     # This allows for emulation on a busy machine.
     BOOT = 900
+    # The pause between two tries, as in the NixOS test driver.
+    PAUSE = 1
 
-    def __init__(self, name, number, directory, image, cable, hosts, group, log):
+    def __init__(self, name, number, directory, cable, hosts, group, log):
         self.name, self.number, self.directory = name, number, Path(directory)
         self.cable, self.hosts, self.log = cable, hosts, log
-        self.port = 2200 + number
         self.group = CGROUPS / group / name
         self.group.mkdir(parents=True)
         self.directory.mkdir(parents=True)
-        self.disk, self.key = self.directory / "disk", self.directory / "key"
-        quiet("qemu-img", "create", "-f", "qcow2", "-b", image, "-F", "qcow2", self.disk, DISK)
-        quiet("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
-        # The content of /etc/litefs-py/first-boot. With None, the file does not exist.
-        self.first_boot = None
-        self.firmware = []
-        # The kind of the system disk and the model of the card, after `build`.
-        self.hardware = None
-        # The file and the kind of drive, after `insert`.
-        self.seed = None
-        self.host = "127.0.0.1"
+        self.disk = self.directory / "disk"
         self.process, self.init = None, None
 
-    def by_uefi(self):
-        """Boots by UEFI from the next start on."""
-        self.firmware = ["-bios", UEFI]
+    @abstractmethod
+    def start(self):
+        """Calls `launch` with what the guest boots."""
 
-    def build(self, disk: str, card: str, key: Path) -> None:
-        """Gives it this hardware from the next start on. `key` is the private SSH key that goes with its seed."""
-        self.hardware, self.key = (disk, card), key
-        self.host, self.port = self.cable.address, 22
-        network.ip("address", "replace", OWN_ADDRESS, "dev", network.BRIDGE)
+    @abstractmethod
+    def find_init(self):
+        """Returns something, and keeps it in `init`, once the guest takes commands."""
 
-    def insert(self, seed: Path, drive: str) -> None:
-        """Inserts a seed. Only a USB stick can be plugged into a running guest."""
-        self.seed = (seed, drive)
-        if self.is_up():
-            backend, device = self.seed_drive()
-            self.monitor(f"drive_add 0 {backend}")
-            self.monitor(f"device_add {device}")
-
-    def remove_seed(self) -> None:
-        """It has no seed from the next start on."""
-        self.seed = None
-
-    def seed_drive(self) -> tuple[str, str]:
-        file, drive = self.seed
-        backend = f"file={file},if=none,id=seed,format=raw,readonly=on"
-        return backend, f"{SEED_DRIVES[drive]},drive=seed"
-
-    def user_data(self):
-        key = self.key.with_suffix(".pub").read_text().strip()
-        files = [("/root/hosts", "0644", self.hosts)]
-        if self.first_boot:
-            files.append(("/etc/litefs-py/first-boot", "0600", self.first_boot))
-        lines = ["#cloud-config", "disable_root: false", "users:", "  - name: root"]
-        lines += [f"    ssh_authorized_keys: ['{key}']", "write_files:"]
-        for path, mode, text in files:
-            lines += [f"  - path: {path}", f"    permissions: '{mode}'", "    content: |"]
-            lines += [f"      {line}" for line in text.splitlines()]
-        return "\n".join([*lines, "runcmd: ['cat /root/hosts >> /etc/hosts']"]) + "\n"
-
-    def network(self):
-        mac = self.mac
-        return f"""version: 2
-ethernets:
-  eth0: {{match: {{macaddress: "{mac(0)}"}}, set-name: eth0, dhcp4: true}}
-  eth1: {{match: {{macaddress: "{mac(1)}"}}, set-name: eth1, addresses: [{self.cable.address}/24]}}
-"""
+    @abstractmethod
+    def run(self, command, timeout):
+        """(exit code, standard output) of a command of bash inside."""
 
     def mac(self, card):
         return f"52:54:00:12:{card:02x}:{self.number:02x}"
 
-    def write_seed(self):
-        """Writes the cloud-init data that a cloud would provide."""
-        seed = self.directory / "seed"
-        seed.unlink(missing_ok=True)
-        quiet("mkfs.vfat", "-C", "-n", "CIDATA", seed, "1024", env=with_sbin())
-        told = {
-            "user-data": self.user_data(),
-            "meta-data": f"instance-id: {self.name}\nlocal-hostname: {self.name}\n",
-            "network-config": self.network(),
-        }
-        for name, text in told.items():
-            (self.directory / name).write_text(text)
-            quiet("mcopy", "-i", seed, self.directory / name, f"::{name}")
-        return seed
-
-    def cloud_devices(self) -> list[str]:
-        way_in = f"user,id=in,restrict=on,hostfwd=tcp:127.0.0.1:{self.port}-:22"
-        return [
-            "-device", f"{DISKS['virtio']},drive=system,bootindex=0",
-            "-drive", f"file={self.write_seed()},if=virtio,format=raw,readonly=on",
-            "-netdev", way_in, "-device", f"virtio-net-pci,netdev=in,mac={self.mac(0)}",
-            "-device", f"virtio-net-pci,netdev=cable,mac={self.mac(1)}",
-            "-device", "virtio-rng-pci",
-        ]  # fmt: skip
-
-    def physical_devices(self) -> list[str]:
-        disk, card = self.hardware
-        devices = [
-            "-device", "qemu-xhci",
-            "-device", f"{DISKS[disk]},drive=system,bootindex=0",
-            "-device", f"{card},netdev=cable,mac={self.mac(1)},romfile=",
-        ]  # fmt: skip
-        if self.seed:
-            backend, device = self.seed_drive()
-            devices += ["-drive", backend, "-device", device]
-        return devices
-
-    def start(self):
-        devices = self.physical_devices() if self.hardware else self.cloud_devices()
+    def launch(self, *options, pass_fds=()):
+        """Starts QEMU. The options can connect a card to the backend `cable`."""
         cable = f"tap,id=cable,ifname={self.cable.outer},script=no,downscript=no"
         self.process = subprocess.Popen(
             [
-                "qemu-system-x86_64", "-name", self.name, "-machine", "q35",
-                "-accel", ACCELERATOR, "-cpu", PROCESSOR, "-m", MEMORY, *self.firmware,
+                "qemu-system-x86_64", "-name", self.name, "-machine", "q35", "-accel", ACCELERATOR, "-cpu", PROCESSOR,
                 "-vga", "none", "-display", "none", "-monitor", f"unix:{self.directory / 'monitor'},server,nowait",
                 "-chardev", f"file,id=console,path={self.log.name},append=on", "-serial", "chardev:console",
-                "-drive", f"file={self.disk},if=none,id=system,format=qcow2", "-netdev", cable, *devices,
+                "-netdev", cable, *options,
             ],
             stdin=subprocess.DEVNULL,
             stdout=self.log,
             stderr=self.log,
+            pass_fds=pass_fds,
             preexec_fn=Container.join(self.group),
         )  # fmt: skip
         self.init = None
@@ -193,33 +101,10 @@ ethernets:
     def is_up(self):
         return self.process is not None and self.process.poll() is None
 
-    def find_init(self):
-        """Checks whether the guest accepts an SSH login."""
-        if self.init is None and self.is_up():
-            self.init = "ssh" if self.run("true", 5)[0] == 0 else None
-        return self.init
-
-    def run(self, command, timeout):
-        """(exit code, standard output) of a command of bash inside."""
-        process = subprocess.run(
-            [
-                "ssh", "-F", "none", "-i", str(self.key), "-p", str(self.port), "-o", "BatchMode=yes",
-                "-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR",
-                "-o", f"ConnectTimeout={WAY_IN}", f"root@{self.host}", f"bash -c {shlex.quote(command)}",
-            ],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=self.log,
-            text=True,
-            errors="replace",
-            timeout=timeout + WAY_IN,
-        )  # fmt: skip
-        return process.returncode, process.stdout
-
     def monitor(self, command):
         """Sends a command to QEMU's monitor."""
         with socket.socket(socket.AF_UNIX) as line:
-            line.settimeout(10)
+            line.settimeout(10 * TIMEOUT_FACTOR)
             line.connect(str(self.directory / "monitor"))
             self.prompt(line)
             line.sendall(f"{command}\n".encode())
@@ -229,7 +114,9 @@ ethernets:
     def prompt(line):
         told = b""
         while not told.rstrip().endswith(b"(qemu)"):
-            told += line.recv(4096)
+            if not (more := line.recv(4096)):
+                raise ConnectionResetError("QEMU has closed its monitor: see the guest's console")
+            told += more
         return told.decode(errors="replace")
 
     def freeze(self, frozen):
@@ -249,7 +136,7 @@ ethernets:
         if not self.is_up():
             return "it is off; see its console\n"
         try:
-            return self.run("journalctl --no-pager -o short-precise", 60)[1]
+            return self.run("journalctl --no-pager -o short-precise", 60 * TIMEOUT_FACTOR)[1]
         except subprocess.TimeoutExpired:
             return "it does not answer; see its console\n"
 
