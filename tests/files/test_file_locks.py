@@ -208,29 +208,8 @@ def test_a_file_without_a_name_outlives_the_lock_that_it_was_written_under(
     a("os.close(scratch)")
 
 
-def test_a_lock_file_that_is_removed_after_use_can_always_be_opened(programs, program_on, settle):
-    """An open can lose several races in a row, and the kernel retries it only once after ESTALE."""
-    programs[0]("write('counter', '0')")
-    settle()
-    workers = [*programs, *(program_on(program.node) for program in programs)]
-    for worker in workers:
-        worker.begin("""
-            done = 0
-            while done < 8:
-                with open('lock', 'a') as lock:
-                    flock(lock, LOCK_EX)
-                    try: is_current = os.stat('lock').st_ino == os.fstat(lock.fileno()).st_ino
-                    except FileNotFoundError: is_current = False
-                    if is_current:
-                        write('counter', str(int(read('counter')) + 1))
-                        os.unlink('lock')
-                        done += 1""")
-    assert [worker.finish() for worker in workers] == [{"value": None}] * 6
-    settle()
-    assert programs[0]("read('counter')") == "48"
-
-
 def test_a_file_that_all_nodes_create_and_remove_can_always_be_opened(programs):
+    """As a lock file is. An open can lose several races in a row, and the kernel retries it only once after ESTALE."""
     for program in programs:
         program.begin("""
             for _ in range(50):
