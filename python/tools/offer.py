@@ -32,7 +32,7 @@ PACKAGES = ["litefs_py", "litefs_django", "litefs_fastapi"]
 # Internal modules, which may change freely.
 INSIDE = re.compile(
     r"litefs_py\.(adapters|usecases|__main__|domain\.(errors|cookie|spelling|sqlite_codes))\b"
-    r"|litefs_django\.(admin|apps|attempt|db\.migration_lock|checks|conf|forwarding|management|migrations|models|views|db\.backends\.litefs\.)"
+    r"|litefs_django\.(admin|apps|attempt|db\.migration_lock|checks|conf|dbbackup|engines|forwarding|management|migrations|models|views|db\.backends\.litefs\.)"
     r"|litefs_fastapi\.(asgi|cookies|failures|health|litefs|read_committed|wsgi)\b"
 )
 

@@ -117,7 +117,7 @@ def playwright():
 def test_the_board_in_a_browser(tmp_path, monkeypatch, playwright):
     """A person who adds entries and sees each on the next page, whichever node serves it."""
     run = example("django", monkeypatch)
-    # After this time, a page is served without its browser's entries.
+    # After this time, a node that has not caught up answers 503.
     (tmp_path / "patient.py").write_text(
         f"from settings import *\nLITEFS['WAIT_TIMEOUT'] = {5 * TIMEOUT_FACTOR}\n"
     )

@@ -117,8 +117,10 @@ def test_fastapi(machine):
 
 
 def test_sqlalchemy(machine):
-    example, env = blocks("sqlalchemy.md")
-    machine.python(example)
+    example, listener, env = blocks("sqlalchemy.md")
+    ask = "with engine.connect() as c: print('enforced:', c.scalar(text('PRAGMA foreign_keys')))\n"
+    said = machine.python(f"{example}engine.dispose()\n{listener}{ask}engine.dispose()")
+    assert "enforced: 1" in said
     machine.run("alembic", "init", "migrations")
     (machine.folder / "migrations/env.py").write_text(env)
     for number, what in enumerate((

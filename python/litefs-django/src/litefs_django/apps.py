@@ -1,6 +1,10 @@
 """The app: brings the system checks, the commands and the admin page."""
 
+from types import ModuleType
+
 from django.apps import AppConfig
+
+from litefs_django import engines
 
 
 class LitefsConfig(AppConfig):
@@ -10,6 +14,12 @@ class LitefsConfig(AppConfig):
     label = "litefs_django"
     verbose_name = "LiteFS"
     default_auto_field = "django.db.models.BigAutoField"
+
+    def __init__(self, app_name: str, app_module: ModuleType | None) -> None:
+        """Django calls this before it imports any models, which already use the connections."""
+        super().__init__(app_name, app_module)
+        engines.replace_djangos_backend()
+        engines.introduce_to_dbbackup()
 
     def ready(self) -> None:
         """Registers the checks, and lets the first request start the signals."""

@@ -13,6 +13,9 @@
 | litefs.W006 | no database is on the mount (with --deploy) |
 | litefs.W007 | uploads are stored outside the mount (with --deploy) |
 | litefs.W008 | another application hides our `migrate` |
+
+W007 and W008 are errors, because data is at stake. Their ids must stay, since projects name them in
+SILENCED_SYSTEM_CHECKS.
 """
 
 from __future__ import annotations
@@ -31,9 +34,8 @@ from django.core.management import get_commands, load_command_class
 from django.db.models import FileField
 from litefs_py import LitefsError
 
-from litefs_django import conf
+from litefs_django import conf, engines
 
-ENGINE = "litefs_django.db.backends.litefs"
 MIDDLEWARE = "litefs_django.middleware.LitefsMiddleware"
 # A failover takes up to a second, and other writers may be queued first.
 LEAST_BUSY_TIMEOUT = 2.0
@@ -56,7 +58,7 @@ def check_databases(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
         return []
     found: list[CheckMessage] = []
     for alias, database in settings.DATABASES.items():
-        if database.get("ENGINE") == ENGINE:
+        if engines.uses_our_backend(database):
             found += _check_database(alias, database)
     return found
 
@@ -97,9 +99,9 @@ def check_middleware(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     """Checks that the middleware is installed first."""
     if check_settings() or not conf.litefs().enabled:
         return []
-    engines = {database.get("ENGINE") for database in settings.DATABASES.values()}
+    is_used = any(map(engines.uses_our_backend, settings.DATABASES.values()))
     listed = list(settings.MIDDLEWARE)
-    if ENGINE not in engines or (listed and listed[0] == MIDDLEWARE):
+    if not is_used or (listed and listed[0] == MIDDLEWARE):
         return []
     what = "is not the first of MIDDLEWARE" if MIDDLEWARE in listed else "is not in MIDDLEWARE"
     hint = "Put it first, so that it sees the writes of other middleware and can answer 503 while the node is down."
@@ -117,7 +119,7 @@ def check_migrate(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
         return []
     message = f"{app} hides the migrate command of litefs_django, so two nodes can apply a migration twice"
     hint = f"List litefs_django before {app} in INSTALLED_APPS. Its command then runs the other one under the lock."
-    return [Warning(message, hint=hint, id="litefs.W008")]
+    return [Error(message, hint=hint, id="litefs.W008")]
 
 
 def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
@@ -136,7 +138,7 @@ def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     found: list[CheckMessage] = []
     if not any(_is_replicated(database, mount) for database in settings.DATABASES.values()):
         message = f"no database is on the mount {mount}, so none is replicated"
-        hint = f"Set ENGINE to {ENGINE!r}, and check that no later setting replaces DATABASES."
+        hint = f"Set NAME to a full path in {mount}, and check that no later setting replaces DATABASES."
         found.append(Warning(message, hint=hint, id="litefs.W006"))
     for directory in sorted(_upload_directories()):
         if not _is_within(mount, directory):
@@ -146,7 +148,7 @@ def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
             hint = (
                 "Set MEDIA_ROOT to a directory on the mount, or use a storage that all nodes share."
             )
-            found.append(Warning(message, hint=hint, id="litefs.W007"))
+            found.append(Error(message, hint=hint, id="litefs.W007"))
     return found
 
 
@@ -154,7 +156,7 @@ def _is_replicated(database: dict[str, Any], mount: Path) -> bool:
     name = str(database.get("NAME") or ":memory:")
     if name == ":memory:" or "mode=memory" in name:
         return False
-    if database.get("ENGINE") == ENGINE and conf.relative_name(name):
+    if database.get("ENGINE") == engines.OURS and conf.relative_name(name):
         return True
     return _is_within(mount, name.removeprefix("file:"))
 

@@ -57,7 +57,13 @@ def admin_mount() -> Mount:
 
 
 def name_within(directory: Path, path: Path) -> str | None:
-    """Returns a database's name, given its full path, or None if it is outside the directory."""
+    """Returns a database's name, given its full path, or None if it is outside the directory. It follows links."""
+    if (name := _name_as_spelled(directory, path)) is not None or not path.is_absolute():
+        return name
+    return _name_as_spelled(Path(os.path.realpath(directory)), Path(os.path.realpath(path)))
+
+
+def _name_as_spelled(directory: Path, path: Path) -> str | None:
     is_within = directory in path.parents and ".." not in path.relative_to(directory).parts
     return path.relative_to(directory).as_posix() if is_within else None
 

@@ -33,8 +33,6 @@ from litefs_django import conf, errors, forwarding
 from litefs_django.attempt import attempt_of, begin_attempt
 from litefs_django.db import transaction
 
-log = logging.getLogger("litefs_django")
-
 
 class LitefsMiddleware:
     """Sets a cookie and a header with the positions after a write, and delays a request that brings them back."""
@@ -61,19 +59,17 @@ class LitefsMiddleware:
             step = forwarding.before(request, primary)
             if step is not None:
                 return forwarding.do(request, step)
-        token = _token(request)
         try:
-            _wait(token)
-        except WaitTimeout as error:
-            log.warning("%s: served without waiting any longer: %s", request.path, error)
-        except NodeDown as error:
+            if token := _token(request):
+                token = cookie.reach(conf.mount(), token, conf.litefs().wait_timeout)
+        except (NodeDown, WaitTimeout) as error:
             return forwarding.do(request, forwarding.rules().failed(error))
         for mode in _modes(request):
             with _attempt(request, mode) as raised:
                 response = self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _was_overtaken(request):
+            if not _may_run_again(request):
                 break
         step = _step_after(request, response)
         if step is not None:
@@ -86,19 +82,17 @@ class LitefsMiddleware:
             step = forwarding.before(request, primary)
             if step is not None:
                 return await forwarding.do_async(request, step)
-        token = _token(request)
         try:
-            await _wait_async(token)
-        except WaitTimeout as error:
-            log.warning("%s: served without waiting any longer: %s", request.path, error)
-        except NodeDown as error:
+            if token := _token(request):
+                token = await cookie.reach_async(conf.mount(), token, conf.litefs().wait_timeout)
+        except (NodeDown, WaitTimeout) as error:
             return forwarding.do(request, forwarding.rules().failed(error))
         for mode in _modes(request):
             with _attempt(request, mode) as raised:
                 response = await self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _was_overtaken(request):
+            if not _may_run_again(request):
                 break
         step = _step_after(request, response)
         if step is not None:
@@ -134,11 +128,19 @@ def _attempt(request: HttpRequest, mode: str | None) -> Iterator[list[LitefsErro
         yield raised
 
 
-def _was_overtaken(request: HttpRequest) -> bool:
-    """Returns whether a reading request lost a race for its first write, and can be retried with the write lock."""
+def _may_run_again(request: HttpRequest) -> bool:
+    """Returns whether a reading request lost a race for its first write, and may be retried with the write lock.
+
+    The view has to allow that, because it may have had other effects, such as a mail.
+    """
     attempt = attempt_of(request)
-    overtaken = isinstance(attempt.error, SerializationFailure)
-    return overtaken and not attempt.written and not forwarding.has_body(request)
+    overtaken = isinstance(attempt.error, SerializationFailure) and not attempt.written
+    return overtaken and _is_idempotent(request) and not forwarding.has_body(request)
+
+
+def _is_idempotent(request: HttpRequest) -> bool:
+    match = request.resolver_match
+    return match is not None and getattr(match.func, "litefs_idempotent", False)
 
 
 def _step_after(request: HttpRequest, response: HttpResponseBase) -> Forward | Answer | None:
@@ -170,17 +172,6 @@ def _fail_if_committed(request: HttpRequest, response: HttpResponseBase) -> None
         attempt_of(request).error = None
         if response.status_code != 500:
             raise error
-
-
-def _wait(token: Token | None) -> None:
-    # If the primary lacks a position, it was lost with the previous primary and will never arrive.
-    if token and not conf.mount().is_primary():
-        conf.mount().wait(token, conf.litefs().wait_timeout)
-
-
-async def _wait_async(token: Token | None) -> None:
-    if token and not await sync_to_async(conf.mount().is_primary, thread_sensitive=False)():
-        await conf.mount().wait_async(token, conf.litefs().wait_timeout)
 
 
 def _token(request: HttpRequest) -> Token | None:
@@ -223,8 +214,7 @@ def _answer(
 
 
 def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
-    match = request.resolver_match
-    if match and getattr(match.func, "litefs_idempotent", False):
+    if _is_idempotent(request):
         return isinstance(error, (*SAFE_TO_REPEAT, CommitOutcomeUnknown))
     # The error describes only the last transaction of the request.
     return isinstance(error, SAFE_TO_REPEAT) and not attempt_of(request).written.committed

@@ -75,7 +75,7 @@ class Site:
     def served(self, node, *command, port=None, **settings):
         """Starts a server on this node and returns its URL."""
         port = port or free_port()
-        # After this time, a request is served without its browser's writes.
+        # After this time, a node that has not caught up answers 503.
         settings.setdefault("WAIT_TIMEOUT", 5 * TIMEOUT_FACTOR)
         command = command or (
             "gunicorn",

@@ -120,6 +120,14 @@ def test_writes_fail_without_a_quorum(migrated):
         assert httpx.get(f"{url}/add/z", timeout=TIMEOUT).status_code == 200
 
 
+def test_a_position_that_does_not_arrive_gives_503(migrated):
+    value = cookie.sign(Token({migrated.database: 1 << 40}), b"k" * 50, time.time())
+    with migrated.served(migrated.cluster.followers()[0], WAIT_TIMEOUT=0.1) as url:
+        answer = httpx.get(f"{url}/count", headers={"Litefs-Position": value}, timeout=TIMEOUT)
+        assert (answer.status_code, answer.headers.get("retry-after")) == (503, "1"), answer.text
+        assert httpx.get(f"{url}/count", timeout=TIMEOUT).text == "0"
+
+
 def test_workers_that_are_forked_after_the_first_query(migrated):
     """--preload: the master has opened connections, which its children must not use."""
     node = migrated.cluster.nodes[0]

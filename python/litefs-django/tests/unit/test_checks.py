@@ -5,6 +5,7 @@ import sys
 import pytest
 from django.core.checks import run_checks
 from django.core.management import call_command
+from django.core.management.base import SystemCheckError
 from django.test.utils import override_settings
 
 ENGINE = "litefs_django.db.backends.litefs"
@@ -54,6 +55,8 @@ def test_invalid_settings_are_reported(litefs, settings, said):
         ({"NAME": "a.db", "OPTIONS": {"timeout": 1}}, ["litefs.W001"]),
         ({"NAME": "a.db", "OPTIONS": {"transaction_mode": "deferred"}}, ["litefs.W003"]),
         ({"ENGINE": "django.db.backends.sqlite3", "NAME": "/elsewhere/app.db"}, []),
+        ({"ENGINE": "django.db.backends.sqlite3", "NAME": "a.db", "OPTIONS": {"timeout": 1}}, []),
+        ({"ENGINE": "django.db.backends.sqlite3", "NAME": "/litefs/a.db", "OPTIONS": {"timeout": 1}}, ["litefs.W001"]),
     ],
 )  # fmt: skip
 def test_invalid_database_options_are_reported(litefs, database, expected):
@@ -111,6 +114,12 @@ def test_a_deployment_keeps_its_data_on_the_mount(litefs, tmp_path, engine, name
         assert ids() == []
 
 
+def test_uploads_outside_the_mount_fail_the_check(litefs, tmp_path):
+    litefs(MOUNT=tmp_path)
+    with override_settings(MEDIA_ROOT="/elsewhere"), pytest.raises(SystemCheckError, match="W007"):
+        call_command("check", "--deploy", "--tag", "litefs")
+
+
 def test_a_deployment_without_a_node_replicates_nothing():
     assert deployment_ids() == ["litefs.W006"]
 
@@ -155,6 +164,7 @@ def test_another_application_has_a_migrate_command(
             assert call_command("migrate") == "the other command ran"
             litefs(MOUNT=tmp_path)
             assert ids() == expected
+            assert all(message.is_serious() for message in run_checks(tags=["litefs"]))
     finally:
         for name in [name for name in sys.modules if name.split(".")[0] == "other" or name == ours]:
             del sys.modules[name]

@@ -4,11 +4,14 @@ import asyncio
 import logging
 import sqlite3
 import time
+from types import ModuleType
 
 import pytest
 from django.db import transaction
 from django.http import HttpResponse
 from django.test import AsyncClient, Client, RequestFactory
+from django.test.utils import override_settings
+from django.urls import path as route
 from litefs_py import NodeDown, Token, WaitTimeout
 from litefs_py.domain import cookie
 from litefs_py.usecases import writes
@@ -36,7 +39,7 @@ class PlayedMount:
         return self.leads
 
     def token(self, *names):
-        return Token({name: self.positions[name] for name in names})
+        return Token({name: self.positions[name] for name in names if name in self.positions})
 
 
 @pytest.fixture
@@ -102,11 +105,21 @@ def test_a_client_without_cookies_uses_a_header(play, awaited):
 
 
 @both
-def test_a_request_is_served_after_the_wait_times_out(play, awaited, caplog):
-    conf = play(PlayedMount(error=WaitTimeout("late")))
-    value = cookie.sign(Token({"app.db": 9}), conf.keys()[0], time.time())
-    assert respond(awaited=awaited)(value).status_code == 200
-    assert "served without waiting any longer" in caplog.text
+def test_a_node_that_is_behind_gives_503(play, awaited, caplog):
+    keys = play(PlayedMount({"app.db": 7}, WaitTimeout("late"))).keys()
+    response = respond(awaited=awaited)(cookie.sign(Token({"app.db": 9}), keys[0], time.time()))
+    assert (response.status_code, response["Retry-After"]) == (503, "1")
+    assert "answered 503: WaitTimeout: late" in caplog.text
+
+
+@both
+def test_a_position_that_the_primary_lacks_is_forgotten(play, awaited):
+    mount = PlayedMount({"app.db": 7})
+    mount.leads = True
+    keys = play(mount).keys()
+    response = respond(["app.db"], awaited)(cookie.sign(Token({"app.db": 9}), keys[0], time.time()))
+    assert response.status_code == 200
+    assert cookie.read(response.cookies[NAME].value, keys, time.time()) == {"app.db": 7}
 
 
 @both
@@ -146,8 +159,6 @@ def test_cookies_that_are_not_ours_are_ignored(play):
 
 
 def test_a_fallback_key_is_accepted(play):
-    from django.test.utils import override_settings
-
     mount = PlayedMount()
     with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=["old"]):
         play(mount)
@@ -288,14 +299,16 @@ def test_how_the_transactions_of_a_request_begin(monkeypatch, method, configured
     assert [one.split()[1] for one in statements if one.startswith("BEGIN")] == modes
 
 
-def test_a_get_that_reads_and_then_writes_is_retried():
-    """Another writer is faster. The retry takes the write lock from the start, so it waits instead."""
+@pytest.mark.parametrize(
+    ("is_idempotent", "status", "runs", "first_name"), [(False, 503, 1, ""), (True, 200, 2, "x")]
+)
+def test_a_get_that_loses_a_race_runs_again_only_if_it_may(is_idempotent, status, runs, first_name):
+    """Another writer is faster. The second run takes the write lock from the start, so it waits instead."""
     from django.contrib.auth.models import User
     from django.db import connection
-    from litefs_django import errors
-    from litefs_django.middleware import LitefsMiddleware
+    from litefs_django.consistency import idempotent
 
-    user = User.objects.create(username="counted")
+    user = User.objects.create(username=f"counted {runs} times")
     connection.ensure_connection()
     path = connection.connection.execute("PRAGMA database_list").fetchone()[2]
     times = []
@@ -313,17 +326,12 @@ def test_a_get_that_reads_and_then_writes_is_retried():
             found.save(update_fields=["first_name"])
         return HttpResponse("x")
 
-    def as_django(request):
-        """A handler calls the middlewares where a view fails."""
-        try:
-            return view(request)
-        except errors.SerializationFailure as error:
-            return middleware.process_exception(request, error)
-
-    middleware = LitefsMiddleware(as_django)
-    assert middleware(RequestFactory().get("/")).status_code == 200
+    urls = ModuleType("urls")
+    urls.urlpatterns = [route("", idempotent(view) if is_idempotent else view)]
+    with override_settings(ROOT_URLCONF=urls):
+        assert Client().get("/").status_code == status
     user.refresh_from_db()
-    assert (len(times), user.first_name, user.last_name) == (2, "x", "other")
+    assert (len(times), user.first_name, user.last_name) == (runs, first_name, "other")
     user.delete()
 
 

@@ -15,7 +15,7 @@ from contextlib import aclosing
 from typing import Any
 
 from litefs_py import Mount, NodeDown, Token, WaitTimeout
-from litefs_py.framework import forwarding, writes
+from litefs_py.framework import cookie, forwarding, writes
 from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
@@ -59,35 +59,17 @@ class LitefsMiddleware:
                 return
         token = self.cookies.read(_header(scope, b"cookie"), _header(scope, b"litefs-position"))
         try:
-            # If the primary lacks a position, it was lost with the previous primary and will never arrive.
-            if token and not await asyncio.to_thread(mount.is_primary):
-                await mount.wait_async(token, self.litefs.settings.wait_timeout)
-        except WaitTimeout as error:
-            log.warning("%s: served without waiting any longer: %s", scope["path"], error)
-        except NodeDown as error:
+            token = await cookie.reach_async(mount, token, self.litefs.settings.wait_timeout)
+        except (NodeDown, WaitTimeout) as error:
             await _answer(scope, send, self.rules.failed(error))
             return
-        kept = dict(scope)
-        if await self._serve(scope, receive, send, mount, token):
-            return
-        # A reading request lost the race for its first write. Retry it with the write lock from the start.
-        scope.clear()
-        scope.update(kept)
-        await self._serve(scope, _replay_empty_body(receive), send, mount, token, again=True)
+        await self._serve(scope, receive, send, mount, token)
 
     async def _serve(
-        self,
-        scope: Message,
-        receive: Receive,
-        send: Send,
-        mount: Mount,
-        token: Token,
-        again: bool = False,
-    ) -> bool:
-        """Serves the request. Returns false if it had no effect and should be retried."""
+        self, scope: Message, receive: Receive, send: Send, mount: Mount, token: Token
+    ) -> None:
         begun = False
-        write = again or self.rules.is_write(scope["method"], self._path(scope))
-
+        write = self.rules.is_write(scope["method"], self._path(scope))
         failure: BaseException | None = None
 
         async def with_position(message: Message) -> None:
@@ -110,14 +92,11 @@ class LitefsMiddleware:
                 if begun or failure is None or names.committed:
                     raise
         if failure is None:
-            return True
+            return
         if names.committed:
             raise failure
-        if failures.was_overtaken(failure, names, scope["headers"]) and not write:
-            return False
         step = self.rules.after(scope["method"], self._path(scope), scope["headers"], failure)
         await self._forward_or_answer(step, scope, receive, send)
-        return True
 
     async def _socket(self, scope: Message, receive: Receive, send: Send) -> None:
         """Serves or refuses a WebSocket, which cannot be forwarded."""
@@ -197,20 +176,6 @@ async def _body(first: Message, receive: Receive) -> AsyncIterator[bytes]:
         if not message.get("more_body"):
             return
         message = await receive()
-
-
-def _replay_empty_body(receive: Receive) -> Receive:
-    """Replays the empty body for a retry. The only later message is the client's disconnect."""
-    told = False
-
-    async def next_message() -> Message:
-        nonlocal told
-        if told:
-            return await receive()
-        told = True
-        return await _nothing()
-
-    return next_message
 
 
 async def _nothing() -> Message:

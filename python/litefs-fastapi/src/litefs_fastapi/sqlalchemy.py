@@ -32,7 +32,6 @@ from litefs_py.framework.sql import (
     only_reads,
     reason_to_reopen,
     retain_if_inherited,
-    sets_pragma,
 )
 from sqlalchemy import URL, Engine, event, exc
 from sqlalchemy import create_engine as plain_engine
@@ -139,7 +138,6 @@ class _Hooks:
         if not self.mount.is_replica():
             into_wal(cursor.execute)
         cursor.execute(f"PRAGMA synchronous = {self.synchronous}")
-        cursor.execute("PRAGMA foreign_keys = ON")
         if was_open:
             cursor.execute("BEGIN")
         cursor.close()
@@ -158,12 +156,6 @@ class _Hooks:
         if reason is ReopenReason.PROMOTED:
             record.info["litefs_replica"] = False
             raise exc.DisconnectionError(reason.value)
-        before = record.info.pop("litefs_foreign_keys", None)
-        if before is not None:
-            # The previous user of the connection changed this pragma.
-            cursor = connection.cursor()
-            cursor.execute(f"PRAGMA foreign_keys = {before}")
-            cursor.close()
 
     def begin(self, connection: Any) -> None:
         info = connection.info
@@ -244,13 +236,9 @@ class _Hooks:
         attempt: Callable[[], object],
     ) -> bool:
         """Executes the statement. Returning true tells SQLAlchemy not to execute it again."""
-        info = context.root_connection.info
-        if sets_pragma(statement) == "foreign_keys":
-            cursor.execute("PRAGMA foreign_keys")
-            info.setdefault("litefs_foreign_keys", cursor.fetchone()[0])
-        elif (table := dropped_table(statement)) is not None:
+        if (table := dropped_table(statement)) is not None:
             _require_no_rebuild(cursor, table)
-        transaction = info.get("litefs_transaction")
+        transaction = context.root_connection.info.get("litefs_transaction")
         if transaction is None:
             attempt()
         else:
@@ -334,8 +322,8 @@ def _commits(info: dict[str, Any]) -> writes.Commits:
 def _require_no_rebuild(cursor: Any, table: str) -> None:
     """Refuses a DROP TABLE of Alembic's batch mode that would delete rows of other tables.
 
-    Batch mode recreates a table and drops the old one. With foreign keys on, SQLite first deletes its rows, and the
-    rows that refer to them (https://www.sqlite.org/foreignkeys.html#fk_schemacommands).
+    Batch mode recreates a table and drops the old one. If the application has turned foreign keys on, SQLite first
+    deletes its rows, and the rows that refer to them (https://www.sqlite.org/foreignkeys.html#fk_schemacommands).
     """
     cursor.execute(
         "SELECT other.name FROM sqlite_master AS other, pragma_foreign_key_list(other.name) AS key, pragma_foreign_keys"

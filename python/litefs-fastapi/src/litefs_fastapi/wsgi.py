@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from litefs_py import NodeDown, Token, WaitTimeout
-from litefs_py.framework import forwarding, writes
+from litefs_py.framework import cookie, forwarding, writes
 from litefs_py.framework.forwarding import Answer, Forward, Hop
 
 from litefs_fastapi import failures
@@ -43,32 +43,18 @@ class LitefsWsgiMiddleware:
             environ.get("HTTP_COOKIE", ""), environ.get("HTTP_LITEFS_POSITION", "")
         )
         try:
-            # If the primary lacks a position, it was lost with the previous primary and will never arrive.
-            if token and not mount.is_primary():
-                mount.wait(token, self.litefs.settings.wait_timeout)
-        except WaitTimeout as error:
-            log.warning(
-                "%s: served without waiting any longer: %s", environ.get("PATH_INFO"), error
-            )
-        except NodeDown as error:
+            token = cookie.reach(mount, token, self.litefs.settings.wait_timeout)
+        except (NodeDown, WaitTimeout) as error:
             return _answer(environ, start_response, self.rules.failed(error))
-        kept = dict(environ)
-        answer = self._serve(environ, start_response, token)
-        if answer is None:
-            # A reading request lost the race for its first write. Retry it with the write lock from the start.
-            environ.clear()
-            environ.update(kept)
-            answer = self._serve(environ, start_response, token, again=True)
-        return answer if answer is not None else []
+        return self._serve(environ, start_response, token)
 
     def _serve(
-        self, environ: dict[str, Any], start_response: Start, token: Token, again: bool = False
-    ) -> Iterable[bytes] | None:
-        """Serves the request. Returns None if it had no effect and should be retried."""
+        self, environ: dict[str, Any], start_response: Start, token: Token
+    ) -> Iterable[bytes]:
         mount = self.litefs.mount
         method = environ["REQUEST_METHOD"]
         path = self._path(environ)
-        write = again or self.rules.is_write(method, path)
+        write = self.rules.is_write(method, path)
         begun = returned = False
         failure: BaseException | None = None
 
@@ -98,10 +84,7 @@ class LitefsWsgiMiddleware:
                 getattr(body, "close", lambda: None)()
                 if names.committed:
                     raise failure
-        headers = forwarding.of_environ(environ)
-        if failures.was_overtaken(failure, names, headers) and not write:
-            return None
-        step = self.rules.after(method, path, headers, failure)
+        step = self.rules.after(method, path, forwarding.of_environ(environ), failure)
         return self._forward_or_answer(step, environ, start_response)
 
     def _path(self, environ: dict[str, Any]) -> str:

@@ -34,7 +34,7 @@ def table(litefs_cluster, litefs_database):
 @asynccontextmanager
 async def served(node, database, **settings):
     """An application on a node, and a client for it."""
-    # After this time, a request is served without its client's writes.
+    # After this time, a node that has not caught up answers 503.
     settings.setdefault("wait_timeout", 5 * TIMEOUT_FACTOR)
     litefs = litefs_of(node, **settings)
     engine = litefs.create_async_engine(database)

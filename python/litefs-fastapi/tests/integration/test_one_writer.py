@@ -17,7 +17,7 @@ SECRET = "a secret of all nodes"
 
 
 def application(node, database, **settings):
-    # After this time, a request is served without its browser's writes.
+    # After this time, a node that has not caught up answers 503.
     settings = {"wait_timeout": 5 * TIMEOUT_FACTOR, **settings}
     litefs = Litefs(mount=node.mount.path, api=node.socket, secret=SECRET, **settings)
     engine = litefs.create_engine(database)

@@ -44,7 +44,7 @@ def one(connection, statement):
 def test_connections_get_the_standard_pragmas(engine):
     with engine.connect() as connection:
         assert one(connection, "PRAGMA journal_mode") == "wal"
-        assert one(connection, "PRAGMA foreign_keys") == 1
+        assert one(connection, "PRAGMA foreign_keys") == 0
         assert one(connection, "PRAGMA synchronous") == 1
         assert one(connection, "PRAGMA busy_timeout") == 5000
 

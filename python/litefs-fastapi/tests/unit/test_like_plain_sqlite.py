@@ -51,6 +51,33 @@ def unit_of_work(engine, other):
 
 
 @pattern
+def replacing_and_rebuilding_a_parent(engine, other):
+    with engine.begin() as connection:
+        for statement in (
+            "CREATE TABLE child(item REFERENCES item ON DELETE CASCADE)",
+            "INSERT INTO item(id, n) VALUES (20, 1), (21, 1)",
+            "INSERT INTO child VALUES (20), (21)",
+            "INSERT OR REPLACE INTO item(id, n) VALUES (20, 2)",
+            "CREATE TABLE new_item AS SELECT * FROM item",
+            "DROP TABLE item",
+            "ALTER TABLE new_item RENAME TO item",
+        ):
+            connection.execute(text(statement))
+        return connection.scalar(text("SELECT count(*) FROM child"))
+
+
+@pattern
+def a_pragma_stays_with_its_pooled_connection(engine, other):
+    found = []
+    for value in ("OFF", "ON", "OFF"):
+        with engine.connect() as connection:
+            connection.execute(text(f"PRAGMA foreign_keys = {value}"))
+        with engine.connect() as connection:
+            found.append(connection.scalar(text("PRAGMA foreign_keys")))
+    return found
+
+
+@pattern
 def bulk_statements(engine, other):
     with engine.begin() as connection:
         ids = connection.scalars(sa.insert(Item).returning(Item.id), [{"n": 1}, {"n": 2}]).all()
@@ -213,7 +240,6 @@ def a_rollback_after_a_write_with_a_with_clause(engine, other):
 
 # The differences that docs/applications/sqlalchemy.md lists. In these patterns, plain SQLite keeps a row that we do not.
 KEEPS_NO_ROW = {
-    "a_row_without_its_parent",
     "a_rollback_after_a_savepoint",
     "a_rollback_after_a_write_with_a_with_clause",
 }

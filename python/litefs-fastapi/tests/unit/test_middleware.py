@@ -135,10 +135,24 @@ def test_a_client_without_cookies_uses_a_header(make, litefs):
 
 
 @both
-def test_a_lagging_node_serves_and_a_dead_node_does_not(make, litefs, caplog):
-    ask = make(litefs)
+def test_a_node_that_is_behind_gives_503(make, litefs, caplog):
     litefs.mount.error = WaitTimeout("late")
-    assert ask("GET", "/read", signed()).status_code == 200
+    answer = make(litefs, lambda: pytest.fail("the view ran"))("GET", "/hit", signed())
+    assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
+    assert "answered 503: WaitTimeout: late" in caplog.text
+
+
+@both
+def test_a_position_that_the_primary_lacks_is_forgotten(make, litefs):
+    litefs.mount.leads = True
+    answer = make(litefs)("POST", "/write", signed(9))
+    assert answer.status_code == 200
+    assert cookie.read(answer.cookies[NAME], [SECRET.encode()], time.time()) == {"app.db": 7}
+
+
+@both
+def test_a_node_that_is_down_gives_503(make, litefs, caplog):
+    ask = make(litefs)
     litefs.mount.error = NodeDown("gone")
     answer = ask("GET", "/read", signed())
     assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
@@ -234,8 +248,8 @@ def test_a_missing_secret_is_an_error():
 
 @both
 @pytest.mark.parametrize("has_error_page", [False, True])
-def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has_error_page):
-    """Another writer is faster each time. The retry takes the write lock from the start, so it waits instead."""
+def test_a_get_that_loses_a_race_runs_only_once(make, litefs, tmp_path, has_error_page):
+    """The view may have had other effects, such as a mail."""
     plain = Litefs(enabled=False, folder=tmp_path)
     engine = plain.create_engine("app.db")
     with engine.begin() as connection:
@@ -255,10 +269,10 @@ def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has
             connection.execute(text(f"UPDATE hits SET n = {n + 1}"))
             connection.commit()
 
-    assert make(litefs, hit, has_error_page)("GET", "/hit").status_code == 200
-    assert modes == [True, False]
+    assert make(litefs, hit, has_error_page)("GET", "/hit").status_code == 503
+    assert modes == [True]
     with engine.connect() as connection:
-        assert connection.execute(text("SELECT n FROM hits")).scalar() == 101
+        assert connection.execute(text("SELECT n FROM hits")).scalar() == 100
     engine.dispose()
 
 

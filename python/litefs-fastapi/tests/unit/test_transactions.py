@@ -259,7 +259,19 @@ def widen(connection):
         batch.alter_column("name", type_=String(50), existing_type=String(10))
 
 
-def test_batch_mode_deletes_no_rows_of_other_tables(family, other):
+def test_batch_mode_works_by_default(family, other):
+    with family.begin() as connection:
+        widen(connection)
+    assert other.execute("SELECT count(*) FROM child").fetchone() == (3,)
+
+
+def enforce_foreign_keys(engine):
+    event.listen(engine, "connect", lambda raw, _: raw.execute("PRAGMA foreign_keys = ON"))
+    engine.dispose()
+
+
+def test_batch_mode_with_foreign_keys_deletes_no_rows_of_other_tables(family, other):
+    enforce_foreign_keys(family)
     with pytest.raises(UnsafeMigration, match="child refers to it"), family.begin() as connection:
         widen(connection)
     assert other.execute("SELECT count(*) FROM child").fetchone() == (3,)
@@ -273,21 +285,10 @@ def test_batch_mode_deletes_no_rows_of_other_tables(family, other):
         "VARCHAR(50)"
         in other.execute("SELECT sql FROM sqlite_master WHERE name = 'parent'").fetchone()[0]
     )
-    with family.connect() as connection:
-        assert one(connection, "PRAGMA foreign_keys") == 1
-
-
-def test_disabled_foreign_keys_stay_disabled(litefs, family):
-    without = litefs.create_engine("app.db")
-    event.listen(without, "connect", lambda raw, _: raw.execute("PRAGMA foreign_keys = OFF"))
-    for _ in range(2):
-        with without.connect() as connection:
-            assert one(connection, "PRAGMA foreign_keys") == 0
-            connection.execute(text("PRAGMA foreign_keys = ON"))
-    without.dispose()
 
 
 def test_an_ordinary_drop_table_is_allowed(family):
+    enforce_foreign_keys(family)
     with family.begin() as connection:
         connection.execute(text('DROP TABLE "child"'))
         connection.execute(text("DROP TABLE IF EXISTS parent"))

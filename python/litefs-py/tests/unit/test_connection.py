@@ -33,9 +33,53 @@ def one(connection, statement):
 
 def test_connections_get_the_standard_pragmas(connection):
     assert one(connection, "PRAGMA journal_mode") == "wal"
-    assert one(connection, "PRAGMA foreign_keys") == 1
     assert one(connection, "PRAGMA synchronous") == 1
     assert one(connection, "PRAGMA busy_timeout") == 5000
+
+
+def test_no_other_pragma_differs_from_plain_sqlite(connection, path):
+    # The others do something, depend on the time, or are those of the test above.
+    others = {"synchronous", "data_version", "optimize", "incremental_vacuum", "wal_checkpoint"}
+    with closing(sqlite3.connect(path)) as plain:
+        names = {name for (name,) in plain.execute("PRAGMA pragma_list")} - others
+        assert "foreign_keys" in names
+        for statement in (f"PRAGMA {name}" for name in sorted(names)):
+            ours = connection.execute(statement).fetchall()
+            assert ours == plain.execute(statement).fetchall(), statement
+
+
+def test_replacing_a_row_keeps_the_rows_that_refer_to_it(connection):
+    connection.execute("CREATE TABLE child(a REFERENCES t ON DELETE CASCADE)")
+    connection.execute("INSERT INTO t VALUES (1)")
+    connection.execute("INSERT INTO child VALUES (1)")
+    connection.execute("INSERT OR REPLACE INTO t VALUES (1)")
+    assert one(connection, "SELECT count(*) FROM child") == 1
+
+
+@pytest.mark.parametrize(
+    ("script", "question", "answer"),
+    [
+        ("PRAGMA foreign_keys = ON", "PRAGMA foreign_keys", 1),
+        ("pragma FOREIGN_KEYS(1); pragma foreign_keys = no", "PRAGMA foreign_keys", 0),
+        ("BEGIN; PRAGMA foreign_keys = ON; COMMIT", "PRAGMA foreign_keys", 0),
+        ("SELECT 'PRAGMA foreign_keys = ON'", "PRAGMA foreign_keys", 0),
+        ("SELECT 1; /* x */ PRAGMA main.recursive_triggers = 1", "PRAGMA recursive_triggers", 1),
+        ("PRAGMA case_sensitive_like = true", "SELECT 'a' LIKE 'A'", 0),
+        ("PRAGMA query_only = ON", "PRAGMA query_only", 1),
+    ],
+)
+@pytest.mark.parametrize("as_script", [False, True])
+def test_the_applications_pragmas_outlast_a_reopening(
+    connection, script, question, answer, as_script
+):
+    connection.row_factory = lambda _, row: {"value": row[0]}
+    if as_script:
+        connection.executescript(script)
+    else:
+        for statement in script.split(";"):
+            connection.execute(statement)
+    connection._drop()
+    assert connection.execute(question).fetchone() == {"value": answer}
 
 
 def test_a_write_begins_immediately(connection, path):

@@ -1,7 +1,7 @@
 """A DB-API connection (PEP 249) with settings for production.
 
-- It uses WAL mode, foreign keys and a busy timeout that outlasts a failover. It runs BEGIN IMMEDIATE before the first
-  write, so that a transaction never fails halfway because another one wrote first.
+- It uses WAL mode and a busy timeout that outlasts a failover. It runs BEGIN IMMEDIATE before the first write,
+  so that a transaction never fails halfway because another one wrote first.
 - After a restart of the daemon or a fork, it reopens itself as soon as no transaction is open.
 - With `engine: litefs`, a write on a replica fails at the statement, because `PRAGMA query_only` follows the node's
   role.
@@ -15,10 +15,12 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from operator import methodcaller
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+from litefs_py.adapters import pragmas
 from litefs_py.adapters.http.client import DEFAULT_ENDPOINT
 from litefs_py.adapters.mount import Mount, mount_above
 from litefs_py.adapters.reconnection import catch_up, reason_to_reopen, retain_if_inherited
@@ -30,6 +32,7 @@ from litefs_py.domain.sqlite_codes import (
     first_word,
     is_read,
     may_write,
+    sets_pragma,
 )
 from litefs_py.usecases import writes
 from litefs_py.usecases.first_write import Reads
@@ -70,7 +73,6 @@ def prepare(raw: sqlite3.Connection, *, synchronous: str = "NORMAL", wal: bool =
     if synchronous.upper() not in ("OFF", "NORMAL", "FULL", "EXTRA"):
         raise ValueError(f"synchronous must be OFF, NORMAL, FULL or EXTRA, not {synchronous!r}")
     raw.execute(f"PRAGMA synchronous = {synchronous}")
-    raw.execute("PRAGMA foreign_keys = ON")
 
 
 def connect(
@@ -102,8 +104,8 @@ def connect(
 class Connection:
     """The connection that `connect` returns. Like `sqlite3`, it begins a transaction before the first write.
 
-    It has the methods and attributes of `sqlite3.Connection`. Functions, collations and callbacks are registered again
-    whenever the connection is reopened.
+    It has the methods and attributes of `sqlite3.Connection`. Functions, collations, callbacks and the pragmas that
+    decide what a statement does are applied again whenever the connection is reopened.
     """
 
     # PEP 249 also exposes the exceptions as attributes of the connection.
@@ -382,6 +384,11 @@ class Connection:
         self._registered.pop(place, None)
         self._registered[place] = do
 
+    def _keep_pragmas(self, raw: sqlite3.Connection, sql: str) -> None:
+        """Keeps the values of the pragmas that the SQL may have set, for the next reopening."""
+        for name, value in pragmas.values_after(raw, sql).items():
+            self._registered["pragma", name] = methodcaller("execute", f"PRAGMA {name} = {value}")
+
     def __enter__(self) -> Connection:
         return self
 
@@ -441,10 +448,10 @@ class Connection:
             )
             # Switching to WAL mode is a write.
             prepare(raw, synchronous=synchronous, wal=not self.mount.is_replica())
-            if self._replica:
-                raw.execute("PRAGMA query_only = ON")
             for do in self._registered.values():
                 do(raw)
+            if self._replica:
+                raw.execute("PRAGMA query_only = ON")
         except sqlite3.Error as error:
             if raw is not None:
                 raw.close()
@@ -512,7 +519,14 @@ class Cursor:
         """Executes a script. Like `sqlite3`, it commits first."""
         # A script that fails may have committed its earlier statements.
         writes.committed()
-        return self._run("COMMIT", lambda cursor: cursor.executescript(script))
+
+        def work(cursor: sqlite3.Cursor) -> None:
+            try:
+                cursor.executescript(script)
+            finally:
+                self.connection._keep_pragmas(cursor.connection, script)
+
+        return self._run("COMMIT", work)
 
     def _run(
         self,
@@ -536,6 +550,8 @@ class Cursor:
                 work(cursor)
         if changes_rows(statement):
             writes.wrote(self.connection.name)
+        elif sets_pragma(statement):
+            self.connection._keep_pragmas(raw, statement)
         return self
 
     def fetchone(self) -> Any:

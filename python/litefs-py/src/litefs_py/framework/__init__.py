@@ -5,7 +5,7 @@ committed (`SAFE_TO_REPEAT`), and a few helpers. The submodules have the rest:
 
 - `sql` prepares and reopens connections, and classifies statements.
 - `writes` tracks what a request wrote. The request may be retried only if it has committed nothing.
-- `cookie` converts between a `Token` and the value of the read-your-writes cookie and header.
+- `cookie` converts between a `Token` and the value of the read-your-writes cookie and header, and waits for it.
 - `forwarding` decides whether a request is served, refused or forwarded.
 
 A database backend handles its connections in five steps:

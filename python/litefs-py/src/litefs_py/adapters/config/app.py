@@ -82,8 +82,7 @@ class AppSettings(BaseModel):
     )
     wait_timeout: Seconds = Field(
         default=1.0,
-        description="How long a request waits for the position of its cookie. After that it is served anyway, "
-        "and a warning is logged.",
+        description="How long a request waits for the position of its cookie. After that, the answer is 503.",
     )
     secret: str | None = Field(
         default=None,
@@ -99,8 +98,8 @@ class AppSettings(BaseModel):
     )
     retry_after: Annotated[int, Field(ge=0, le=3600)] = Field(
         default=1,
-        description="The `Retry-After` of a 503, which the middleware answers when the node is down or there is no "
-        "quorum.",
+        description="The `Retry-After` of a 503, which the middleware answers when the node is down or behind, or "
+        "there is no quorum.",
     )
     query_only: bool = Field(
         default=True,

@@ -1,8 +1,8 @@
 """Django's SQLite backend, adapted to a node's mount.
 
 - A relative NAME is a database on the mount or, without a node, in the configured directory.
-- It uses WAL mode, foreign keys and a busy timeout that outlasts a failover. BEGIN IMMEDIATE prevents "database is
-  locked" in the middle of a transaction.
+- It uses WAL mode and a busy timeout that outlasts a failover. BEGIN IMMEDIATE prevents "database is locked"
+  in the middle of a transaction.
 - After a restart of the daemon or a fork, a connection is reopened as soon as no transaction is open.
 - With `engine: litefs`, transactions on a replica are DEFERRED and read-only.
 - It raises the specific errors of `litefs_django.errors`.
