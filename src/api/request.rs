@@ -73,12 +73,17 @@ pub(super) struct TimeoutQuery {
 
 impl TimeoutQuery {
     pub(super) fn read(&self) -> Result<Duration, Refusal> {
-        match self.timeout.as_deref().map(parse_duration) {
-            None => Ok(TIMEOUT_DEFAULT),
-            Some(Ok(timeout)) if timeout <= TIMEOUT_MAX => Ok(timeout),
-            Some(Ok(_)) => Err(bad_request("timeout: at most 60s".to_owned())),
-            Some(Err(why)) => Err(bad_request(format!("timeout: {why}"))),
-        }
+        read_timeout(self.timeout.as_deref())
+    }
+}
+
+/// Reads the parameter `timeout` of a query.
+pub(super) fn read_timeout(text: Option<&str>) -> Result<Duration, Refusal> {
+    match text.map(parse_duration) {
+        None => Ok(TIMEOUT_DEFAULT),
+        Some(Ok(timeout)) if timeout <= TIMEOUT_MAX => Ok(timeout),
+        Some(Ok(_)) => Err(bad_request("timeout: at most 60s".to_owned())),
+        Some(Err(why)) => Err(bad_request(format!("timeout: {why}"))),
     }
 }
 

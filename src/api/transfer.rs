@@ -5,7 +5,7 @@
 //! PUT  /databases/NAME/import/UPLOAD?offset=K   the next piece, at most 8 MiB
 //! POST /databases/NAME/import/UPLOAD        all pieces are sent: 200 imported, 202 not finished, ask again
 //! DELETE /databases/NAME/import/UPLOAD      removes the pieces sent so far
-//! GET  /databases/NAME/export               the file; its position in a header
+//! GET  /databases/NAME/export               the file after a barrier, unless ?stale=true; its position in a header
 //! GET  /diverged                            what was set aside on this node
 //! GET  /diverged/ID/export?database=NAME    a database of it
 //! DELETE /diverged/ID                       removes it for good
@@ -26,9 +26,10 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::answer::error;
-use super::request::{PathParams, QueryParams, Refusal, TimeoutQuery, read_body};
+use super::request::{PathParams, QueryParams, Refusal, TimeoutQuery, read_body, read_timeout};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Engine;
 use litefs_py_base::transfer::{Export, PIECE_MAX, TransferError, Upload, UploadId};
@@ -129,18 +130,38 @@ pub(super) async fn forget(
     answer(engine.drop_upload(upload).await)
 }
 
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ExportQuery {
+    timeout: Option<String>,
+    /// Whether to skip the barrier.
+    #[serde(default)]
+    stale: bool,
+}
+
 pub(super) async fn export(
     State(engine): State<Arc<dyn Engine>>,
     PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<TimeoutQuery>,
+    QueryParams(query): QueryParams<ExportQuery>,
 ) -> Response {
-    let asked = database(name).and_then(|name| Ok((name, query.read()?)));
-    match asked {
-        Ok((name, timeout)) => match engine.export(name, timeout).await {
-            Ok(export) => streamed(export),
-            Err(why) => refused(&why),
-        },
-        Err((code, why)) => error(code, &why),
+    let asked = database(name).and_then(|name| Ok((name, read_timeout(query.timeout.as_deref())?)));
+    let (name, timeout) = match asked {
+        Ok(asked) => asked,
+        Err((code, why)) => return error(code, &why),
+    };
+    let began = Instant::now();
+    if !query.stale
+        && let Err(why) = engine.barrier_of(name.clone(), timeout).await
+    {
+        let why = format!(
+            "this node may lack the latest commits of {name}: {why}; ask another node, or export what this one has \
+             with --stale (stale=true in the API)"
+        );
+        return error(StatusCode::SERVICE_UNAVAILABLE, &why);
+    }
+    match engine.export(name, timeout.saturating_sub(began.elapsed())).await {
+        Ok(export) => streamed(export),
+        Err(why) => refused(&why),
     }
 }
 

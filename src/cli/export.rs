@@ -6,17 +6,20 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::arguments::duration;
 use super::client::Client;
 use super::output::{json, print, size};
 use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_base::DatabaseName;
+use litefs_py_base::config::show_duration;
 use litefs_py_base::durable;
 use litefs_py_mesh::http::percent_encode;
 use litefs_py_store::beside;
@@ -32,6 +35,12 @@ pub struct Args {
     /// Overwrite an existing file.
     #[arg(long)]
     force: bool,
+    /// Export what this node has, even without a quorum. It may lack the latest commits.
+    #[arg(long)]
+    stale: bool,
+    /// How long to wait for the latest commits, such as 5s. The maximum is 60s.
+    #[arg(long, default_value = "30s", value_parser = duration)]
+    timeout: Duration,
     #[command(flatten)]
     target: Target,
     /// Print JSON.
@@ -61,7 +70,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
-    let path = format!("/databases/{}/export?timeout=30s", percent_encode(database.as_str()));
+    let name = percent_encode(database.as_str());
+    let stale = if args.stale { "&stale=true" } else { "" };
+    let path = format!("/databases/{name}/export?timeout={}{stale}", show_duration(args.timeout));
     let (new, position) = fetch(&client, &path, &args.file, args.force).await?;
     let bytes = new.bytes;
     new.finish()?;

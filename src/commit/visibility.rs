@@ -62,6 +62,22 @@ impl<'a> Visibility<'a> {
         Err(BarrierError::NotShown { name, index })
     }
 
+    /// A barrier for one database, which a program that holds another one back does not delay.
+    ///
+    /// # Errors
+    /// The error names the step that did not finish within `timeout`.
+    pub async fn barrier_of(
+        self,
+        name: &DatabaseName,
+        timeout: Duration,
+    ) -> Result<(), BarrierError> {
+        let deadline = Instant::now() + timeout;
+        let index = self.until_applied(timeout).await?;
+        let Some(database) = self.catalog.find(name) else { return Ok(()) };
+        let shown = tokio::time::timeout_at(deadline, database.state().until_shown(index)).await;
+        shown.map_err(|_| BarrierError::NotShown { name: name.to_string(), index })
+    }
+
     /// The first half of a barrier. It waits for this node's log but not for the databases, which a program may hold
     /// back.
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
@@ -129,13 +145,7 @@ impl<'a> Visibility<'a> {
         let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let name = name.clone();
-        let shown = async move {
-            if let Ok(index) = Visibility::new(&catalog).until_applied(timeout).await
-                && let Some(database) = catalog.find(&name)
-            {
-                database.state().until_shown(index).await;
-            }
-        };
+        let shown = async move { Visibility::new(&catalog).barrier_of(&name, timeout).await };
         // The caller goes on with what this node has.
         let _ =
             shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;

@@ -100,7 +100,7 @@ def test_nodes_with_different_data_are_failing(tmp_path):
         differing = {line.split()[0] for line in checked.stdout.splitlines() if "DIFFERS" in line}
         assert differing == {"app.db"}
 
-        n3.ask_cli("export", "app.db", tmp_path / "saved.db")
+        n3.ask_cli("export", "--stale", "app.db", tmp_path / "saved.db")
         n3.stop()
         assert "different data" in problems(n1)
         shutil.rmtree(n3.data)

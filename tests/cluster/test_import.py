@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import LOG_SCHEMA, die_with_parent, run, shell, wait_for
+from harness import LOG_SCHEMA, Client, die_with_parent, run, shell, wait_for
 from harness.exit_codes import CANNOT_CREATE, DATA, IO, NO_INPUT, TRY_AGAIN, UNAVAILABLE
 from harness.processes import TIMEOUT_FACTOR
 from harness.tiers import slow
@@ -377,6 +377,34 @@ def test_an_export_is_consistent_and_blocks_no_writer(cluster, db, tmp_path, whe
         assert json.loads(exporting(cluster, db, path, other).stdout)["position"] == position
     assert len({path.read_bytes() for path in files}) == 1
     assert not list(tmp_path.glob("*.part"))
+
+
+def test_a_node_that_may_be_behind_exports_only_on_request(cluster, db, tmp_path):
+    cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)", "INSERT INTO t VALUES (1, 1)")
+    node, path = cluster.followers()[0], tmp_path / "out.db"
+    cluster.kill_all_but(node)
+    assert node.by_socket(f"/databases/{db}/export?timeout=200ms")[0] == 503
+    done = exporting(cluster, db, path, node, "--timeout", "200ms", check=False)
+    refused(done, TRY_AGAIN, "may lack the latest commits", "--stale")
+    assert not list(tmp_path.iterdir())
+    exporting(cluster, db, path, node, "--stale")
+    assert count(path) == 1
+
+
+def test_an_export_waits_only_for_its_own_database(cluster, db, tmp_path):
+    """With a rollback journal, a reader keeps the commits of other nodes waiting."""
+    held, node = f"held-{db}", cluster.followers()[0]
+    cluster.create(db, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)")
+    cluster.create(held, "CREATE TABLE t(id INTEGER PRIMARY KEY, b)")
+    with Client(node.db(held)) as reader:
+        assert reader.run("PRAGMA journal_mode = delete") == [["delete"]]
+        reader.run("BEGIN")
+        reader.run("SELECT * FROM t")
+        cluster.leader().sql(held, "INSERT INTO t VALUES (1, 1)")
+        assert node.by_socket(f"/databases/{held}/export?timeout=200ms")[0] == 503
+        exporting(cluster, db, tmp_path / "free.db", node)
+    exporting(cluster, held, tmp_path / "held.db", node)
+    assert count(tmp_path / "held.db") == 1
 
 
 def test_export_and_import_again(cluster, db, tmp_path):

@@ -14,6 +14,8 @@ pub fn routes() -> Vec<Route> {
     let upload = "/databases/{name}/import/{upload}";
     let offset = Parameter::number("offset", "The offset of the piece in the file.").required();
     let database = "The database to export, if there are several under this id.";
+    let stale = "Export what this node has, even without a quorum. By default, the node first waits for all earlier \
+                 commits, and answers 503 if it cannot.";
     let exported = "The SQLite file. The header litefs-position has its position.";
     let file = Content::Other("application/vnd.sqlite3");
     let transfers = [
@@ -42,6 +44,7 @@ pub fn routes() -> Vec<Route> {
         Route::get("/databases/{name}/export", transfer::export)
             .named("export", "Export a database as an SQLite file, as of one position")
             .parameter(Parameter::timeout())
+            .parameter(Parameter::flag("stale", stale))
             .answer_with(200, exported, file),
         Route::get("/diverged/{id}/export", transfer::export_diverged)
             .named("export_diverged", "Export a database that was set aside")

@@ -103,11 +103,11 @@ impl std::fmt::Display for DataDifference {
             write!(f, "{}{name}", if at == 0 { " in " } else { ", " })?;
         }
         f.write_str(if self.nodes.len() == 1 {
-            "; save its copy (litefs-py export), and if other nodes have the rest, stop it, empty its data directory and \
-             start it again"
-        } else {
-            "; save both copies (litefs-py export), then stop each node that differs from the leader, empty its data \
+            "; save its copy (litefs-py export --stale), and if other nodes have the rest, stop it, empty its data \
              directory and start it again"
+        } else {
+            "; save both copies (litefs-py export --stale), then stop each node that differs from the leader, empty \
+             its data directory and start it again"
         })
     }
 }
