@@ -49,15 +49,11 @@ pub fn serve(
         let run = move || (worker.end_with(worker.read_device(device)), None);
         threads.push(Builder::new().name(format!("fuse-{device}")).spawn(run)?);
     }
-    for core in 0..connection.rings.as_ref().map_or(0, Rings::queue_count) {
+    for (core, mut uring) in connection.rings.iter().flat_map(Rings::take_urings).enumerate() {
         let worker = new_worker();
         let path = path.to_owned();
-        let run = move || match Uring::new() {
-            Ok(mut uring) => {
-                (worker.end_with(worker.serve_queue(core, &mut uring, &path)), Some(uring))
-            }
-            Err(error) => (worker.end_with(Err(error)), None),
-        };
+        let run =
+            move || (worker.end_with(worker.serve_queue(core, &mut uring, &path)), Some(uring));
         threads.push(Builder::new().name(format!("fuse-core-{core}")).spawn(run)?);
     }
     Ok(Workers { threads })
@@ -125,6 +121,7 @@ impl<F: Filesystem> Worker<F> {
         if let Err(error) = stay_on(core) {
             tracing::debug!(core, %error, "the core is offline");
         }
+        uring.claim()?;
         let handle =
             |slot, message: &[u8]| _ = self.take(message, Origin::Ring { queue: core, slot });
         let is_prodding = Arc::new(AtomicBool::new(false));
@@ -134,8 +131,10 @@ impl<F: Filesystem> Worker<F> {
 
     /// Causes a request on a core, unless one is on its way. The helper makes it, so that a killed daemon never waits
     /// for its own answer (Rule 75).
+    ///
+    /// Nothing can run on a core that is offline. When it is back, a ping wakes its thread, which then gets here again.
     fn prod(&self, core: usize, path: &Path, is_prodding: &Arc<AtomicBool>) {
-        if is_prodding.swap(true, Ordering::SeqCst) {
+        if stay_on(core).is_err() || is_prodding.swap(true, Ordering::SeqCst) {
             return;
         }
         let connection = Arc::clone(&self.connection);

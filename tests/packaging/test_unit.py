@@ -64,6 +64,11 @@ def test_the_file_limit_is_enough_for_20000_databases():
     assert int(dict(settings())["LimitNOFILE"]) >= 200_000
 
 
+def test_the_rings_of_any_number_of_cores_may_be_locked():
+    """Without CAP_IPC_LOCK they count against this limit, whose default is 128 pages where a page has 64 KiB."""
+    assert dict(settings())["LimitMEMLOCK"] == "infinity"
+
+
 def test_a_backup_may_set_the_times_of_files_that_show_another_owner(tmp_path):
     """As on a share that is mounted with `uid=`. A backup to a directory sets the time of each file."""
     need("setpriv", root=True)

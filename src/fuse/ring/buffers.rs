@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering, compiler_fence};
 
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, fstat, ftruncate, memfd_create};
-use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 use rustix::process::{Resource, getrlimit};
 
 use crate::body::header;
@@ -112,7 +112,11 @@ impl Buffers {
         let start =
             unsafe { mmap(with_exposed_provenance_mut(ADDRESS), len, access, flags, &file, 0) }?;
         start.expose_provenance();
-        Ok(Self { file, slot_bytes, slots: Mutex::new(slots) })
+        let buffers = Self { file, slot_bytes, slots: Mutex::new(slots) };
+        // A core dump would read the unused pages too, and so allocate them all (`vma_dump_size` in fs/coredump.c).
+        // SAFETY: the range is the mapping, and this advice leaves its content as it is.
+        unsafe { madvise(start, len, Advice::LinuxDontDump) }?;
+        Ok(buffers)
     }
 
     pub fn file(&self) -> BorrowedFd<'_> {

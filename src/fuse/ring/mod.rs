@@ -8,10 +8,12 @@
 //! memory outlives the daemon together with the connection, and the next daemon answers what it holds.
 
 mod buffers;
+mod cores;
 mod queue;
 mod rings;
 mod uring;
 
+pub(super) use cores::stay_on;
 pub(super) use queue::Queue;
-pub(super) use rings::{Answer, Rings, stay_on};
+pub(super) use rings::{Answer, Rings};
 pub(super) use uring::Uring;

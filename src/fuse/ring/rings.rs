@@ -1,19 +1,15 @@
 //! What the threads of one connection share: the memory of the slots, and a mailbox for each queue.
 
-use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::buffers::Buffers;
+use super::cores;
 use super::uring::Uring;
-
-/// Each core that the machine could ever have needs a thread.
-const CORES_MAX: usize = 256;
 
 /// An answer on its way to the thread of its queue, which alone may give it to the kernel.
 #[derive(Debug)]
@@ -55,72 +51,44 @@ impl Mailbox {
 pub(crate) struct Rings {
     pub(super) buffers: Buffers,
     pub(super) mailboxes: Vec<Mailbox>,
+    /// The ring of each queue, until the threads are started.
+    urings: Mutex<Vec<Uring>>,
     pings: AtomicU64,
     is_stopped: AtomicBool,
     /// It becomes readable when the threads have to end.
     stop: OwnedFd,
 }
 
-/// Reads a list of cores such as `0-3,6` (`Documentation/admin-guide/cputopology.rst`).
-fn parse_cores(list: &str) -> Option<Vec<usize>> {
-    let mut cores = Vec::new();
-    for part in list.trim().split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        cores.extend(first.parse::<usize>().ok()?..=last.parse().ok()?);
-    }
-    Some(cores)
-}
-
-fn cores(which: &str) -> io::Result<Vec<usize>> {
-    let list = fs::read_to_string(format!("/sys/devices/system/cpu/{which}"))?;
-    parse_cores(&list).ok_or_else(|| io::Error::other(format!("the {which} cores are {list:?}")))
-}
-
-/// Keeps the calling thread on one core.
-pub(crate) fn stay_on(core: usize) -> io::Result<()> {
-    let mut only = CpuSet::new();
-    only.set(core);
-    Ok(sched_setaffinity(None, &only)?)
-}
-
 impl Rings {
     /// Fails if this process could not serve the queues. That has to be known before INIT is answered, because the kernel
     /// then holds all requests back until each queue has a slot.
     pub fn create(payload_bytes: u32) -> io::Result<Self> {
-        Uring::new()?;
-        let allowed = sched_getaffinity(None)?;
-        // A seccomp filter may forbid this.
-        sched_setaffinity(None, &allowed)?;
-        if cores("possible")?.len() > CORES_MAX {
-            return Err(io::Error::other(format!("the machine has more than {CORES_MAX} cores")));
-        }
-        if !cores("online")?.into_iter().all(|core| core < CORES_MAX && allowed.is_set(core)) {
-            return Err(io::Error::other("the node may not run on all cores"));
-        }
+        cores::require_all_allowed()?;
         Self::with(Buffers::create(payload_bytes)?)
     }
 
-    /// Continues with the memory of the previous daemon.
+    /// Continues with the memory of the previous daemon. Fails if this process could not serve the queues.
     pub fn inherit(memory: OwnedFd, payload_bytes: u32) -> io::Result<Self> {
-        Uring::new()?;
         Self::with(Buffers::map(memory, payload_bytes)?)
     }
 
     fn with(buffers: Buffers) -> io::Result<Self> {
+        // Rule 130 needs a request on each core, or the calls that already wait there would hang.
+        cores::require_all_reachable()?;
+        let queues = cores::possible()?;
         Ok(Self {
             buffers,
-            mailboxes: cores("possible")?
-                .iter()
-                .map(|_| Mailbox::new())
-                .collect::<Result<_, _>>()?,
+            mailboxes: queues.iter().map(|_| Mailbox::new()).collect::<Result<_, _>>()?,
+            urings: Mutex::new(queues.iter().map(|_| Uring::new()).collect::<Result<_, _>>()?),
             pings: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
             stop: eventfd(0, EventfdFlags::CLOEXEC)?,
         })
     }
 
-    pub fn queue_count(&self) -> usize {
-        self.mailboxes.len()
+    /// Gives away the ring of each queue, in the order of the cores.
+    pub fn take_urings(&self) -> Vec<Uring> {
+        std::mem::take(&mut self.urings.lock())
     }
 
     /// The descriptor that the next daemon needs.
@@ -141,11 +109,13 @@ impl Rings {
         self.mailboxes.get(queue).into_iter().for_each(Mailbox::wake);
     }
 
-    /// Pings each thread, because the kernel does not say whether requests wait for one. Returns the number of the oldest
-    /// earlier ping that a thread has not seen.
+    /// Pings the thread of each core that is online, because the kernel does not say whether requests wait for one. Returns
+    /// the number of the oldest earlier ping that a thread has not seen.
     pub fn ping(&self) -> Option<u64> {
         let number = self.pings.fetch_add(1, Ordering::Relaxed) + 1;
-        let unseen = self.mailboxes.iter().filter_map(|mailbox| {
+        let online = cores::online().unwrap_or_else(|_| (0..self.mailboxes.len()).collect());
+        let mailboxes = online.into_iter().filter_map(|core| self.mailboxes.get(core));
+        let unseen = mailboxes.filter_map(|mailbox| {
             let sent = mailbox.ping.compare_exchange(0, number, Ordering::SeqCst, Ordering::SeqCst);
             mailbox.wake();
             sent.err()
@@ -166,17 +136,5 @@ impl Rings {
 
     pub fn stop_signal(&self) -> BorrowedFd<'_> {
         self.stop.as_fd()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_list_of_cores_has_ranges_and_single_numbers() {
-        assert_eq!(parse_cores("0-2,5,7-8\n"), Some(vec![0, 1, 2, 5, 7, 8]));
-        assert_eq!(parse_cores("0\n"), Some(vec![0]));
-        assert_eq!(parse_cores("\n"), None);
     }
 }

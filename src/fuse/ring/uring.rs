@@ -3,8 +3,8 @@
 //! `unsafe` is needed to submit commands.
 #![allow(unsafe_code)]
 
-use std::io;
 use std::os::fd::RawFd;
+use std::{fmt, io};
 
 use io_uring::squeue::Entry128;
 use io_uring::types::Fd;
@@ -22,14 +22,26 @@ pub(crate) struct Uring {
     pub(super) anchor: IoUring,
 }
 
+impl fmt::Debug for Uring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Uring").finish_non_exhaustive()
+    }
+}
+
 impl Uring {
-    pub fn new() -> io::Result<Self> {
+    /// Without `CAP_IPC_LOCK`, Linux 6.18 counts each ring against `RLIMIT_MEMLOCK` (`io_uring_create`).
+    pub(super) fn new() -> io::Result<Self> {
         let mut builder = IoUring::builder();
-        builder.setup_single_issuer().setup_defer_taskrun().setup_submit_all();
+        builder.setup_single_issuer().setup_defer_taskrun().setup_submit_all().setup_r_disabled();
         Ok(Self {
             ring: builder.setup_cqsize(COMPLETIONS).build(SUBMISSIONS)?,
             anchor: IoUring::new(1)?,
         })
+    }
+
+    /// Makes the calling thread the only one that may use it (`io_register_enable_rings`).
+    pub fn claim(&self) -> io::Result<()> {
+        self.ring.submitter().register_enable_rings()
     }
 
     pub(super) fn push(&mut self, entry: &Entry128) -> io::Result<()> {
