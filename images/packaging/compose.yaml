@@ -5,6 +5,8 @@ services:
   node:
     image: litefs-py:0.5.0
     network_mode: host
+    # The node tells the programs on its mount apart by their process ids.
+    pid: host
     devices: [/dev/fuse]
     # To mount, and to keep programs from writing into the mount point while nothing is mounted.
     cap_add: [SYS_ADMIN, LINUX_IMMUTABLE]

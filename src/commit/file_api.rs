@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::ports::{ByteRange, KernelCache};
 use litefs_py_base::{DatabaseName, Position};
 pub use litefs_py_logic::gate::{Conflict, Handle, LockRequest, Owner};
-use litefs_py_logic::sqlite::locks::{DMS, PENDING, SHARED_FIRST, SHARED_SIZE};
+pub use litefs_py_logic::life_cycle;
+use litefs_py_logic::life_cycle::DatabaseUse;
+use litefs_py_logic::sqlite::locks::DMS;
 
 /// A positive errno, as the kernel takes it. The code that creates one logs the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +46,6 @@ pub struct Writer<'a> {
 pub struct ShmBacking {
     pub file: File,
     pub keeps: Arc<dyn Any + Send + Sync>,
-}
-
-/// Whether a lock lies within SQLite's lock bytes. One that merely covers them, as `lockf` of a whole file does, is no sign
-/// of SQLite.
-pub fn is_of_sqlite(range: ByteRange) -> bool {
-    PENDING <= range.start && range.end < SHARED_FIRST + SHARED_SIZE
 }
 
 /// The byte of a `-shm` that SQLite locks before it maps the file, and until it has unmapped it
@@ -99,8 +95,18 @@ pub trait DatabaseFiles: Send + Sync {
     /// An application has opened a file. `write` is false if it is read-only.
     fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno>;
 
-    /// This file was not opened by its name in the directory. It may be bound to another place.
-    fn opened_elsewhere(&self, _handle: Handle) {}
+    /// Rule 138: the processes that have locked the database in WAL mode, and have not looked into its directory since.
+    fn unproven_processes(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// This process has looked for a file beside the database.
+    fn prove_reach(&self, _pid: u32) {}
+
+    /// Answers when this process is no longer unproven, or with `EIO` after `timeout`.
+    fn await_proof(&self, _pid: u32, _timeout: Duration, reply: Reply<()>) {
+        reply(Ok(()));
+    }
 
     /// Handles the last close of a handle. Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool;
@@ -163,8 +169,22 @@ pub trait DatabaseFiles: Send + Sync {
         false
     }
 
-    /// The handles of the main file.
-    fn main_handles(&self) -> Vec<Handle> {
+    /// Whether no other node can know of it, because nothing is committed yet.
+    fn is_only_here(&self) -> bool {
+        false
+    }
+
+    /// What the programs of this node do with it.
+    fn database_use(&self) -> DatabaseUse {
+        DatabaseUse::Unused
+    }
+
+    /// The locks that programs hold on the main file.
+    fn main_locks(&self) -> Vec<LockRequest> {
+        Vec::new()
+    }
+
+    fn handles_of(&self, _kind: FileKind) -> Vec<Handle> {
         Vec::new()
     }
 
@@ -178,8 +198,13 @@ pub trait DatabaseFiles: Send + Sync {
         None
     }
 
-    /// Copies the WAL into the main file. Answers EBUSY if the daemon's own readers still prevent that after `retry_for`.
-    fn complete_main_file(&self, _retry_for: Duration, reply: Reply<()>) {
+    /// Whether a program that reads the main file alone gets all transactions.
+    fn is_main_file_complete(&self) -> bool {
+        true
+    }
+
+    /// Makes the main file complete, unless a program holds a lock on it.
+    fn complete_main_file(&self, reply: Reply<()>) {
         reply(Ok(()));
     }
 

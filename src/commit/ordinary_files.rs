@@ -21,6 +21,8 @@ pub enum Except {
     Process(u32),
     /// Programs that have the main file open without using SQLite on it.
     PlainHandles,
+    /// All programs, because the file takes over their handles and locks.
+    Anybody,
 }
 
 /// Whether a program on this node writes an ordinary file of this path.
@@ -65,6 +67,7 @@ impl OrdinaryFiles {
             Except::Nobody => false,
             Except::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
             Except::PlainHandles => !database.is_used(),
+            Except::Anybody => true,
         });
         if !is_excepted && counts(self.usage_here(name)) {
             return Ok(Some(shared.name_or_id(shared.group.me())));
@@ -111,10 +114,10 @@ impl OrdinaryFiles {
     /// Removes a database to which nothing was committed, unless a program has it open. Returns whether it did.
     pub fn discard_empty(&self, name: &DatabaseName, except: Except) -> bool {
         let is_deleted = self.catalog.find(name).is_some_and(|database| {
-            let is_needed = if except == Except::PlainHandles {
-                database.is_used()
-            } else {
-                database.is_open()
+            let is_needed = match except {
+                Except::Nobody | Except::Process(_) => database.is_open(),
+                Except::PlainHandles => database.is_used(),
+                Except::Anybody => false,
             };
             !is_needed && database.state().delete_if_only_here()
         });

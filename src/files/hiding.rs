@@ -6,11 +6,43 @@ use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
 use litefs_py_commit::file_api::DatabaseFiles;
+use litefs_py_logic::life_cycle::CONVERSION_LOCK;
 
 /// The suffixes of the files that SQLite keeps beside a database.
 pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
+/// Until the first commit of a database, the other nodes see an empty file. Returns whether they have filled that, have
+/// linked it, or have put a file beside it.
+pub fn is_filled(tables: &Tables<'_>, path: &[u8]) -> Result<bool> {
+    for suffix in COMPANIONS {
+        if tables.entries().at(&[path, suffix.as_bytes()].concat())?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(tables.entries().file_at(path)?.is_some_and(|entry| entry.size > 0 || entry.hard_links > 0))
+}
+
+/// The path of the main file, if this is the path of a file beside one.
+pub fn main_path_of(path: &[u8]) -> Option<&[u8]> {
+    COMPANIONS.iter().find_map(|suffix| path.strip_suffix(suffix.as_bytes()))
+}
+
 impl Tree {
+    /// Rule 35: whether a database has taken the place of this file or of the one that it belongs to, or is about to.
+    /// Nobody would find what is written to it.
+    pub fn is_hidden(&self, tables: &Tables<'_>, entry: &Entry, path: &[u8]) -> Result<bool> {
+        let main_path = main_path_of(path);
+        if entry.is_tombstone() || self.database_at(main_path.unwrap_or(path))?.is_some() {
+            return Ok(true);
+        }
+        let main = match main_path {
+            Some(path) => tables.entries().file_at(path)?.map(|main| main.id),
+            None => Some(entry.id),
+        };
+        let Some(main) = main else { return Ok(false) };
+        Ok(tables.locks().locked_ranges(main)?.contains(&CONVERSION_LOCK))
+    }
+
     /// The database that hides this path.
     pub fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
         let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::of_path(path).ok());
@@ -19,17 +51,9 @@ impl Tree {
         else {
             return Ok(None);
         };
-        // Until its first commit, the other nodes see an empty file. They may have filled or removed that, or have put
-        // a file beside it.
         let has_changed = |tables: &Tables<'_>| {
-            for suffix in COMPANIONS {
-                if tables.entries().at(&[path, suffix.as_bytes()].concat())?.is_some() {
-                    return Ok(true);
-                }
-            }
-            let is_taken =
-                |entry: Entry| entry.size > 0 || entry.hard_links > 0 || entry.is_tombstone();
-            Ok(tables.entries().file_at(path)?.is_none_or(is_taken))
+            Ok(is_filled(tables, path)?
+                || tables.entries().file_at(path)?.is_none_or(|entry| entry.is_tombstone()))
         };
         let is_outdated = database.state().incarnation().is_none()
             && !database.is_open()

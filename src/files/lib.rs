@@ -18,6 +18,7 @@ mod cached_entries;
 mod caching;
 mod commit_times;
 mod content;
+mod conversion_lock;
 mod creating;
 mod database_entries;
 mod epochs;

@@ -21,11 +21,11 @@ use super::open_files::OpenFiles;
 use super::process::Lineage;
 use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
-use super::tables::{FileLock, Locker, Tables, Wanted};
+use super::tables::{FileId, FileLock, Locker, Tables, Wanted};
 use super::tree::Tree;
 use super::waiters::Waiters;
 use litefs_py_base::ports::{ByteRange, LockKind};
-use litefs_py_commit::file_api::WAL_INDEX_IN_USE;
+use litefs_py_commit::file_api::{self, WAL_INDEX_IN_USE};
 
 /// For how long a free lock is left to another node that has waited longer. That node may be gone.
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -197,6 +197,20 @@ impl FileLocks {
             return Err(error);
         }
         Ok(())
+    }
+
+    /// Takes over a lock that a program has held on a database, which is becoming this file.
+    pub async fn adopt(&self, file: FileId, held: file_api::LockRequest) -> Result<()> {
+        let request = LockRequest {
+            locker: Locker { file, is_flock: false, owner: held.owner.0.cast_signed() },
+            holder: Holder::new(held.handle.0, held.pid),
+            range: held.range,
+            kind: held.kind,
+            waits: false,
+            number: 0,
+            thread: held.pid,
+        };
+        self.acquire(request, pin!(async { libc::EAGAIN })).await
     }
 
     async fn acquire(

@@ -356,7 +356,7 @@ impl Publisher {
             return Ok(None);
         };
         let path = tables.entries().path(entry.id)?;
-        let is_hidden = entry.is_tombstone() || self.tree.database_at(&path)?.is_some();
+        let is_hidden = self.tree.is_hidden(tables, &entry, &path)?;
         Ok((!is_hidden && self.tree.check_grant(&path).is_ok()).then_some(entry))
     }
 

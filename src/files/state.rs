@@ -162,8 +162,15 @@ impl Files {
             &publisher,
         ));
         let to_file = Arc::new(ToFile::new(&tree, &queue, &sender, &slow_pool));
-        let to_database =
-            Arc::new(ToDatabase::new(&tree, &queue, &open_files, &leases, &publisher, &slow_pool));
+        let to_database = Arc::new(ToDatabase::new(
+            &tree,
+            &queue,
+            &open_files,
+            &leases,
+            &publisher,
+            &notifier,
+            &slow_pool,
+        ));
         let database_entries = DatabaseEntries::new(&tree, &queue);
         let content = Arc::new(FileContent::new(
             &tree,

@@ -1,4 +1,4 @@
-//! Turns an ordinary file into a database (database-is-a-file).
+//! Turns an ordinary file into a database, when its life cycle says so (database-is-a-file).
 //!
 //! That takes two entries of the log. The database is made first and the file's content is dropped second. The database
 //! hides the file meanwhile, so a node may die between the two.
@@ -7,22 +7,30 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
+use super::conversion_lock::{ConversionLocks, await_conversion, use_by_locks};
 use super::database_entries::part;
 use super::error::{FileError, Result};
+use super::hiding::is_filled;
 use super::instance::Instance;
+use super::kernel::Notifier;
 use super::leases::Leases;
+use super::open::OpenFile;
 use super::open_files::OpenFiles;
 use super::pool::Pool;
 use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
 use super::space::check_room;
 use super::tables::{Entry, FileId, ROOT, Tables};
+use super::to_file::{CLOSE_TIMEOUT, POLL_INTERVAL};
 use super::tree::Tree;
 use super::tree_copy::write_out;
 use super::unfit::LastUnfit;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
-use litefs_py_commit::file_api::{Databases, is_of_sqlite};
+use litefs_py_commit::Except;
+use litefs_py_commit::file_api::{DatabaseFiles, Databases};
+use litefs_py_logic::life_cycle::{Call, Content, DatabaseUse, FileUse, Form, Step};
 use litefs_py_store::{
     DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema,
 };
@@ -50,6 +58,19 @@ pub struct Caller {
 /// Why a file cannot be a database. SQLite then uses it as an ordinary file, and gives its own answers.
 struct Unfit(String);
 
+/// A conversion drops no byte. One wrong bit in the header can put most of a database after its "last" page.
+const UNEVEN_END: &str = "it does not end with the last page that its header names";
+const IN_USE: &str = "another program or connection has locked it as an ordinary file";
+
+/// What a transaction of the tree has found of a file.
+struct Found {
+    step: Step,
+    unfit: Option<Unfit>,
+    /// The caller owns the file, and has opened it for writing.
+    is_own: bool,
+    parts: Arc<Parts>,
+}
+
 fn name_of(path: &[u8]) -> std::result::Result<DatabaseName, Unfit> {
     let Ok(path) = str::from_utf8(path) else {
         return Err(Unfit("its path is not UTF-8".to_owned()));
@@ -59,6 +80,15 @@ fn name_of(path: &[u8]) -> std::result::Result<DatabaseName, Unfit> {
 
 fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
     PARTS.iter().map(|suffix| tables.entries().at(format!("{name}{suffix}").as_bytes())).collect()
+}
+
+fn versions_of(parts: &Parts) -> Vec<i64> {
+    parts.iter().flatten().map(|entry| entry.version).collect()
+}
+
+/// `None`: the file is removed.
+fn path_of(tables: &Tables<'_>, file: FileId) -> Result<Option<Vec<u8>>> {
+    tables.entries().named(file)?.map(|_| tables.entries().path(file)).transpose()
 }
 
 /// What keeps these files from being one database, as far as that can be told without copying them. The daemon absorbs
@@ -95,10 +125,10 @@ fn check_fitness(
     if !first.starts_with(SQLITE_MAGIC) {
         return Ok(Some(Unfit("it is encrypted, or not a database".to_owned())));
     }
-    let is_padded = !writes && size_in_header(&first).is_some_and(|size| size < main.size);
-    Ok(is_padded.then(|| {
-        Unfit("it has bytes after its last page, which a reader may not cut off".to_owned())
-    }))
+    // A WAL or a journal may have another header.
+    let is_alone = parts.iter().flatten().count() == 1;
+    let is_uneven = is_alone && size_in_header(&first).is_some_and(|size| size != main.size);
+    Ok(is_uneven.then(|| Unfit(UNEVEN_END.to_owned())))
 }
 
 /// The size of the database in bytes, if its header has a valid one.
@@ -113,7 +143,9 @@ pub struct ToDatabase {
     queue: Arc<CommitQueue>,
     open_files: Arc<OpenFiles>,
     leases: Arc<Leases>,
+    conversion_locks: ConversionLocks,
     publisher: Arc<Publisher>,
+    notifier: Arc<Notifier>,
     slow_pool: Pool,
     unfit: LastUnfit,
 }
@@ -125,6 +157,7 @@ impl ToDatabase {
         open_files: &Arc<OpenFiles>,
         leases: &Arc<Leases>,
         publisher: &Arc<Publisher>,
+        notifier: &Arc<Notifier>,
         slow_pool: &Pool,
     ) -> Self {
         Self {
@@ -132,10 +165,18 @@ impl ToDatabase {
             queue: Arc::clone(queue),
             open_files: Arc::clone(open_files),
             leases: Arc::clone(leases),
+            conversion_locks: ConversionLocks::new(leases),
             publisher: Arc::clone(publisher),
+            notifier: Arc::clone(notifier),
             slow_pool: slow_pool.clone(),
             unfit: LastUnfit::default(),
         }
+    }
+
+    /// The database that has taken the place of this file.
+    pub fn database_of(&self, file: FileId) -> Result<Option<DatabaseName>> {
+        let path = self.tree.read(|tables| path_of(tables, file))?;
+        path.map_or(Ok(None), |path| self.tree.database_at(&path))
     }
 
     /// Rule 35: SQLite has asked for a lock in this file. At an earlier moment, a copy of a database may still lack its
@@ -147,25 +188,21 @@ impl ToDatabase {
     ) -> Result<Option<DatabaseName>> {
         let open = self.open_files.get(instance)?;
         let file = instance.file;
-        // Some connection is using it as an ordinary file.
-        let is_locked = move |tables: &Tables<'_>| {
-            Ok(tables.locks().locked_ranges(file)?.into_iter().any(is_of_sqlite))
-        };
+        // This node's tree may be behind, but not for its own locks.
         if self.leases.held().has_lock(|locker, _| locker.file == file && !locker.is_flock)
-            && self.tree.read(is_locked)?
+            && self.tree.read(|tables| use_by_locks(tables, file))? == FileUse::Used
         {
             return Ok(None);
         }
-        self.publisher.publish(&open, Cause::Call(caller.thread)).await?;
-        let path = move |tables: &Tables<'_>| {
-            tables.entries().named(file)?.map(|_| tables.entries().path(file)).transpose()
-        };
-        if let Some(path) = self.tree.read(path)?
-            && let Some(name) = self.tree.database_at(&path)?
-        {
+        self.publish(&open, caller).await?;
+        if let Some(name) = self.database_of(file)? {
             return Ok(Some(name));
         }
-        let Some(path) = self.queue.submit(Kind::Small, path).await? else { return Ok(None) };
+        let find =
+            move |tables: &Tables<'_>| Ok((path_of(tables, file)?, use_by_locks(tables, file)?));
+        let (Some(path), used) = self.queue.submit(Kind::Small, find).await? else {
+            return Ok(None);
+        };
         // Only the node that runs an application changes its files. A reader elsewhere uses the file as it is.
         if self.tree.check_grant(&path).is_err() {
             return Ok(None);
@@ -174,47 +211,88 @@ impl ToDatabase {
             Ok(name) => name,
             Err(unfit) => return Ok(self.leave_ordinary(file, &path, &unfit)),
         };
-        self.publish_parts(&name, caller.thread).await?;
+        if used == FileUse::Unused {
+            self.publish_parts(&name, caller).await?;
+        }
         let _writer = open.writer.lock().await;
         let writes = open.draft.lock().state.handles.get(&caller.handle) == Some(&true);
-        let asked = name.clone();
-        let tree = Arc::clone(&self.tree);
+        loop {
+            let Some(found) = self.look(file, &name, caller.uid, writes).await? else {
+                return Ok(Some(name));
+            };
+            match found.step {
+                Step::Wait => await_conversion(&self.tree, file, libc::EAGAIN).await?,
+                Step::ToEmptyDatabase => {
+                    self.tree.databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
+                    return Ok(Some(name));
+                }
+                Step::ToDatabase => {
+                    let find = move |tables: &Tables<'_>| use_by_locks(tables, file);
+                    if self.conversion_locks.take(file, find).await? != FileUse::Unused {
+                        continue;
+                    }
+                    let unfit = self.convert(&name, found).await;
+                    self.conversion_locks.release(file).await;
+                    return Ok(
+                        unfit?.map_or(Some(name), |it| self.leave_ordinary(file, &path, &it))
+                    );
+                }
+                Step::Stay | Step::Refuse | Step::ToFile => {
+                    let unfit = found.unfit.unwrap_or_else(|| Unfit(IN_USE.to_owned()));
+                    return Ok(self.leave_ordinary(file, &path, &unfit));
+                }
+            }
+        }
+    }
+
+    /// Decides on the newest tree. The files beside an empty one go at once. `None`: it is a database already.
+    async fn look(
+        self: &Arc<Self>,
+        file: FileId,
+        name: &DatabaseName,
+        uid: u32,
+        writes: bool,
+    ) -> Result<Option<Found>> {
+        let name = name.clone();
+        let me = Arc::clone(self);
         let look = move |tables: &Tables<'_>| {
-            let parts = parts(tables, &asked)?;
+            let parts = parts(tables, &name)?;
             let Some(main) = parts[0].clone().filter(|main| main.id == file) else {
                 return Err(FileError::Errno(libc::EAGAIN));
             };
-            if tree.database_at(asked.as_str().as_bytes())?.is_some() {
+            if me.tree.database_at(name.as_str().as_bytes())?.is_some() {
                 return Ok(None);
             }
-            tree.check_grant_of(tables, file)?;
-            let in_use = is_locked(tables)?
-                .then(|| Unfit("another connection is using it as an ordinary file".to_owned()));
-            let unfit = in_use.or(check_fitness(tables, &main, &parts, caller.uid, writes)?);
-            let is_own = writes && caller.uid == main.permissions.uid;
-            if unfit.is_none() && main.size == 0 {
-                drop_parts(&tree, tables, &asked, &parts, is_own)?;
+            me.tree.check_grant_of(tables, file)?;
+            let unfit = check_fitness(tables, &main, &parts, uid, writes)?
+                .or_else(|| me.unfit.reason_for(&versions_of(&parts)).map(Unfit));
+            let content = match (&unfit, main.size) {
+                (Some(_), _) => Content::Other,
+                (None, 0) => Content::Empty,
+                (None, _) => Content::Pages,
+            };
+            let step = Form::File(content, use_by_locks(tables, file)?).step(Call::SqliteLock);
+            let is_own = writes && uid == main.permissions.uid;
+            if step == Step::ToEmptyDatabase {
+                drop_parts(&me.tree, tables, &name, &parts, is_own)?;
             }
-            Ok(Some((unfit, main.size == 0, is_own, Arc::new(parts))))
+            Ok(Some(Found { step, unfit, is_own, parts: Arc::new(parts) }))
         };
-        let Some((unfit, is_empty, is_own, parts)) = self.queue.change(Kind::Small, look).await?
-        else {
-            return Ok(Some(name));
-        };
-        if let Some(unfit) = unfit {
-            return Ok(self.leave_ordinary(file, &path, &unfit));
-        }
-        if is_empty {
-            self.tree.databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
-            return Ok(Some(name));
-        }
+        self.queue.change(Kind::Small, look).await
+    }
+
+    /// Makes the database, and then drops the content of the files. Returns why they are no database, if they are none.
+    async fn convert(self: &Arc<Self>, name: &DatabaseName, found: Found) -> Result<Option<Unfit>> {
+        let Found { is_own, parts, .. } = found;
         let imported = name.clone();
         let taken = Arc::clone(&parts);
         let me = Arc::clone(self);
         match self.slow_pool.try_run(move || me.import(&imported, &taken)).await {
-            Ok(Some(unfit)) => return Ok(self.leave_ordinary(file, &path, &unfit)),
+            Ok(Some(unfit)) => return Ok(Some(unfit)),
             // The error does not count if another node has imported the database first.
-            Err(error) if self.tree.database_at(&path)?.is_none() => return Err(error),
+            Err(error) if self.tree.database_at(name.as_str().as_bytes())?.is_none() => {
+                return Err(error);
+            }
             _ => {}
         }
         let dropped = name.clone();
@@ -223,28 +301,92 @@ impl ToDatabase {
             Some(_) => drop_parts(&tree, tables, &dropped, &parts, is_own),
             None => Ok(()),
         };
-        self.queue.change(Kind::Small, tidy_up).await.map(|()| Some(name))
+        self.queue.change(Kind::Small, tidy_up).await.map(|()| None)
     }
 
-    /// Publishes what programs on this node have written to the parts. Fails while a program elsewhere copies them.
-    async fn publish_parts(&self, name: &DatabaseName, thread: u32) -> Result<()> {
-        for entry in self.tree.read(|tables| parts(tables, name))?.into_iter().flatten() {
-            for open in self.open_files.of_file(entry.id) {
-                self.publisher.publish(&open, Cause::Call(thread)).await?;
+    /// Decides what a call on a database without a commit needs. If that is the conversion lock, it is held from now on
+    /// until the transaction has ended.
+    pub async fn step_of_empty(
+        self: &Arc<Self>,
+        name: &DatabaseName,
+        used: DatabaseUse,
+        call: Call,
+    ) -> Result<Step> {
+        let step = |beneath| Form::EmptyDatabase(beneath, used).step(call);
+        let Some(file) = self.tree.read(|tables| part(tables, name, ""))?.map(|entry| entry.id)
+        else {
+            return Ok(step(FileUse::Unused));
+        };
+        if call == Call::SqliteHeader && self.conversion_locks.is_held(file) {
+            return Ok(Step::Stay);
+        }
+        let path = name.as_str().as_bytes().to_vec();
+        let find = move |tables: &Tables<'_>| {
+            if is_filled(tables, &path)? { Ok(FileUse::Used) } else { use_by_locks(tables, file) }
+        };
+        let mut beneath = self.tree.read(&find)?;
+        loop {
+            match step(beneath) {
+                Step::Wait => await_conversion(&self.tree, file, libc::EAGAIN).await?,
+                Step::ToDatabase => {}
+                step => return Ok(step),
+            }
+            beneath = self.conversion_locks.take(file, find.clone()).await?;
+            if beneath == FileUse::Unused {
+                let ended = Arc::clone(self).end_first_transaction(name.clone(), file);
+                self.tree.databases.shared().runtime.spawn(ended);
+                return Ok(Step::ToDatabase);
             }
         }
-        let asked = name.clone();
-        let tree = Arc::clone(&self.tree);
-        let writer = self.slow_pool.try_run(move || {
-            Ok(tree
-                .databases
-                .member_survey()
-                .user_elsewhere(&asked, |usage| usage.is_written_as_file)?)
-        });
-        let Some(node) = writer.await? else { return Ok(()) };
-        let why =
-            format!("a program on {node} is writing {name} without SQLite; let it close the file");
-        Err(FileError::refused(libc::EAGAIN, why))
+    }
+
+    async fn end_first_transaction(self: Arc<Self>, name: DatabaseName, file: FileId) {
+        while self.tree.databases.find(&name).is_some_and(|database| {
+            database.state().incarnation().is_none()
+                && (database.database_use() == DatabaseUse::Locked || !database.is_only_here())
+        }) {
+            self.tree.sleep(POLL_INTERVAL).await;
+        }
+        self.conversion_locks.release(file).await;
+    }
+
+    /// Publishes a draft, with what other handles than the caller's have stored through a mapping.
+    async fn publish(&self, open: &Arc<OpenFile>, caller: Caller) -> Result<()> {
+        let may_be_mapped = {
+            let mut openers = open.draft.lock().state.users.openers.clone().into_iter();
+            openers.any(|(handle, opener)| opener.may_map && handle != caller.handle)
+        };
+        if may_be_mapped {
+            self.notifier.drop_cache(open).await?;
+        }
+        self.publisher.publish(open, Cause::Call(caller.thread)).await
+    }
+
+    /// Publishes what programs on this node have written to the parts. Fails while a program on any node goes on writing
+    /// them.
+    async fn publish_parts(&self, name: &DatabaseName, caller: Caller) -> Result<()> {
+        for entry in self.tree.read(|tables| parts(tables, name))?.into_iter().flatten() {
+            for open in self.open_files.of_file(entry.id) {
+                self.publish(&open, caller).await?;
+            }
+        }
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        loop {
+            let asked = name.clone();
+            let tree = Arc::clone(&self.tree);
+            let writer = self.slow_pool.try_run(move || {
+                let files = tree.databases.ordinary_files();
+                Ok(files.user_of(&asked, |usage| usage.is_written_as_file, Except::Nobody)?)
+            });
+            let Some(node) = writer.await? else { return Ok(()) };
+            if Instant::now() >= deadline {
+                let why = format!(
+                    "a program on {node} is writing {name} without SQLite; let it close the file"
+                );
+                return Err(FileError::refused(libc::EAGAIN, why));
+            }
+            self.tree.sleep(POLL_INTERVAL).await;
+        }
     }
 
     fn leave_ordinary(
@@ -260,21 +402,21 @@ impl ToDatabase {
         None
     }
 
-    /// Whether a program on this node is in the middle of copying this database.
+    /// Whether a program on this node is in the middle of copying this database, or has a file beside it open for writing.
     pub(super) fn is_written(&self, name: &DatabaseName) -> bool {
         let entries = self.tree.read(|tables| parts(tables, name)).unwrap_or_default();
-        entries.iter().flatten().flat_map(|entry| self.open_files.of_file(entry.id)).any(|open| {
-            let state = &open.draft.lock().state;
-            state.is_unpublished() && !state.is_fenced
+        let mut entries = PARTS.iter().zip(entries).filter_map(|(suffix, it)| Some((suffix, it?)));
+        entries.any(|(suffix, entry)| {
+            self.open_files.of_file(entry.id).iter().any(|open| {
+                let state = &open.draft.lock().state;
+                let is_kept_open = !suffix.is_empty() && state.has_writer();
+                (state.is_unpublished() || is_kept_open) && !state.is_fenced
+            })
         })
     }
 
     /// Imports the parts as a database, or says why they are not one. Blocks.
     fn import(&self, name: &DatabaseName, parts: &Parts) -> Result<Option<Unfit>> {
-        let versions: Vec<_> = parts.iter().flatten().map(|entry| entry.version).collect();
-        if let Some(why) = self.unfit.reason_for(&versions) {
-            return Ok(Some(Unfit(why)));
-        }
         // Two copies here, the transaction, and the database.
         check_room(
             &self.tree.scratch(),
@@ -291,7 +433,7 @@ impl ToDatabase {
                 .map(|()| None)
                 .map_err(FileError::from),
             Ok(Err(unfit)) => {
-                self.unfit.note(versions, &unfit.0);
+                self.unfit.note(versions_of(parts), &unfit.0);
                 Ok(Some(unfit))
             }
             Err(error) => Err(error),
@@ -325,6 +467,10 @@ impl ToDatabase {
         let merge = || {
             play_back(path)?;
             let file = SqliteFile::open(path)?;
+            if !file.ends_with_last_page()? {
+                let why = UNEVEN_END.to_owned();
+                return Err(SqliteFileError::Damaged { path: path.to_owned(), why });
+            }
             file.copy_to(&whole, file.checksum()?, false)?;
             read_schema(&whole)?;
             SqliteFile::open(&whole)

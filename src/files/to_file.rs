@@ -11,6 +11,7 @@ use futures::executor::block_on;
 use tokio::sync::oneshot;
 
 use super::attributes::database_mtime_ns;
+use super::conversion_lock::await_conversion;
 use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
 use super::hiding::COMPANIONS;
@@ -26,7 +27,7 @@ use litefs_py_commit::{Database, Except};
 
 /// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a copy waits for what is being applied, and how often it is made if the database moves on.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,6 +80,24 @@ impl ToFile {
         }
     }
 
+    /// Waits until this node shows the commits of the other nodes.
+    pub async fn catch_up_with(&self, name: &DatabaseName) {
+        self.tree.databases.visibility().catch_up(name, EXPORT_TIMEOUT).await;
+    }
+
+    /// The node that has made the database gives up its lock on the file only after the first commit.
+    pub async fn await_conversion(&self, name: &DatabaseName) -> Result<()> {
+        match self.tree.entry_at(name.as_str().as_bytes())? {
+            Some(entry) => await_conversion(&self.tree, entry.id, libc::EBUSY).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Removes a database to which nothing was committed, and uncovers the file beneath it. Returns whether it did.
+    pub fn discard_empty(&self, name: &DatabaseName, except: Except) -> bool {
+        self.tree.databases.ordinary_files().discard_empty(name, except)
+    }
+
     /// Makes ordinary files of databases. `companions`: the suffixes of the files beside each that the caller has seen.
     /// They are there afterwards, empty.
     pub async fn turn_into_files(
@@ -90,6 +109,7 @@ impl ToFile {
         for name in names {
             self.tree.check_grant(name.as_str().as_bytes())?;
             self.check_unused(name, except).await?;
+            self.await_conversion(name).await?;
         }
         'names: for name in names {
             for _ in 0..ATTEMPTS {
@@ -115,7 +135,7 @@ impl ToFile {
     ) -> Result<bool> {
         let Some(database) = self.tree.databases.find(name) else { return Ok(true) };
         let Some(incarnation) = database.state().incarnation() else {
-            return Ok(self.tree.databases.ordinary_files().discard_empty(name, except));
+            return Ok(self.discard_empty(name, except));
         };
         // A program that moves its open database has seen a WAL in the directory, and moves that next.
         let companions =

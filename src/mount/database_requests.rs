@@ -32,7 +32,7 @@ impl Shared {
                 reply.error(Errno::ENOTDIR);
             }
             Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
-            Operation::GetAttributes => self.answer_attributes(inode, reply),
+            Operation::GetAttributes => self.get_attributes(thread, inode, reply),
             Operation::SetAttributes(wanted) => self.change(inode, wanted, reply),
             Operation::Make { name, .. } | Operation::Link { name, .. } => {
                 self.refuse(request.operation.describe().0, name, FLAT, reply);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::listings::Entry;
 use super::locks::done;
 use super::nodes::special;
-use super::process;
 use super::shared::Shared;
+use super::{process, reach};
 use crate::nodes::caching::NO_CACHING;
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{BadName, Name, Part, Special};
@@ -40,7 +40,7 @@ impl Shared {
                 .map(|attributes| (attributes, NO_CACHING, None)),
             // Another node may have deleted the name: it is looked up each time.
             Ok(Name::File(base, part)) => self
-                .find_part(&base, part)
+                .find_part(thread, &base, part)
                 .map(|(attributes, known)| (attributes, NO_CACHING, Some(known))),
             Err(why @ BadName::Name(NameError::TooLong(_))) => {
                 self.refusals.log("a name that is too long", &name, &why);
@@ -51,7 +51,6 @@ impl Shared {
         match found {
             Ok((attributes, ttl, known)) => {
                 if let Some(known) = known {
-                    known.looked_up_by(thread);
                     known.add_reference();
                 }
                 reply.entry(&ttl, &attributes, GENERATION);
@@ -62,11 +61,15 @@ impl Shared {
 
     fn find_part(
         &self,
+        thread: u32,
         database: &DatabaseName,
         part: Part,
     ) -> Result<(FileAttr, Arc<KnownDatabase>), Errno> {
-        let Some(known) = self.inodes.find(database).filter(|known| self.is_there(known, part))
-        else {
+        let known = self.inodes.find(database);
+        if let Some(known) = known.as_ref().filter(|_| part != Part::Database) {
+            reach::note_lookup(known, thread);
+        }
+        let Some(known) = known.filter(|known| self.is_there(known, part)) else {
             // With `mount.files`, the database that was just found may be an ordinary file by now.
             let may_be_file = part == Part::Database && self.inodes.files.is_some();
             return Err(if may_be_file { Errno::ESTALE } else { Errno::ENOENT });
@@ -175,9 +178,10 @@ impl Shared {
         let Some(known) = self.inodes.find(&base) else { return missing(reply) };
         match (part, part.file()) {
             (Part::Database, _)
-                if process::is_copier(thread) && known.files.position() != Position::EMPTY =>
+                if known.copies.take(process::of_thread(thread)).is_some()
+                    && known.files.position() != Position::EMPTY =>
             {
-                self.refuse("unlink by a program that copies files", &name, COPIED, reply);
+                self.refuse("unlink after a copy", &name, COPIED, reply);
             }
             (Part::Database, _) => {
                 let removal = self.inodes.removals.begin();

@@ -56,6 +56,7 @@ mod nodes;
 mod open;
 mod parked;
 mod process;
+mod reach;
 mod record;
 mod refusals;
 mod restart;

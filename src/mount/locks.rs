@@ -10,6 +10,7 @@ use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_commit::file_api::life_cycle::is_of_sqlite;
 use litefs_py_commit::file_api::{Handle, LockRequest, Owner};
 use litefs_py_fuse::{Errno, Lock, Reply, Request};
 
@@ -21,16 +22,14 @@ fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
         // SQLite locks no other file, and no program may believe that it holds such a lock.
         Part::Journal | Part::Wal | Part::Position => return Err(Errno::ENOLCK),
     };
-    if asked.start > asked.end {
-        return Err(Errno::EINVAL);
-    }
+    let (kind, range) = kind_and_range(asked)?;
     Ok(LockRequest {
         handle: Handle(asked.handle.0),
         owner: Owner(asked.owner.0),
         pid: asked.pid,
         file,
-        range: ByteRange { start: asked.start, end: asked.end },
-        kind: kind_of(asked.kind)?,
+        range,
+        kind,
         wait: asked.wait,
     })
 }
@@ -68,7 +67,13 @@ impl Shared {
     /// `commit_timeout` for a blocking request. The end of a WAL also waits for the daemon's checkpoint.
     pub(super) fn set_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
         match self.lockable(inode, asked) {
-            Ok((known, request)) => known.files.set_lock(request, Box::new(|r| done(r, reply))),
+            Ok((known, request)) => {
+                if request.is_to_read() && is_of_sqlite(request.range) {
+                    // It reads with SQLite, and makes no copy.
+                    known.copies.take(request.pid);
+                }
+                known.files.set_lock(request, Box::new(|r| done(r, reply)));
+            }
             // Nothing is held that could be released.
             Err(Errno::ENOLCK) if asked.kind == libc::F_UNLCK => reply.ok(),
             Err(error) => reply.error(error),
@@ -97,6 +102,13 @@ pub(super) fn done(result: Result<(), litefs_py_commit::file_api::Errno>, reply:
         Ok(()) => reply.ok(),
         Err(error) => reply.error(Errno::from_i32(error.0)),
     }
+}
+
+pub(super) fn kind_and_range(asked: &Lock) -> Result<(LockKind, ByteRange), Errno> {
+    if asked.start > asked.end {
+        return Err(Errno::EINVAL);
+    }
+    Ok((kind_of(asked.kind)?, ByteRange { start: asked.start, end: asked.end }))
 }
 
 pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {

@@ -4,7 +4,6 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::nodes::special;
 use super::shared::Shared;
@@ -14,19 +13,13 @@ use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{Name, Part};
 use crate::nodes::table::KnownDatabase;
 use litefs_py_base::Position;
-use litefs_py_commit::file_api::{self, FileKind, Handle, Owner};
+use litefs_py_commit::file_api::{FileKind, Handle, Owner};
 use litefs_py_fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
 
 /// How the names of SQLite's temporary files begin. It creates them with `O_EXCL`, and databases without.
 const TEMPORARY: &str = "etilqs_";
-
-/// How long the main file of a closed database may take to become complete.
-const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
-
-const INCOMPLETE: &str = "the file lacks the database's last transactions, usually because an export or a backup is \
-                          reading it; try again";
 
 /// SQLite opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do rsync and other programs that copy files.
 pub(super) fn is_like_sqlite(flags: OpenFlags) -> bool {
@@ -53,39 +46,15 @@ impl Shared {
         if let Some(Inode::Part { slot, part: Part::Shm }) = inode {
             return self.open_shm(thread, slot, write, reply);
         }
-        if let Some((known, FileKind::Database)) = self.file(inode)
-            && !(is_like_sqlite(flags) && flags.reads_and_writes())
-            && !known.files.is_used()
-            && known.files.has_frames()
-        {
-            return self.complete_and_open(thread, &known, flags, reply);
-        }
-        self.answer_open(thread, inode, write, reply);
-    }
-
-    /// SQLite empties the WAL at its last close, so that the main file alone is the database (database-is-a-file). The
-    /// mount does that when a program opens the file that may want to copy it.
-    fn complete_and_open(
-        self: &Arc<Self>,
-        thread: u32,
-        known: &KnownDatabase,
-        flags: OpenFlags,
-        reply: Reply,
-    ) {
-        // readers-go-on: a read-only connection reads the WAL by itself, and must not be refused.
-        let may_be_sqlite = is_like_sqlite(flags) && !process::reads_to_copy(thread);
-        let shared = Arc::clone(self);
-        let name = known.name.clone();
-        let inode = Inode::Part { slot: known.slot, part: Part::Database };
-        let then = move |completed: Result<(), file_api::Errno>| match completed {
-            Err(error) if !may_be_sqlite => {
-                shared.refusals.log("open", &name.as_str(), &INCOMPLETE);
-                reply.error(Errno::from_i32(error.0));
-            }
-            _ => shared.answer_open(thread, Some(inode), flags.writes(), reply),
+        let Some((known, FileKind::Database)) = self.file(inode) else {
+            return self.answer_open(thread, inode, write, reply);
         };
-        let retry_for = if may_be_sqlite { Duration::ZERO } else { COMPLETE_TIMEOUT };
-        known.files.complete_main_file(retry_for, Box::new(then));
+        // database-is-a-file: any program that opens the file may be about to copy it.
+        let shared = Arc::clone(self);
+        known.files.complete_main_file(Box::new(move |completed| match completed {
+            Ok(()) => shared.answer_open(thread, inode, write, reply),
+            Err(error) => reply.error(Errno::from_i32(error.0)),
+        }));
     }
 
     fn answer_open(&self, thread: u32, inode: Option<Inode>, write: bool, reply: Reply) {
@@ -113,15 +82,9 @@ impl Shared {
                 if !known.files.exists(kind) {
                     return Err(Errno::ESTALE);
                 }
-                let by_name = known.was_looked_up_by(thread);
                 let handle = self.open_file(&known, kind, write)?;
-                if part == Part::Database && !by_name {
-                    known.files.opened_elsewhere(Handle(handle.0));
-                }
                 if part == Part::Database && !write {
-                    let position = known.files.position();
-                    *known.last_copy.lock() =
-                        (thread, (!known.files.has_frames()).then_some(position));
+                    known.copies.note_open(process::of_thread(thread), handle, &*known.files);
                 }
                 Ok((handle, open_flags(part)))
             }
@@ -327,6 +290,7 @@ impl Shared {
         if let Some((known, kind)) = self.file(inode)
             && !known.shm.is_own(handle)
         {
+            known.copies.note_close(handle);
             known.files.flush(kind, Handle(handle.0), Owner(owner.0));
         }
         reply.ok();

@@ -1,26 +1,11 @@
 //! Finds the process that a request came from.
 
-use litefs_py_base::procfs::{process_and_parent, program_of};
+use litefs_py_base::procfs::process_and_parent;
 
 /// FUSE reports the calling thread, but locks belong to its process. Returns the thread's own id if `/proc` does not
 /// show it, because it has ended or is in another PID namespace.
 pub(super) fn of_thread(thread: u32) -> u32 {
     process_and_parent(thread).map_or(thread, |(process, _)| process)
-}
-
-/// Programs that remove a file because they put, or have put, a copy of its bytes elsewhere.
-const COPIERS: [&str; 3] = ["mv", "cp", "install"];
-
-/// `mv` into or out of the mount first tries rename(2), which the kernel itself refuses with EXDEV. It then copies and
-/// unlinks, so the unlink is the first sign of the move that the daemon sees.
-pub(super) fn is_copier(thread: u32) -> bool {
-    program_of(thread).is_some_and(|program| COPIERS.contains(&program.as_str()))
-}
-
-/// Whether the program is known to read files without SQLite.
-pub(super) fn reads_to_copy(thread: u32) -> bool {
-    program_of(thread)
-        .is_some_and(|program| program == "rsync" || COPIERS.contains(&program.as_str()))
 }
 
 #[cfg(test)]

@@ -109,6 +109,11 @@ impl FileHandles {
         }
     }
 
+    /// Bytes of the database file with the frames that are shown in it, or 0 if there are none.
+    pub fn shown_len(&self) -> u64 {
+        self.files_if_open().map_or(0, |files| files.shown_frames().file_bytes())
+    }
+
     /// Bytes of the WAL file.
     pub fn wal_len(&self) -> Result<u64, StoreError> {
         match self.files_if_open() {

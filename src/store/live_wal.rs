@@ -92,6 +92,33 @@ impl<'a> LiveWal<'a> {
         Ok((frames, info.backfill.min(frames)))
     }
 
+    /// Whether the database file has all frames, as programs see it ([`ShownFrames`](crate::files::shown_frames)).
+    pub fn is_all_shown(&self) -> Result<bool, StoreError> {
+        let (frames, backfilled) = self.backfill()?;
+        Ok(frames <= backfilled || frames <= self.handles.files()?.shown_frames().last_frame)
+    }
+
+    /// Shows the frames that the database file lacks. Returns the last one, and the ranges of the file that have changed.
+    /// The caller keeps checkpoints away, so only a WAL that is copied whole can be restarted meanwhile.
+    pub(crate) fn show_frames(&self) -> Result<Option<(u32, Vec<(u64, u64)>)>, StoreError> {
+        let view = self.header_view()?;
+        let before = self.settled_header(&view)?;
+        let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
+        let live = self.settled_header(&view)?;
+        let copied = if live.salts == before.salts { info.backfill } else { 0 };
+        if live.max_frame <= copied {
+            return Ok(None);
+        }
+        let view = self.view()?;
+        let files = self.handles.files()?;
+        let first = copied.max(files.shown_frames().last_frame) + 1;
+        let frames = (first..=live.max_frame)
+            .map(|frame| Ok((frame, wal_index::frame_page(&view, frame)?)))
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|e| self.location.index_error(e))?;
+        Ok(Some((live.max_frame, files.shown.write().add(&frames, live.page_size, live.pages))))
+    }
+
     fn is_backfilled(&self, view: &View, live: &IndexHeader) -> Result<bool, StoreError> {
         let info = wal_index::checkpoint_info(view).map_err(|e| self.location.index_error(e))?;
         Ok(info.backfill == live.max_frame)
@@ -251,6 +278,7 @@ impl<'a> LiveWal<'a> {
         live: &IndexHeader,
         salts: Salts,
     ) -> Result<(), StoreError> {
+        self.handles.files()?.forget_shown_frames();
         let work = || {
             wal_index::write_header(view, &IndexHeader { max_frame: 0, salts, ..*live })?;
             wal_index::set_backfill(view, 0)?;

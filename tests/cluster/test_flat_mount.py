@@ -76,14 +76,7 @@ def test_a_database_cannot_be_overwritten_by_cp_or_dd(cluster, node, filled, tmp
 
 def test_a_database_cannot_be_moved_or_linked(cluster, node, filled, tmp_path):
     refused(node, "mv", node.db(filled), node.db("moved.db"), word="rename")
-    shell(tmp_path / "in.db", "CREATE TABLE t(x)")
-    for command in (
-        ("mv", tmp_path / "in.db", node.db(filled)),
-        ("mv", node.db(filled), tmp_path / "out.db"),
-        ("cp", "--remove-destination", tmp_path / "in.db", node.db(filled)),
-    ):
-        refused(node, *command, word=".restore")
-        assert node.sql(filled, "SELECT x FROM t") == [["kept"]]
+    refused(node, "mv", node.db(filled), tmp_path / "out.db", word=".restore")
     refused(node, "ln", node.db(filled), node.db("linked.db"), word='"link"')
     unharmed(cluster, filled)
 

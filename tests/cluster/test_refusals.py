@@ -1,7 +1,6 @@
 """What cannot be replicated is refused, changes nothing, and says why in the log."""
 
 import os
-import sys
 
 import pytest
 from refusals import filled, logged, node, refused, unharmed  # noqa: F401
@@ -65,26 +64,6 @@ def test_a_write_without_a_rollback_journal_fails(cluster, node, db, mode):
     logged(node, "journal_mode", db)
     for other in cluster.nodes:
         assert db not in other.databases()
-
-
-def test_an_encrypted_database_is_not_replicated(cluster, node, filled):
-    """A program locks as SQLite does, but writes pages that are not SQLite's. No byte of them reaches another node."""
-    script = (
-        "import fcntl, os, sys\n"
-        "path = sys.argv[1]\n"
-        "main = os.open(path, os.O_RDWR | os.O_CREAT)\n"
-        "fcntl.lockf(main, fcntl.LOCK_EX, 512, 0x40000000)\n"
-        "journal = os.open(path + '-journal', os.O_RDWR | os.O_CREAT)\n"
-        "head = bytes.fromhex('d9d505f920a163d7') + bytes(4) + os.urandom(4) + bytes(4)\n"
-        "os.pwrite(journal, head + (512).to_bytes(4, 'big') + (4096).to_bytes(4, 'big'), 0)\n"
-        "os.pwrite(main, os.urandom(4096), 0)\n"
-        "os.unlink(path + '-journal')\n"
-    )
-    name = f"encrypted-{node}.db"
-    refused(node, sys.executable, "-c", script, node.db(name), word=name)
-    for other in cluster.nodes:
-        assert name not in other.databases()
-    unharmed(cluster, filled)
 
 
 def test_unlinking_the_wal_or_shm_loses_nothing(cluster, node, filled):

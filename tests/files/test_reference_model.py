@@ -10,7 +10,7 @@ These differences are intended, and the comparison allows them:
   stay for a moment after it.
 - SQLite's first lock absorbs a -wal or -journal, also where SQLite alone would have left it there.
 - The -pos of a database can be opened although it is not listed.
-- A file with bytes after its last page stays an ordinary file for a read-only connection, and only one node can use it.
+- A file with bytes after its last page stays an ordinary file, and only one node can use it.
 """
 
 import os
@@ -185,6 +185,8 @@ class Model:
         self.open = {}
         # Those of these databases whose connection can only read.
         self.readers = set()
+        # Those that had bytes after their last page when they were opened.
+        self.padded = set()
         # The names whose content SQLite has written, and those that it has opened.
         self.written, self.used = set(), set()
         for place in (plain, mounts[0]):
@@ -285,8 +287,7 @@ class Model:
 
     def node_to_use(self, database, wanted):
         """Returns the node for another connection to a database that is open."""
-        is_ordinary = database in self.readers and is_padded(self.files[database])
-        return self.open[database].node if is_ordinary else wanted
+        return self.open[database].node if database in self.padded else wanted
 
     def use_sqlite(self, step):
         (database,) = step.names
@@ -304,11 +305,9 @@ class Model:
         answer = self.on_both(step)["value"]
         if step.writes_sql and not self.only_reads(step):
             self.has_changed(database)
-        elif file is not None and not self.only_reads(step) and is_padded(file):
-            # A connection that may write drops the bytes after the last page.
-            self.written.add(database)
         if step.call == "connect":
             self.open[database] = step
+            self.padded |= {database} if file is not None and is_padded(file) else set()
             self.readers |= {database} if self.only_reads(step) else set()
             if isinstance(answer, str):
                 self.disconnect(Step(step.node, step.user, "disconnect", step.names))
@@ -351,6 +350,7 @@ class Model:
     def disconnect(self, step):
         (database,) = step.names
         del self.open[database]
+        self.padded.discard(database)
         self.on_both(step)
         if database in self.readers:
             # It leaves the WAL, with what others have written meanwhile.

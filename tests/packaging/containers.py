@@ -46,9 +46,10 @@ class Unpacked:
             tar.extractall(root, filter="tar")
 
 
-def crun_command(bundle, name, arguments, environment, volumes, cap_add=(), devices=()):
+def crun_command(bundle, name, arguments, environment, volumes, cap_add=(), devices=(), pid=None):
     """Writes the bundle of a container with the host's network, whose files are in `bundle`/root. A volume is a
-    source, a destination and options."""
+    source, a destination and options. With `pid="host"`, it has the host's processes too."""
+    namespaces = ["mount", "ipc", "uts"] + ["pid"] * (pid != "host")
     capabilities = [f"CAP_{one}" for one in (*CAPABILITIES, *cap_add)]
     binds = [
         {"type": "bind", "source": str(source), "destination": to, "options": ["rbind", *options]}
@@ -71,7 +72,7 @@ def crun_command(bundle, name, arguments, environment, volumes, cap_add=(), devi
             *binds,
         ],
         "linux": {
-            "namespaces": [{"type": kind} for kind in ("pid", "mount", "ipc", "uts")],
+            "namespaces": [{"type": kind} for kind in namespaces],
             "devices": [FUSE] if FUSE["path"] in devices else [],
             "rootfsPropagation": "shared" if any("rshared" in one for one in volumes) else "rslave",
         },

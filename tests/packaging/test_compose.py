@@ -29,6 +29,7 @@ COPY = re.search(r"COPY --from=(\S+) /(\S+) /(\S+)", APPLICATION["build"]["docke
 KNOWN = {"image", "build", "entrypoint", "command", "environment", "volumes", "cap_add", "devices"}
 KNOWN |= {
     "network_mode",
+    "pid",
     "security_opt",
     "restart",
     "stop_grace_period",
@@ -42,6 +43,12 @@ def test_the_file_uses_the_image_of_this_version():
     for service in SERVICES.values():
         assert service.keys() <= KNOWN
         assert (service["network_mode"], service["restart"]) == ("host", "always")
+
+
+def family_of(pid):
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return [pid, *(each for child in children(pid) for each in family_of(child))]
+    return [pid]
 
 
 class Host:
@@ -88,6 +95,7 @@ class Host:
             [*volumes, *more_volumes],
             described["cap_add"],
             described.get("devices", ()),
+            described.get("pid"),
         )
 
     def run_node(self, *arguments):
@@ -138,7 +146,11 @@ class Host:
     def kill(self, service, how=signal.SIGKILL):
         """Returns the container's exit code."""
         if self.processes[service].poll() is None:
-            os.kill(self.first(service), how)
+            first = self.first(service)
+            # An engine kills the whole cgroup, which matters for a container with the host's processes.
+            for pid in family_of(first) if how == signal.SIGKILL else [first]:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, how)
         if service == "node" and how == signal.SIGKILL:
             isolation.end_mount(self.mount)
         return self.processes[service].wait(60)

@@ -270,7 +270,15 @@ impl Process {
 
     pub fn exists(&self, kind: FileKind) -> bool {
         self.step();
-        self.gets(move |files| files.exists(kind)).unwrap_or(false)
+        let pid = self.pid;
+        let look_up = move |files: &Arc<dyn DatabaseFiles>| {
+            // Rule 138.
+            if kind != FileKind::Database && files.unproven_processes().contains(&pid) {
+                files.prove_reach(pid);
+            }
+            files.exists(kind)
+        };
+        self.gets(look_up).unwrap_or(false)
     }
 
     pub fn creates(&self, kind: FileKind) -> Result<(), Errno> {

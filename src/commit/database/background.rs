@@ -195,6 +195,9 @@ impl Database {
 
     /// Switches a new database to WAL mode while nobody uses it ([`super::wal_switch`]).
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
+        if self.storage.find_sealed_pages() {
+            return self.step(Event::ConversionEnds);
+        }
         self.with_state(|state, deferred| {
             let pid = std::process::id();
             self.is_writer_fenced.store(false, Ordering::SeqCst);

@@ -28,7 +28,7 @@ impl ErrorLog {
         self.notices.refuse(self.name.as_str(), kind, pid, why);
     }
 
-    /// Logs why a reader with a foreign wal-index is refused ([`super::handles`]).
+    /// Logs why a connection that does not see the directory is refused (Rule 138).
     pub fn refuse_foreign_index(&self, pid: u32) {
         self.refuse(
             "a database file without its directory",

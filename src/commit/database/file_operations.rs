@@ -4,6 +4,8 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::lifecycle::Database;
 use super::monitor::StateMonitor;
 use super::{file_writes, lock_caches, locking};
@@ -13,15 +15,19 @@ use crate::file_api::{
 use litefs_py_base::ports::{KernelCache, LockFile, LockKind};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::gate::{Event, Life};
+use litefs_py_logic::life_cycle::{DatabaseUse, Evidence};
+use litefs_py_logic::locks::Lock;
 use litefs_py_logic::sqlite::wal;
 use litefs_py_store::{JournalMode, StoreError};
 
 /// How long the first application that opens a wal-index waits for a transaction that is being applied.
-pub(super) const SHM_TIMEOUT: Duration = Duration::from_secs(10);
+const SHM_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PROOF_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The content that an empty WAL shows. SQLite treats a WAL of zero bytes as missing (`unixAccess`, `os_unix.c`). It
-/// would then read the first page before it opens the wal-index, as if it used a foreign one ([`super::handles`]). This
-/// is shorter than a header, because Litestream would find a header of zeros invalid.
+/// would then read the first page before it opens the wal-index, while a checkpoint may be writing that page. This is
+/// shorter than a header, because Litestream would find a header of zeros invalid.
 const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
 
 fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
@@ -46,18 +52,29 @@ fn exclusive_user_in(state: &StateMonitor, pid: u32) -> Option<Owner> {
     user.filter(|(_, of)| *of == pid).map(|(owner, _)| owner)
 }
 
-fn refuse_reader_with_foreign_index(database: &Database, handle: Handle) -> Result<(), Errno> {
+/// Rule 138. Such a connection also writes, if it finds a journal of its own to roll back (`hasHotJournal`, pager.c).
+fn refuse_unproven(database: &Database, handle: Handle) -> Result<(), Errno> {
     if !database.is_wal() {
         return Ok(());
     }
     let state = database.state.lock();
-    let is_foreign = state.handles.uses_foreign_index(state.gate.locks(), handle);
+    let unproven = state.handles.unproven_reader(state.gate.locks(), handle);
     drop(state);
-    if is_foreign {
-        database.storage.log().refuse_foreign_index(0);
-        return Err(Errno(libc::EIO));
+    let Some(pid) = unproven else { return Ok(()) };
+    database.storage.log().refuse_foreign_index(pid);
+    // After EIO, SQLite would report a malformed database (`unixRead`, `os_unix.c`).
+    Err(Errno(libc::EPERM))
+}
+
+fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()>) {
+    if !database.unproven_processes().contains(&pid) {
+        reply(Ok(()));
+    } else if Instant::now() >= deadline {
+        database.storage.log().refuse_foreign_index(pid);
+        reply(Err(Errno(libc::EIO)));
+    } else {
+        database.after(PROOF_POLL_INTERVAL, move |me| await_proof(me, pid, deadline, reply));
     }
-    Ok(())
 }
 
 fn count_wal_read(database: &Database) {
@@ -79,9 +96,9 @@ fn while_quiescent(
     work: impl FnOnce() -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let _no_checkpoint = database.checkpointer.lock();
-    let deadline = tokio::time::Instant::now() + timeout;
+    let deadline = Instant::now() + timeout;
     while !database.state.lock().gate.lock_for_work(database.storage.gate_mode()) {
-        if tokio::time::Instant::now() >= deadline {
+        if Instant::now() >= deadline {
             let what = "a transaction that is being applied did not finish in time";
             return Err(StoreError::Busy { name: database.name.clone(), what });
         }
@@ -137,16 +154,28 @@ impl DatabaseFiles for Database {
         }
         state.refuse_if_closed(&self.storage)?;
         let is_first = state.handles.is_empty();
-        state.handles.add(handle, kind, self.storage.mode());
+        state.handles.add(handle, kind);
         state.record_for_restart(&self.storage, is_first);
         Ok(())
     }
 
-    fn opened_elsewhere(&self, handle: Handle) {
+    fn unproven_processes(&self) -> Vec<u32> {
+        let state = self.state.lock();
+        state.handles.unproven_readers(state.gate.locks()).into_iter().map(|(_, pid)| pid).collect()
+    }
+
+    fn prove_reach(&self, pid: u32) {
         let mut state = self.state.lock();
-        if state.handles.note_elsewhere(handle) {
-            state.record_for_restart(&self.storage, false);
+        for (handle, of) in state.handles.unproven_readers(state.gate.locks()) {
+            if of == pid {
+                state.handles.note_evidence(handle, Evidence::LooksBeside);
+            }
         }
+        state.record_for_restart(&self.storage, false);
+    }
+
+    fn await_proof(&self, pid: u32, timeout: Duration, reply: Reply<()>) {
+        await_proof(self, pid, Instant::now() + timeout, reply);
     }
 
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool {
@@ -180,9 +209,6 @@ impl DatabaseFiles for Database {
         let mut state = self.state.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);
         has_locked |= state.handles.remove_locker(handle, owner);
-        if has_locked && file == LockFile::Shm {
-            state.handles.note_closed_index(owner);
-        }
         drop(state);
         if has_locked {
             me.unlock_all(file, handle, owner);
@@ -197,7 +223,7 @@ impl DatabaseFiles for Database {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
-            refuse_reader_with_foreign_index(self, handle)?;
+            refuse_unproven(self, handle)?;
         } else if kind == FileKind::Wal {
             count_wal_read(self);
         }
@@ -224,7 +250,10 @@ impl DatabaseFiles for Database {
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
             FileKind::Wal => file_writes::wal_write(&me, writer, offset, data, reply),
-            FileKind::Database => file_writes::database_write(&me, handle, offset, &data, reply),
+            FileKind::Database => match refuse_unproven(self, handle) {
+                Ok(()) => file_writes::database_write(&me, handle, offset, &data, reply),
+                Err(errno) => reply(Err(errno)),
+            },
             FileKind::Journal => file_writes::journal_write(&me, offset, data, reply),
             // Without passthrough the kernel brings the applications' pages of the shm here.
             FileKind::Shm => {
@@ -243,7 +272,10 @@ impl DatabaseFiles for Database {
         }
         match kind {
             FileKind::Wal => reply(self.plain_writes().wal_truncate(len)),
-            FileKind::Database => reply(self.plain_writes().database_truncate(handle, len)),
+            FileKind::Database => {
+                let proven = handle.map_or(Ok(()), |handle| refuse_unproven(self, handle));
+                reply(proven.and_then(|()| self.plain_writes().database_truncate(handle, len)));
+            }
             FileKind::Journal => file_writes::journal_truncate(&me, len, reply),
             FileKind::Shm => reply(self.plain_writes().shm_truncate(len)),
         }
@@ -320,8 +352,34 @@ impl DatabaseFiles for Database {
         self.state.lock().handles.is_used()
     }
 
-    fn main_handles(&self) -> Vec<Handle> {
-        self.state.lock().handles.of_main_file()
+    fn is_only_here(&self) -> bool {
+        self.state.is_nowhere_else()
+    }
+
+    fn database_use(&self) -> DatabaseUse {
+        let state = self.state.lock();
+        if state.gate.locks().of_database_file().next().is_some() {
+            DatabaseUse::Locked
+        } else if state.handles.is_used() {
+            DatabaseUse::Idle
+        } else {
+            DatabaseUse::Unused
+        }
+    }
+
+    fn main_locks(&self) -> Vec<LockRequest> {
+        let state = self.state.lock();
+        let request = |held: Lock<Owner>| {
+            let Lock { owner, pid, range, kind } = held;
+            let handle = state.handles.database_handle_of(owner)?;
+            let file = LockFile::Database;
+            Some(LockRequest { handle, owner, pid, file, range, kind, wait: false })
+        };
+        state.gate.locks().of_database_file().filter_map(request).collect()
+    }
+
+    fn handles_of(&self, kind: FileKind) -> Vec<Handle> {
+        self.state.lock().handles.of_kind(kind)
     }
 
     fn has_fenced_handle(&self) -> bool {
@@ -332,11 +390,19 @@ impl DatabaseFiles for Database {
         self.has_frames().then(|| u64::from(self.store.pages()) * u64::from(self.store.page_size()))
     }
 
-    fn complete_main_file(&self, retry_for: Duration, reply: Reply<()>) {
+    fn is_main_file_complete(&self) -> bool {
+        !self.has_frames() || self.store.wal().is_all_shown().unwrap_or(false)
+    }
+
+    fn complete_main_file(&self, reply: Reply<()>) {
+        if self.is_main_file_complete() || self.database_use() == DatabaseUse::Locked {
+            return reply(Ok(()));
+        }
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
-        self.shared
-            .runtime
-            .spawn_blocking(move || reply(me.file_upkeep().checkpoint_fully(retry_for)));
+        self.shared.runtime.spawn_blocking(move || {
+            let completed = me.file_upkeep().complete_main_file();
+            reply(completed.map_err(|error| me.storage.log().errno(&error)));
+        });
     }
 
     fn is_used_exclusively_by(&self, pid: u32) -> bool {

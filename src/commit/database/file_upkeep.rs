@@ -1,12 +1,9 @@
 //! Keeps the files of a database small, durable and closed.
 
-use std::time::{Duration, Instant};
-
 use super::checkpoint::{CheckpointLock, Checkpointer};
 use super::monitor::StateMonitor;
 use super::storage::Storage;
 use crate::counters::count;
-use crate::file_api::Errno;
 use litefs_py_base::EntryId;
 use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 
@@ -16,8 +13,6 @@ const PINNED_BYTES_MAX: u64 = 1 << 30;
 
 /// An idle tree keeps a WAL of up to this size, and reuses it.
 const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
-
-const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Runs the daemon's checkpoints, and closes idle files. It takes the [`Checkpointer`]'s lock before the database's
 /// mutex. Calls may block.
@@ -53,28 +48,15 @@ impl<'a> FileUpkeep<'a> {
         self.storage.store().checkpoints().make_durable(up_to, PINNED_BYTES_MAX)
     }
 
-    /// Copies the whole WAL into the database file. It gives up on a database that programs use meanwhile, because no
-    /// copy of that is sure to be complete.
-    pub fn checkpoint_fully(self, retry_for: Duration) -> Result<(), Errno> {
-        let position = self.storage.store().position();
-        let deadline = Instant::now() + retry_for;
-        loop {
-            match self.run_checkpoint(&self.checkpointer.lock()) {
-                Ok(()) | Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
-                Err(_) if self.state.is_deleted() => return Ok(()),
-                Err(error) => return Err(self.storage.log().errno(&error)),
-            }
-            if !self.storage.has_frames()
-                || self.state.lock().handles.is_used()
-                || self.storage.store().position() != position
-            {
-                return Ok(());
-            }
-            if Instant::now() >= deadline {
-                return Err(Errno(libc::EBUSY));
-            }
-            std::thread::sleep(RETRY_DELAY);
-        }
+    /// Shows the whole WAL in the database file, unless a program holds a lock. On a local disk, the last one would have
+    /// copied it there (database-is-a-file).
+    pub fn complete_main_file(self) -> Result<(), StoreError> {
+        let keep_programs_out = || {
+            let state = self.state.lock();
+            let is_unlocked = state.gate.locks().of_database_file().next().is_none();
+            (is_unlocked && self.storage.has_frames()).then_some(state)
+        };
+        self.storage.store().checkpoints().show_frames(keep_programs_out)
     }
 
     /// Whether nothing is left to do for an idle database. The tree keeps its files open, because the daemon reads it

@@ -1,10 +1,4 @@
 //! The files of a database that applications have open.
-//!
-//! This module also detects a database file that is used without its directory. If the file alone is bound into a
-//! container (`-v /litefs/app.db:/data/app.db`), SQLite creates the WAL and the wal-index beside it, in the container.
-//! Commits there would reach no node, and the mount would see only reads. In WAL mode, SQLite opens the wal-index
-//! before it reads a page (`sqlite3PagerSharedLock`, pager.c), and then holds byte 128 of it. So a program that holds
-//! SHARED and reads without that lock in our shm uses a foreign wal-index.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::file_api::{FileKind, Handle, LockRequest, Owner};
 use litefs_py_base::ports::LockFile;
 use litefs_py_logic::gate::FileLocks;
-use litefs_py_store::JournalMode;
+use litefs_py_logic::life_cycle::{Evidence, Reach};
 
 /// An open file.
 #[derive(Serialize, Deserialize)]
@@ -22,25 +16,9 @@ pub struct Opened {
     /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
     /// What is left at the last close is the open file description itself (open-file locks).
     lockers: Vec<Owner>,
-    /// Its connection may have read the database while that had a rollback journal.
-    before_wal: bool,
-    /// It was not opened by its name in the directory.
-    elsewhere: bool,
-    /// One of the owners has used the wal-index of this mount and closed it again.
-    #[serde(skip)]
-    has_used_index: bool,
-}
-
-impl Opened {
-    fn new(kind: FileKind, mode: JournalMode) -> Self {
-        Self {
-            kind,
-            lockers: Vec::new(),
-            before_wal: mode == JournalMode::Rollback,
-            elsewhere: false,
-            has_used_index: false,
-        }
-    }
+    /// The record for the next daemon has an unused byte here.
+    unused: u8,
+    reach: Reach,
 }
 
 #[derive(Default)]
@@ -96,21 +74,14 @@ impl Handles {
             .any(|opened| opened.kind != FileKind::Database || !opened.lockers.is_empty())
     }
 
-    pub fn of_main_file(&self) -> Vec<Handle> {
-        let of_main = self.open.iter().filter(|(_, opened)| opened.kind == FileKind::Database);
-        of_main.map(|(handle, _)| *handle).collect()
+    pub fn of_kind(&self, kind: FileKind) -> Vec<Handle> {
+        let of_kind = self.open.iter().filter(|(_, opened)| opened.kind == kind);
+        of_kind.map(|(handle, _)| *handle).collect()
     }
 
-    pub fn add(&mut self, handle: Handle, kind: FileKind, mode: JournalMode) {
-        self.open.insert(handle, Opened::new(kind, mode));
-    }
-
-    /// Records that a file was not opened by its name in the directory. Returns whether it is open.
-    pub fn note_elsewhere(&mut self, handle: Handle) -> bool {
-        let Some(opened) = self.open.get_mut(&handle) else { return false };
-        opened.elsewhere = true;
-        opened.before_wal = false;
-        true
+    pub fn add(&mut self, handle: Handle, kind: FileKind) {
+        let opened = Opened { kind, lockers: Vec::new(), unused: 0, reach: Reach::default() };
+        self.open.insert(handle, opened);
     }
 
     /// Returns the owners that still have locks through the handle, or `None` if it was not open. A fenced handle stays
@@ -144,15 +115,8 @@ impl Handles {
             || (request.file == LockFile::Shm && self.fenced.iter().any(is_of_owner))
     }
 
-    /// Records which owner locks through which handle. Any other connection of its process may read under that lock,
-    /// without a request of its own (`unixLock`, `os_unix.c`). That is not assumed of a file that may be bound elsewhere,
-    /// because an error is better than commits that reach no node.
-    pub fn note_locker(&mut self, request: LockRequest, mode: JournalMode) {
-        if mode == JournalMode::Rollback {
-            for (handle, opened) in &mut self.open {
-                opened.before_wal |= *handle == request.handle || !opened.elsewhere;
-            }
-        }
+    /// Records which owner locks through which handle.
+    pub fn note_locker(&mut self, request: LockRequest) {
         let Some(opened) = self.open.get_mut(&request.handle) else { return };
         if !opened.lockers.contains(&request.owner) {
             opened.lockers.push(request.owner);
@@ -176,44 +140,26 @@ impl Handles {
             .max()
     }
 
-    /// A process whose last connection closes gives up the wal-index before SHARED (`sqlite3PagerClose`, pager.c). In
-    /// between, another thread may open a connection, which takes over the descriptor of an earlier one and reads the
-    /// header through it (`findReusableFd`, `os_unix.c`). That read must not be refused.
-    pub fn note_closed_index(&mut self, owner: Owner) {
-        for opened in self.open.values_mut() {
-            opened.has_used_index |= opened.lockers.contains(&owner);
+    pub fn note_evidence(&mut self, handle: Handle, evidence: Evidence) {
+        if let Some(opened) = self.open.get_mut(&handle) {
+            opened.reach = Reach::after(evidence);
         }
     }
 
-    /// Whether a read lock that was just granted in WAL mode is its owner's first, on a file that may be bound
-    /// elsewhere. SQLite opens the wal-index after such a lock.
-    pub fn may_use_foreign_index(&self, locks: &FileLocks, request: LockRequest) -> bool {
-        self.open.get(&request.handle).is_some_and(|opened| opened.elsewhere)
-            && locks.lacks_the_index(request.owner)
+    /// Rule 138: the process that reads through this handle, if it may be about to use a WAL in another directory. It has
+    /// not looked into ours since it locked, and does not have our wal-index open.
+    pub fn unproven_reader(&self, locks: &FileLocks, handle: Handle) -> Option<u32> {
+        let opened = self.open.get(&handle).filter(|opened| opened.reach == Reach::Unproven)?;
+        let owner = opened.lockers.iter().find(|owner| locks.lacks_the_index(**owner))?;
+        locks.of_database_file().find(|held| held.owner == *owner).map(|held| held.pid)
     }
 
-    /// Call it once the owner of `request` has had time to open our wal-index. Returns true if it has not done so. Its
-    /// reads are then refused.
-    pub fn confirm_foreign_index(&mut self, locks: &FileLocks, request: LockRequest) -> bool {
-        let is_in_doubt =
-            self.open.get(&request.handle).is_some_and(|opened| !opened.has_used_index);
-        if !is_in_doubt || !locks.lacks_the_index(request.owner) {
-            return false;
-        }
-        for opened in self.open.values_mut() {
-            opened.before_wal &= !opened.lockers.contains(&request.owner);
-        }
-        true
-    }
-
-    /// Whether a read in WAL mode through this handle must be refused. A connection that dates from the time of the
-    /// rollback journal is exempt: it reads the first page before it opens the WAL (`sqlite3PagerSharedLock`, pager.c).
-    pub fn uses_foreign_index(&self, locks: &FileLocks, handle: Handle) -> bool {
-        self.open.get(&handle).is_some_and(|opened| {
-            !opened.before_wal
-                && !opened.has_used_index
-                && opened.lockers.iter().any(|owner| locks.lacks_the_index(*owner))
-        })
+    /// All handles that have an [unproven reader](Self::unproven_reader), each with that process.
+    pub fn unproven_readers(&self, locks: &FileLocks) -> Vec<(Handle, u32)> {
+        let unproven = self.open.iter().filter(|(_, opened)| opened.reach == Reach::Unproven);
+        unproven
+            .filter_map(|(handle, _)| Some((*handle, self.unproven_reader(locks, *handle)?)))
+            .collect()
     }
 }
 
@@ -227,10 +173,10 @@ mod tests {
     fn a_fence_covers_the_later_wal_index_of_a_fenced_connection() {
         let mut handles = Handles::default();
         let old = JournalWriter::request(LockKind::Shared, 0, 0);
-        handles.add(old.handle, FileKind::Database, JournalMode::Wal);
-        handles.note_locker(old, JournalMode::Wal);
+        handles.add(old.handle, FileKind::Database);
+        handles.note_locker(old);
         handles.fence_all();
-        handles.add(Handle(2), FileKind::Shm, JournalMode::Wal);
+        handles.add(Handle(2), FileKind::Shm);
         let index = LockRequest { handle: Handle(2), file: LockFile::Shm, ..old };
         assert!(handles.is_fenced(old) && handles.is_fenced(index));
         assert!(!handles.is_fenced(LockRequest { owner: Owner(99), ..index }));
@@ -244,12 +190,12 @@ mod tests {
     fn a_plain_handle_of_the_main_file_is_no_use_by_sqlite() {
         let mut handles = Handles::default();
         handles.set_backing_id(Some(5));
-        handles.add(Handle(1), FileKind::Database, JournalMode::Wal);
+        handles.add(Handle(1), FileKind::Database);
         assert!(!handles.is_empty() && !handles.is_used());
         assert_eq!(handles.backing_in_use(), None);
-        handles.add(Handle(2), FileKind::Shm, JournalMode::Wal);
+        handles.add(Handle(2), FileKind::Shm);
         assert!(handles.is_used());
         assert_eq!(handles.backing_in_use(), Some((5, 1)));
-        assert_eq!(handles.of_main_file(), [Handle(1)]);
+        assert_eq!(handles.of_kind(FileKind::Database), [Handle(1)]);
     }
 }

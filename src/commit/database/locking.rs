@@ -15,6 +15,7 @@ use crate::file_api::{Errno, LockRequest, Reply};
 use litefs_py_base::ports::LockKind;
 use litefs_py_base::procfs;
 use litefs_py_logic::gate::Event;
+use litefs_py_logic::life_cycle::{Evidence, is_of_sqlite};
 
 /// The delay between two attempts of a blocking lock request.
 const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -36,11 +37,21 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         } else {
             state.suspend_wal_for_writer(&database.storage, request);
             exclusive_use::note_shared_index(state, request);
-            state.handles.note_locker(request, database.storage.mode());
+            state.handles.note_locker(request);
+            if begins_to_read(state, request) {
+                state.handles.note_evidence(request.handle, Evidence::BeginsToRead);
+            }
             let id = state.requests.add(request, reply);
             database.step_in(state, Event::Lock { id, request }, deferred);
         }
     });
+}
+
+/// Whether SQLite asks for SHARED, and does not merely give up a stronger lock.
+fn begins_to_read(state: &State, request: LockRequest) -> bool {
+    request.is_to_read()
+        && is_of_sqlite(request.range)
+        && !state.gate.locks().reads_database(request.owner)
 }
 
 /// `F_SETLKW`: retries until the lock is free. Answers `EAGAIN` after the time that a COMMIT may take

@@ -94,6 +94,8 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     state.record_for_restart(&database.storage, false);
     database.note_use(&mut state);
     drop(state);
+    // A program may be in the middle of a copy.
+    database.file_upkeep().complete_main_file()?;
     if let Some(id) = id {
         settle_inherited(database, id);
     }

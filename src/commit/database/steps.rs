@@ -21,14 +21,11 @@ use crate::settings::turn;
 use litefs_py_base::ports::{ByteRange, LockFile};
 use litefs_py_logic::cluster::Ticket;
 use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, RequestId};
+use litefs_py_logic::life_cycle::Evidence;
 use litefs_py_store::LockCache;
 
 /// The delay before the next call when the leader did not answer.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(15);
-
-/// SQLite opens the wal-index at once, and that waits at most [`super::file_operations::SHM_TIMEOUT`]. A program that
-/// has not opened it after this time uses a foreign one.
-const INDEX_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Database {
     /// Handles one event and all its effects.
@@ -109,12 +106,8 @@ impl Database {
     ) {
         let Some((request, reply)) = state.requests.take(id) else { return };
         let errno = match answer {
-            Answer::Granted
-                if request.is_to_read()
-                    && self.is_wal()
-                    && state.handles.may_use_foreign_index(state.gate.locks(), request) =>
-            {
-                return self.answer_reader_without_index(request, reply, deferred);
+            Answer::Granted if request.is_to_read() => {
+                return self.answer_reader(state, request, reply, deferred);
             }
             Answer::Granted => {
                 state.lock_caches.note_granted(state.gate.locks(), request);
@@ -159,34 +152,26 @@ impl Database {
         }
     }
 
-    /// Makes the kernel drop the first page before the answer, so that the next read of it reaches the daemon.
-    /// Rule 16: that must not happen on a FUSE worker, or the kernel and the worker wait for each other.
-    fn answer_reader_without_index(
+    /// Rule 138: the mount cannot tell which requests for attributes come from a process in another PID namespace. So
+    /// the kernel drops the first page before the answer, and the read of it is refused instead. Rule 16: that must not
+    /// happen on a FUSE worker, or the kernel and the worker wait for each other.
+    fn answer_reader(
         self: &Arc<Self>,
+        state: &mut State,
         request: LockRequest,
         reply: Reply<()>,
         deferred: &mut Deferred,
     ) {
+        if !self.is_wal() {
+            state.handles.note_evidence(request.handle, Evidence::ReadsWithJournal);
+        }
+        if state.handles.unproven_reader(state.gate.locks(), request.handle) != Some(0) {
+            return deferred.answer(reply, Ok(()));
+        }
         deferred.task(self, move |database| {
             database.storage.kernel_cache().invalidate(0, 1);
             reply(Ok(()));
         });
-        // The page may be in the cache nevertheless, if another program reads it at that moment.
-        self.after(INDEX_OPEN_TIMEOUT, move |database| database.check_for_foreign_index(request));
-    }
-
-    fn check_for_foreign_index(self: &Arc<Self>, request: LockRequest) {
-        let is_foreign = {
-            let state = &mut *self.state.lock();
-            state.handles.confirm_foreign_index(state.gate.locks(), request)
-        };
-        if is_foreign {
-            self.storage.log().refuse_foreign_index(request.pid);
-            let database = Arc::clone(self);
-            self.shared
-                .runtime
-                .spawn_blocking(move || database.storage.kernel_cache().invalidate(0, 0));
-        }
     }
 
     /// Hides the changes of a writer with a rollback journal that has unlocked or died after an indeterminate COMMIT

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -32,6 +33,8 @@ pub struct Storage {
     log: ErrorLog,
     last_commit: LastCommit,
     cache: RwLock<Arc<dyn KernelCache>>,
+    /// The daemon has found that it must not change the first page.
+    has_sealed_pages: AtomicBool,
 }
 
 impl Storage {
@@ -43,6 +46,7 @@ impl Storage {
             log: ErrorLog::new(name.clone()),
             last_commit: LastCommit::default(),
             cache: RwLock::new(Arc::new(NoKernelCache)),
+            has_sealed_pages: AtomicBool::new(false),
         }
     }
 
@@ -96,9 +100,21 @@ impl Storage {
             {
                 Mode::Rollback
             }
+            JournalMode::Rollback if self.has_sealed_pages.load(Ordering::Relaxed) => {
+                Mode::Rollback
+            }
             JournalMode::Rollback if self.shared.settings.now().turn_to_wal => Mode::New,
             JournalMode::Rollback => Mode::Rollback,
         }
+    }
+
+    /// Whether an extension keeps bytes at the end of each page, such as a checksum, which a change by the daemon would
+    /// not fit (SQLite file format, 1.3.4). Only its programs switch such a database to WAL mode.
+    pub(super) fn find_sealed_pages(&self) -> bool {
+        let header = self.store.handles().header().ok().flatten();
+        let is_sealed = header.is_some_and(|header| header.reserved > 0);
+        self.has_sealed_pages.store(is_sealed, Ordering::Relaxed);
+        is_sealed
     }
 
     /// Whether the WAL has transactions that the database file lacks.
@@ -130,11 +146,7 @@ impl Storage {
     ) -> Result<Vec<u8>, Errno> {
         let mut bytes = vec![0; len as usize];
         let read = match kind {
-            FileKind::Database => self
-                .store
-                .overlay()
-                .read(offset, &mut bytes)
-                .map_err(|error| self.log.errno(&error))?,
+            FileKind::Database => return self.read_database(offset, bytes),
             FileKind::Wal => self.log.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
             FileKind::Shm => self.log.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
             FileKind::Journal => match self.journal_file()? {
@@ -143,12 +155,22 @@ impl Storage {
             },
         };
         bytes.truncate(read);
-        if kind == FileKind::Database {
-            self.check_for_corruption(offset, &bytes)?;
-            if self.mode() == JournalMode::Rollback {
-                let shown = self.store.journal_choice().show_header(offset, &mut bytes);
-                shown.map_err(|error| self.log.errno(&error))?;
-            }
+        Ok(bytes)
+    }
+
+    fn read_database(&self, offset: u64, mut bytes: Vec<u8>) -> Result<Vec<u8>, Errno> {
+        let len = bytes.len() as u32;
+        let files = self.files()?;
+        // A checkpoint must not take a frame away between the two reads.
+        let shown = files.shown_frames();
+        let read = self.store.overlay().read(offset, &mut bytes);
+        bytes.truncate(read.map_err(|error| self.log.errno(&error))?);
+        self.log.io(shown.cover(files.wal(), offset, len, &mut bytes))?;
+        drop(shown);
+        self.check_for_corruption(offset, &bytes)?;
+        if self.mode() == JournalMode::Rollback {
+            let shown = self.store.journal_choice().show_header(offset, &mut bytes);
+            shown.map_err(|error| self.log.errno(&error))?;
         }
         Ok(bytes)
     }
@@ -194,7 +216,9 @@ impl Storage {
         let of = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
         match kind {
             FileKind::Database => {
-                self.store.overlay().size().map_err(|error| self.log.errno(&error))
+                let shown_bytes = self.store.handles().shown_len();
+                let stored = self.store.overlay().size().map_err(|error| self.log.errno(&error));
+                Ok(stored?.max(shown_bytes))
             }
             FileKind::Wal => self.store.handles().wal_len().map_err(|error| self.log.errno(&error)),
             FileKind::Shm => self.store.handles().shm_len().map_err(|error| self.log.errno(&error)),

@@ -146,10 +146,6 @@ impl FileLocks {
     /// Whether the owner holds SHARED on the database although its process has not opened the wal-index, which would
     /// show as a lock of byte 128.
     pub fn lacks_the_index(&self, owner: Owner) -> bool {
-        // An application with exclusive use may have an index of its own.
-        if self.is_exclusive_user(owner) {
-            return false;
-        }
         let owner = LockOwner::App(owner);
         let reads = self
             .database
@@ -175,8 +171,15 @@ impl FileLocks {
 
     /// The processes that use the database file: with a rollback journal nothing is applied beneath them.
     pub fn database_pids(&self) -> BTreeSet<u32> {
-        let held = self.database.locks();
-        held.filter(|held| matches!(held.owner, LockOwner::App(_))).map(|held| held.pid).collect()
+        self.of_database_file().map(|held| held.pid).collect()
+    }
+
+    /// The locks that applications hold on the database file.
+    pub fn of_database_file(&self) -> impl Iterator<Item = Lock<Owner>> {
+        self.database.locks().filter_map(|&Lock { owner, pid, range, kind }| match owner {
+            LockOwner::App(owner) => Some(Lock { owner, pid, range, kind }),
+            LockOwner::Daemon(_) => None,
+        })
     }
 
     /// The processes that hold any lock.
@@ -256,7 +259,7 @@ impl FileLocks {
     }
 
     /// Whether this application has any lock of a reader on the database file.
-    pub(super) fn reads_database(&self, owner: Owner) -> bool {
+    pub fn reads_database(&self, owner: Owner) -> bool {
         let owner = LockOwner::App(owner);
         self.database
             .locks()

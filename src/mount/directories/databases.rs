@@ -10,12 +10,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::call::{Answer, Call, Result, errno};
+use super::forms::call_of;
 use super::xattrs::is_about_xattrs;
 use crate::listings::Entry;
 use crate::nodes::inodes::{Inode, instance_of, node_of};
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
-use crate::process::{self, is_copier};
+use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
 use litefs_py_commit::file_api::{self, FileKind, Handle};
@@ -80,23 +81,31 @@ impl Call<'_> {
 
     /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends
     /// with ESTALE, so that the request is routed again.
-    async fn unbind(&self, known: &KnownDatabase) -> Result<Answer> {
+    pub async fn unbind(&self, known: &KnownDatabase) -> Result<Answer> {
         self.files
             .to_file
             .turn_into_files(from_ref(&known.name), Except::PlainHandles, &[])
             .await?;
         let _alone = self.directories.binding.lock().await;
-        let node = self.request.node;
         let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
             return errno(libc::ESTALE);
         };
-        let own = instance_of(node).filter(|instance| instance.file == entry.id);
+        self.route_to(known, self.open_beneath(known, &entry)?).await
+    }
+
+    /// Opens the file that a database has become, for each handle of the database.
+    pub fn open_beneath(
+        &self,
+        known: &KnownDatabase,
+        entry: &files::Entry,
+    ) -> Result<(Instance, Vec<Handle>)> {
+        let own = instance_of(self.request.node).filter(|instance| instance.file == entry.id);
         let instance = own.map_or_else(
-            || self.files.open_files.instance_of(&entry, |other| self.is_database(other)),
+            || self.files.open_files.instance_of(entry, |other| self.is_database(other)),
             Ok,
         )?;
         let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: true };
-        let handles = known.files.main_handles();
+        let handles = known.files.handles_of(FileKind::Database);
         handles
             .iter()
             .try_for_each(|handle| self.files.content.open(instance, handle.0, true, opener))?;
@@ -105,7 +114,17 @@ impl Call<'_> {
         if known.files.has_fenced_handle() {
             self.files.epochs.fence(instance)?;
         }
-        if own.is_none() {
+        Ok((instance, handles))
+    }
+
+    /// Sends the requests for the database's inode to this file from now on. It ends with ESTALE, like [`Self::unbind`].
+    pub async fn route_to(
+        &self,
+        known: &KnownDatabase,
+        (instance, handles): (Instance, Vec<Handle>),
+    ) -> Result<Answer> {
+        let node = self.request.node;
+        if node != node_of(instance) {
             self.directories.aliases.write().insert(node, instance);
         }
         self.shared.inodes.bindings.remove(node, known.slot);
@@ -145,19 +164,15 @@ impl Call<'_> {
             (_, Operation::SetLock(asked)) if asked.is_flock => return errno(libc::ENOLCK),
             _ => return Ok(Answer::Database),
         };
-        let is_plain = || {
-            part == Part::Database
-                && !known.files.is_used()
-                && self.shared.inodes.is_current(&known)
-        };
+        if part == Part::Database && matches!(self.request.operation, Operation::SetLock(_)) {
+            self.check_bound(&known).await?;
+        }
+        if let Some(call) = call_of(&self.request.operation).filter(|_| part == Part::Database) {
+            return self.follow_life_cycle(&known, call).await;
+        }
         match &self.request.operation {
-            Operation::SetLock(asked) if part == Part::Database => {
-                self.check_bound(&known).await?;
-                if asked.is_flock {
-                    self.set_lock(self.lock_id(&known).await?, asked).await
-                } else {
-                    Ok(Answer::Database)
-                }
+            Operation::SetLock(asked) if asked.is_flock && part == Part::Database => {
+                self.set_lock(self.lock_id(&known).await?, asked).await
             }
             Operation::SetLock(asked) if asked.is_flock => errno(libc::ENOLCK),
             Operation::Open { flags } if part == Part::Database => {
@@ -166,11 +181,6 @@ impl Call<'_> {
             Operation::Open { flags } => self.open_companion(&known, part, *flags).await,
             Operation::SetAttributes(wanted) if wanted.size.is_none() => {
                 self.set_permissions(&known, part, wanted).await
-            }
-            Operation::Write { .. } | Operation::SetAttributes(_) | Operation::Allocate { .. }
-                if is_plain() =>
-            {
-                self.unbind(&known).await
             }
             // This is truncate(2) of a companion file. After ESTALE the kernel looks the name up again
             // (`do_sys_truncate`).
@@ -293,11 +303,12 @@ impl Call<'_> {
     }
 
     pub async fn delete(&self, name: &DatabaseName) -> Result<()> {
-        let thread = self.request.thread;
-        if let Some(known) = self.shared.inodes.find(name).filter(|_| is_copier(thread)) {
+        if let Some(known) = self.shared.inodes.find(name)
+            && let Some(copy) = known.copies.take(process::of_thread(self.request.thread))
+        {
             self.files.to_file.check_unused(name, Except::Nobody).await?;
-            let (reader, position) = *known.last_copy.lock();
-            if reader == thread && position != Some(known.files.position()) {
+            self.files.to_file.catch_up_with(name).await;
+            if copy.is_incomplete(&*known.files) {
                 return Err(FileError::refused(
                     libc::EBUSY,
                     "the copy may lack the database's last transactions; try again",
@@ -326,10 +337,9 @@ impl Call<'_> {
             return Ok(Answer::DatabaseAt(path_of(name, suffix)));
         }
         if !self.is_closed(&known).await {
-            // SQLite really ends a WAL that it has to itself, and a copier must not believe that it has moved one.
-            let thread = self.request.thread;
+            // SQLite really ends a WAL that it has to itself.
             let is_passed_on =
-                known.files.is_used_exclusively_by(process::of_thread(thread)) || is_copier(thread);
+                known.files.is_used_exclusively_by(process::of_thread(self.request.thread));
             return Ok(if is_passed_on {
                 Answer::DatabaseAt(path_of(name, suffix))
             } else {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::call::{Answer, Call, Result, is_unflushed};
 use crate::locks::{kind_of, type_of};
 use litefs_py_base::ports::{ByteRange, LockKind};
-use litefs_py_commit::file_api::is_of_sqlite;
+use litefs_py_commit::file_api::life_cycle;
 use litefs_py_files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
 use litefs_py_fuse::{FileHandle, Lock, LockOwner, Operation};
 
@@ -72,7 +72,7 @@ impl Call<'_> {
 
     pub async fn lock_file(&self, instance: Instance, asked: &Lock) -> Result<Answer> {
         let (_, range, kind) = parts(instance.file, asked)?;
-        if kind != LockKind::Unlock && is_of_sqlite(range) {
+        if life_cycle::Call::of_lock(kind, range) == Some(life_cycle::Call::SqliteLock) {
             let caller = Caller {
                 uid: self.request.uid,
                 thread: self.request.thread,
@@ -88,7 +88,16 @@ impl Call<'_> {
                 Err(error) => return Err(error),
             }
         }
-        self.set_lock(instance.file, asked).await
+        let answer = self.set_lock(instance.file, asked).await?;
+        // Rule 35: a lock that has waited for a conversion is on a file that nobody uses any more.
+        if kind != LockKind::Unlock
+            && !asked.is_flock
+            && let Some(name) = self.files.to_database.database_of(instance.file)?
+        {
+            self.unlock_owner(instance.file, asked.owner).await?;
+            return Err(FileError::IsDatabase(name));
+        }
+        Ok(answer)
     }
 
     pub async fn set_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {

@@ -8,6 +8,7 @@ mod content;
 mod databases;
 mod descriptors;
 mod directory_locks;
+mod forms;
 mod interrupts;
 mod kernel;
 mod locks;

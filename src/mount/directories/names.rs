@@ -145,7 +145,7 @@ impl Call<'_> {
         Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, self.new_handle()))
     }
 
-    async fn make(
+    pub async fn make(
         &self,
         directory: FileId,
         name: &OsStr,

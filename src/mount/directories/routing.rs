@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use super::call::{Answer, Call, Directories, Result, is_unflushed};
+use super::forms::keeps_form;
 use super::locks::{is_change, relies_on_locks};
 use super::xattrs::is_about_xattrs;
 use crate::lock_caches::key_of;
@@ -49,12 +50,17 @@ impl Directories {
             | Operation::GetAttributes
             | Operation::GetLock(_)
             | Operation::Flush { .. } => true,
-            Operation::Write { .. } => main().is_none_or(|known| known.files.is_used()),
+            Operation::Write { .. } => {
+                main().is_none_or(|known| keeps_form(&known, &request.operation))
+            }
             Operation::SetLock(asked) => {
                 !asked.is_flock
                     && (asked.kind == libc::F_UNLCK
                         || self.directory_locks.has_all_of(request.thread))
-                    && main().is_none_or(|known| known.main.get() == Some(&request.node))
+                    && main().is_none_or(|known| {
+                        known.main.get() == Some(&request.node)
+                            && keeps_form(&known, &request.operation)
+                    })
             }
             Operation::Release { handle, .. } => {
                 !self.files.locks.has_lock(|_, holder| holder.handle == Some(handle.0))

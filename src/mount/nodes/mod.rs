@@ -7,6 +7,7 @@
 pub mod attributes;
 pub mod bindings;
 pub mod caching;
+pub mod copies;
 pub mod inodes;
 pub mod names;
 pub mod notify;

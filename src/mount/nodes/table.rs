@@ -12,6 +12,7 @@ use std::time::SystemTime;
 use parking_lot::{Mutex, RwLock};
 
 use crate::nodes::bindings::Bindings;
+use crate::nodes::copies::Copies;
 use crate::nodes::inodes::{self, Inode};
 use crate::nodes::names::Part;
 use crate::nodes::notify::{DatabaseCache, Removals, report};
@@ -21,9 +22,6 @@ use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
 use litefs_py_files::{Entry, Files, Revision};
 use litefs_py_fuse::{Connection, Errno, INodeNo, Notifier};
-
-/// The size of the hash table that remembers which threads have looked a database up.
-const LOOKUPS: usize = 16;
 
 /// No file has this number.
 const NO_INODE: u64 = 0;
@@ -38,8 +36,7 @@ pub(crate) struct KnownDatabase {
     pub(crate) shm: Shm,
     /// The inode of the database file. With `mount.files` it is decided when a program first asks.
     pub(crate) main: OnceLock<INodeNo>,
-    /// The thread that last opened it read-only, and the position at that time if the main file was complete.
-    pub(crate) last_copy: Mutex<(u32, Option<Position>)>,
+    pub(crate) copies: Copies,
     /// A program has removed its `-wal` or `-shm` since it was last opened.
     pub(crate) is_wal_removed: AtomicBool,
     /// The user who last created its journal. It is 0 for root, who changes the journal's owner (`robustFchown`,
@@ -52,8 +49,6 @@ pub(crate) struct KnownDatabase {
     modified: Mutex<(Position, SystemTime)>,
     /// The inode through which the WAL is being written, or [`NO_INODE`].
     wal_in_use: AtomicU64,
-    /// The threads that have looked up one of its files, and have not opened one since.
-    lookups: [AtomicU32; LOOKUPS],
 }
 
 impl KnownDatabase {
@@ -65,27 +60,14 @@ impl KnownDatabase {
             files,
             shm: Shm::default(),
             main: OnceLock::new(),
-            last_copy: Mutex::default(),
+            copies: Copies::default(),
             is_wal_removed: AtomicBool::new(false),
             journal_creator: AtomicU32::new(0),
             entry: Mutex::default(),
             references: Mutex::new(0),
             modified: Mutex::new((position, SystemTime::now())),
             wal_in_use: AtomicU64::new(NO_INODE),
-            lookups: Default::default(),
         }
-    }
-
-    pub(crate) fn looked_up_by(&self, thread: u32) {
-        self.lookups[thread as usize % LOOKUPS].store(thread, Ordering::Relaxed);
-    }
-
-    /// Whether the thread that opens a file has looked it up by name. The kernel caches none of these names
-    /// ([`NO_CACHING`](crate::nodes::caching::NO_CACHING)), but it makes no lookup for a file that is
-    /// bind-mounted elsewhere. The answer may be a false negative if many threads look at once, or if the daemon cannot
-    /// see the thread.
-    pub(crate) fn was_looked_up_by(&self, thread: u32) -> bool {
-        thread != 0 && self.lookups[thread as usize % LOOKUPS].swap(0, Ordering::Relaxed) == thread
     }
 
     /// The inode number that a lookup of the WAL gets now. The kernel keeps an inode locked until its write is

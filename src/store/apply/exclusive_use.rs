@@ -141,16 +141,18 @@ impl<'a> ExclusiveUse<'a> {
         let frames = Some((view.clone(), first, max_frame));
         let source =
             PageLocations::new(self.handles.location(), self.handles.files()?, page_size, frames);
-        let main = &source.files.main;
+        let files = &source.files;
         let mut page = Vec::new();
         for pgno in self.wal.pages_in_frames(view, first, max_frame)? {
             if pgno <= pages && pgno != lock_page(page_size) {
                 source.read_page(pgno, &mut page)?;
-                main.write_all_at(&page, u64::from(pgno - 1) * u64::from(page_size))
+                files
+                    .write_checkpointed(&page, u64::from(pgno - 1) * u64::from(page_size))
                     .map_err(|e| self.location.io_error("writing", "database", e))?;
             }
         }
-        main.set_len(u64::from(pages) * u64::from(page_size))
+        files
+            .end_checkpoint(u64::from(pages) * u64::from(page_size))
             .map_err(|e| self.location.io_error("truncating", "database", e))
     }
 }

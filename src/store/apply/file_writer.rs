@@ -34,8 +34,7 @@ impl<'a> FileWriter<'a> {
     pub fn write_checkpointed(&self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
         self.handles
             .files()?
-            .main
-            .write_all_at(data, offset)
+            .write_checkpointed(data, offset)
             .map_err(|e| self.location.io_error("writing a checkpoint", "database", e))
     }
 
@@ -46,8 +45,7 @@ impl<'a> FileWriter<'a> {
         self.history.refresh();
         self.handles
             .files()?
-            .main
-            .set_len(len)
+            .end_checkpoint(len)
             .map_err(|e| self.location.io_error("truncating after a checkpoint", "database", e))
     }
 

@@ -67,6 +67,36 @@ impl Checkpoints {
         self.run_locked(&running, mode)
     }
 
+    /// Shows the database file as a checkpoint of the whole WAL would leave it. `keep_programs_out` returns a guard while
+    /// which no program gets a lock, or `None` if one holds a lock already. Nothing is shown then.
+    pub fn show_frames<Guard>(
+        &self,
+        keep_programs_out: impl FnOnce() -> Option<Guard>,
+    ) -> Result<(), StoreError> {
+        let _no_checkpoint = self.pause();
+        let Some(guard) = keep_programs_out() else { return Ok(()) };
+        let Some((last_frame, ranges)) = self.wal().show_frames()? else { return Ok(()) };
+        drop(guard);
+        let files = self.handles.files()?;
+        let cache = self.ports.cache();
+        let shown = files.shown_frames();
+        let last_offset = shown.file_bytes().saturating_sub(1);
+        let mut last_byte = Vec::new();
+        if last_offset >= self.handles.database_len()? {
+            shown
+                .cover(&files.wal, last_offset, 1, &mut last_byte)
+                .map_err(|e| self.location.io_error("reading a frame", "wal", e))?;
+        }
+        drop(shown);
+        // Rule 16: whoever reads a new page knows the new size already.
+        cache.grown(last_offset, &last_byte);
+        vfs::invalidate(cache.as_ref(), &ranges);
+        // An application's checkpoint may have copied all frames since.
+        let mut shown = files.shown.write();
+        shown.last_frame = if shown.file_bytes() > 0 { last_frame } else { 0 };
+        Ok(())
+    }
+
     fn run_locked(
         &self,
         _running: &MutexGuard<'_, ()>,

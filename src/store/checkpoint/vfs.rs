@@ -25,7 +25,6 @@
 use std::collections::HashMap;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::ptr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -38,7 +37,7 @@ use crate::files::bytes::{read_full, read_or_zeros};
 use crate::files::open_files::OpenFiles;
 use crate::files::shm::View;
 use crate::ports::Ports;
-use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
+use litefs_py_base::ports::{ByteRange, DaemonLocks, KernelCache, LockFile, LockKind};
 use litefs_py_logic::gate::CHECKPOINT_SLOT;
 use litefs_py_logic::sqlite::locks::{
     PENDING, RECOVER, RESERVED, SHARED_FIRST, SHARED_SIZE, WRITE,
@@ -299,13 +298,18 @@ impl Target {
         if let Some((offset, page)) = highest {
             cache.grown(offset, &page);
         }
-        if written.len() > RANGES_MAX {
-            let start = written.iter().map(|(offset, _)| *offset).min().unwrap_or(0);
-            let end = written.iter().map(|(offset, len)| offset + len).max().unwrap_or(0);
-            cache.invalidate(start, end - start);
-        } else {
-            cache.invalidate_ranges(&written);
-        }
+        invalidate(cache.as_ref(), &written);
+    }
+}
+
+/// Drops ranges from the kernel's cache. Many of them are dropped as one.
+pub(super) fn invalidate(cache: &dyn KernelCache, ranges: &[(u64, u64)]) {
+    if ranges.len() > RANGES_MAX {
+        let start = ranges.iter().map(|(offset, _)| *offset).min().unwrap_or(0);
+        let end = ranges.iter().map(|(offset, len)| offset + len).max().unwrap_or(0);
+        cache.invalidate(start, end - start);
+    } else {
+        cache.invalidate_ranges(ranges);
     }
 }
 
@@ -431,7 +435,7 @@ unsafe extern "C" fn write(
         }
         target.progress.lock().marked = true;
     }
-    if let Err(e) = target.files.main.write_all_at(bytes, offset) {
+    if let Err(e) = target.files.write_checkpointed(bytes, offset) {
         let full = e.kind() == std::io::ErrorKind::StorageFull;
         return if full { ffi::SQLITE_FULL } else { ffi::SQLITE_IOERR_WRITE };
     }
@@ -450,16 +454,16 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     // SAFETY: opened by `open`.
     let (target, kind) = unsafe { opened(file) };
     let size = u64::try_from(size).unwrap_or(0);
-    let file = target.file(kind);
-    if file.metadata().is_ok_and(|meta| meta.len() == size) {
-        return ffi::SQLITE_OK;
-    }
-    let truncated =
-        if kind == Kind::Wal { target.files.truncate_wal(size) } else { file.set_len(size) };
+    let has_size = target.file(kind).metadata().is_ok_and(|meta| meta.len() == size);
+    let truncated = match kind {
+        Kind::Database => target.files.end_checkpoint(size),
+        Kind::Wal if has_size => Ok(()),
+        Kind::Wal => target.files.truncate_wal(size),
+    };
     if truncated.is_err() {
         return ffi::SQLITE_IOERR_TRUNCATE;
     }
-    if kind == Kind::Database {
+    if kind == Kind::Database && !has_size {
         // Rule 16: drop these pages from the cache before `nBackfill` tells readers to use the file.
         target.ports.cache().invalidate(size, 0);
     }

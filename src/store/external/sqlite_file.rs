@@ -123,6 +123,15 @@ impl SqliteFile {
         Ok(now == self.stamps && !is_hot(&self.journal)?)
     }
 
+    /// Whether the file ends where its header says. After a commit in the WAL, the next checkpoint sets its size.
+    ///
+    /// # Errors
+    /// The file cannot be examined.
+    pub fn ends_with_last_page(&self) -> Result<bool, SqliteFileError> {
+        let info = self.main.metadata().map_err(SqliteFileError::io("read", &self.path))?;
+        Ok(self.frames.is_some() || info.len() == self.bytes())
+    }
+
     /// Size of the database, in bytes.
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.header.page_size)

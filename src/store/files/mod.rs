@@ -11,4 +11,5 @@ pub mod page_file;
 pub mod periodic_sync;
 pub mod restart_file;
 pub mod shm;
+pub mod shown_frames;
 pub mod wal_writer;

@@ -1,12 +1,16 @@
 //! The database file, the WAL and the wal-index of one database, while they are open.
 
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::bytes::{file_len, read_full, remove_if_there, reserve_space};
 use super::restart_file::RestartFile;
 use super::shm::{Shm, View};
+use super::shown_frames::ShownFrames;
 use crate::error::{StoreError, io_at};
 use litefs_py_base::JournalMode;
 use litefs_py_logic::sqlite::wal_index::{self, REGION_SIZE};
@@ -26,6 +30,7 @@ pub struct OpenFiles {
     /// The WAL has disk space up to here. It only changes under the write lock.
     wal_reserved_bytes: AtomicU64,
     pub(crate) shm: Shm,
+    pub(crate) shown: RwLock<ShownFrames>,
     /// The state that the next daemon needs to resume with these files.
     pub(crate) restart: RestartFile,
 }
@@ -50,7 +55,7 @@ impl OpenFiles {
         init(&shm.view().map_err(making)?, page_size(&main), len).map_err(making)?;
         let path = restart_file_path(directory, generation);
         let restart = RestartFile::create(&path).map_err(io_at("making", &path))?;
-        Ok(Self { main, wal, wal_reserved_bytes: AtomicU64::new(0), shm, restart })
+        Ok(Self::of(main, wal, shm, restart))
     }
 
     /// Opens the files that the previous daemon left. Applications still have them open.
@@ -61,7 +66,38 @@ impl OpenFiles {
         let shm = Shm::reopen(&path).map_err(io_at("opening the wal-index", &path))?;
         let path = restart_file_path(directory, generation);
         let restart = RestartFile::reopen(&path).map_err(io_at("opening", &path))?;
-        Ok(Self { main, wal, wal_reserved_bytes: AtomicU64::new(0), shm, restart })
+        Ok(Self::of(main, wal, shm, restart))
+    }
+
+    fn of(main: File, wal: File, shm: Shm, restart: RestartFile) -> Self {
+        let wal_reserved_bytes = AtomicU64::new(0);
+        Self { main, wal, wal_reserved_bytes, shm, shown: RwLock::default(), restart }
+    }
+
+    /// The frames that programs see in the database file. No checkpoint ends while the guard is held.
+    pub fn shown_frames(&self) -> RwLockReadGuard<'_, ShownFrames> {
+        self.shown.read()
+    }
+
+    /// Writes one page of a checkpoint into the database file.
+    pub(crate) fn write_checkpointed(&self, page: &[u8], offset: u64) -> std::io::Result<()> {
+        self.main.write_all_at(page, offset)?;
+        self.shown.write().note_copied(offset);
+        Ok(())
+    }
+
+    /// Sets the size of the database file after a checkpoint has copied the whole WAL.
+    pub(crate) fn end_checkpoint(&self, len: u64) -> std::io::Result<()> {
+        if self.main.metadata()?.len() != len {
+            self.main.set_len(len)?;
+        }
+        self.forget_shown_frames();
+        Ok(())
+    }
+
+    /// The database file has all frames.
+    pub(crate) fn forget_shown_frames(&self) {
+        *self.shown.write() = ShownFrames::default();
     }
 
     /// Removes the restart file and the wal-index after the files were closed. The next open creates new ones.

@@ -1,0 +1,85 @@
+//! The lock that a node holds on a file while it makes a database of it (Rule 35).
+//!
+//! It is a record lock in the tree, so it keeps the programs of all nodes from locking the file, and ends with the
+//! node's lease. [`Tree::is_hidden`] also keeps their writes from being published.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::error::{FileError, Result};
+use super::holdings::Holder;
+use super::leases::{Leases, LockChange};
+use super::tables::{FileId, Locker, Tables};
+use super::tree::Tree;
+use litefs_py_base::ports::LockKind;
+use litefs_py_logic::life_cycle::{CONVERSION_LOCK, FileUse};
+
+/// The kernel's owners are hashes of addresses, and its process ids are far smaller.
+const OWNER: i64 = 0;
+const NO_PROCESS: u32 = u32::MAX;
+
+/// How long a call waits for another conversion (bounded-answer).
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn locker_of(file: FileId) -> Locker {
+    Locker { file, is_flock: false, owner: OWNER }
+}
+
+/// What the record locks of all nodes say of a file.
+pub fn use_by_locks(tables: &Tables<'_>, file: FileId) -> Result<FileUse> {
+    Ok(FileUse::of_locks(tables.locks().locked_ranges(file)?))
+}
+
+/// Returns when this node's tree shows no conversion of the file. `errno` is the answer if that takes too long.
+pub async fn await_conversion(tree: &Tree, file: FileId, errno: i32) -> Result<()> {
+    let deadline = Instant::now() + CONVERSION_TIMEOUT;
+    loop {
+        let seen = tree.position();
+        if tree.read(|tables| use_by_locks(tables, file))? != FileUse::Converted {
+            return Ok(());
+        }
+        let Some(left) = deadline.checked_duration_since(Instant::now()) else {
+            return Err(FileError::refused(errno, "the file is becoming a database; try again"));
+        };
+        tree.until_changed(seen, left).await;
+    }
+}
+
+/// Takes and releases this node's conversion locks.
+#[derive(Clone)]
+pub struct ConversionLocks(Arc<Leases>);
+
+impl ConversionLocks {
+    /// The conversions of the previous daemon have ended with it.
+    pub fn new(leases: &Arc<Leases>) -> Self {
+        leases.held().release(|locker, _| *locker == locker_of(locker.file));
+        Self(Arc::clone(leases))
+    }
+
+    pub fn is_held(&self, file: FileId) -> bool {
+        self.0.held().holder(locker_of(file)).is_some()
+    }
+
+    /// Takes the lock if `find` finds the file unused in the same transaction. Returns what it has found.
+    pub async fn take(
+        &self,
+        file: FileId,
+        find: impl Fn(&Tables<'_>) -> Result<FileUse> + Send + 'static,
+    ) -> Result<FileUse> {
+        let take = move |tables: &Tables<'_>| {
+            let value = find(tables)?;
+            if value != FileUse::Unused {
+                return Ok(LockChange { value, granted: None });
+            }
+            tables.locks().lock(locker_of(file), 0, CONVERSION_LOCK, LockKind::Exclusive)?;
+            Ok(LockChange { value, granted: Some((locker_of(file), Holder::new(0, NO_PROCESS))) })
+        };
+        self.0.change_locks(take).await
+    }
+
+    pub async fn release(&self, file: FileId) {
+        self.0.held().release(|locker, _| *locker == locker_of(file));
+        // After a failure, the next renewal of the lease releases it.
+        let _ = self.0.renew_lease().await;
+    }
+}
