@@ -4,9 +4,11 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 import statistics
 import subprocess
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -61,6 +63,14 @@ def test_roles_and_health(cluster, db):
     assert rows(other, db) == {1}
     history = other.ask("/history")[1]
     assert history[-1]["leader"] == leader.name
+
+
+def test_an_export_from_a_replica_has_the_latest_commit(cluster, db, tmp_path):
+    (leader,) = cluster.primaries()
+    leader.sql(db, "INSERT INTO log VALUES ('b', 1)")
+    cluster.command("export", db, tmp_path / "out.db", "--config", cluster.followers()[0].config)
+    with closing(sqlite3.connect(tmp_path / "out.db")) as exported:
+        assert exported.execute("SELECT k FROM log").fetchall() == [(1,)]
 
 
 def test_only_loopback_ports_are_open(cluster):
