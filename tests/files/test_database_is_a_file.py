@@ -282,3 +282,14 @@ def test_a_wal_database_with_two_names_is_open_on_one_node_at_a_time(programs, s
     for rows, program in [(8, b), (9, c)]:
         settle()
         assert sql(program, "app.db", INSERT, COUNT) == [[rows]]
+
+
+@pytest.mark.parametrize("mode", ["truncate", "persist"])
+def test_a_pool_of_connections_keeps_the_journal_mode_that_it_has_chosen(programs, mode):
+    """After a switch to WAL mode, no connection could leave that while another one is open."""
+    a = programs[0]
+    choice = f"PRAGMA journal_mode = {mode}"
+    assert sql(a, "app.db", choice, *NEW, COUNT) == [[1]]
+    wait_for_upkeep(a)
+    assert a(f"calls.connect('./app.db', 'rw', {COUNT!r})") == [[1]]
+    assert sql(a, "app.db", choice) == [[mode]]

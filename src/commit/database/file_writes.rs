@@ -163,6 +163,7 @@ fn journal_event(
                 database.drop_and_end(end, answer, deferred);
             }
             Ok((JournalEvent::CommitPoint(commit), _)) => {
+                database.storage.note_journal_commit(!matches!(end, JournalEnd::Unlink));
                 database.commit(state, Withheld::Journal { end, commit, answer }, deferred);
             }
             Ok((JournalEvent::Refuse(reason), pid)) => {

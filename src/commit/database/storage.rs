@@ -33,8 +33,8 @@ pub struct Storage {
     log: ErrorLog,
     last_commit: LastCommit,
     cache: RwLock<Arc<dyn KernelCache>>,
-    /// The daemon has found that it must not change the first page.
-    has_sealed_pages: AtomicBool,
+    /// The daemon must not switch the database to WAL mode, as far as its last commit on this node has shown.
+    keeps_journal: AtomicBool,
 }
 
 impl Storage {
@@ -46,7 +46,7 @@ impl Storage {
             log: ErrorLog::new(name.clone()),
             last_commit: LastCommit::default(),
             cache: RwLock::new(Arc::new(NoKernelCache)),
-            has_sealed_pages: AtomicBool::new(false),
+            keeps_journal: AtomicBool::new(false),
         }
     }
 
@@ -100,12 +100,16 @@ impl Storage {
             {
                 Mode::Rollback
             }
-            JournalMode::Rollback if self.has_sealed_pages.load(Ordering::Relaxed) => {
-                Mode::Rollback
-            }
+            JournalMode::Rollback if self.keeps_journal.load(Ordering::Relaxed) => Mode::Rollback,
             JournalMode::Rollback if self.shared.settings.now().turn_to_wal => Mode::New,
             JournalMode::Rollback => Mode::Rollback,
         }
+    }
+
+    /// A program that keeps its journal has chosen TRUNCATE or PERSIST. Each of its connections would have to leave WAL
+    /// mode again, which fails while another one is open.
+    pub(super) fn note_journal_commit(&self, keeps_journal: bool) {
+        self.keeps_journal.store(keeps_journal, Ordering::Relaxed);
     }
 
     /// Whether an extension keeps bytes at the end of each page, such as a checksum, which a change by the daemon would
@@ -113,7 +117,7 @@ impl Storage {
     pub(super) fn find_sealed_pages(&self) -> bool {
         let header = self.store.handles().header().ok().flatten();
         let is_sealed = header.is_some_and(|header| header.reserved > 0);
-        self.has_sealed_pages.store(is_sealed, Ordering::Relaxed);
+        self.keeps_journal.store(is_sealed, Ordering::Relaxed);
         is_sealed
     }
 
