@@ -150,7 +150,7 @@ def idempotent(view: F) -> F:
     """Marks a view as safe to run twice with the same request.
 
     A failure of the cluster then gives 503 instead of an error page even if the request has or may have committed,
-    so that a load balancer tries another node. A GET whose first write loses a race runs again with the write lock.
+    so that a load balancer tries another node.
     """
     view.litefs_idempotent = True  # type: ignore[attr-defined]
     return view

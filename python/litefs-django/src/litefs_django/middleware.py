@@ -69,7 +69,7 @@ class LitefsMiddleware:
                 response = self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _may_run_again(request):
+            if not _was_overtaken(request):
                 break
         step = _step_after(request, response)
         if step is not None:
@@ -92,7 +92,7 @@ class LitefsMiddleware:
                 response = await self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
-            if not _may_run_again(request):
+            if not _was_overtaken(request):
                 break
         step = _step_after(request, response)
         if step is not None:
@@ -128,19 +128,11 @@ def _attempt(request: HttpRequest, mode: str | None) -> Iterator[list[LitefsErro
         yield raised
 
 
-def _may_run_again(request: HttpRequest) -> bool:
-    """Returns whether a reading request lost a race for its first write, and may be retried with the write lock.
-
-    The view has to allow that, because it may have had other effects, such as a mail.
-    """
+def _was_overtaken(request: HttpRequest) -> bool:
+    """Returns whether a reading request lost a race for its first write, and can be retried with the write lock."""
     attempt = attempt_of(request)
-    overtaken = isinstance(attempt.error, SerializationFailure) and not attempt.written
-    return overtaken and _is_idempotent(request) and not forwarding.has_body(request)
-
-
-def _is_idempotent(request: HttpRequest) -> bool:
-    match = request.resolver_match
-    return match is not None and getattr(match.func, "litefs_idempotent", False)
+    overtaken = isinstance(attempt.error, SerializationFailure)
+    return overtaken and not attempt.written and not forwarding.has_body(request)
 
 
 def _step_after(request: HttpRequest, response: HttpResponseBase) -> Forward | Answer | None:
@@ -214,7 +206,8 @@ def _answer(
 
 
 def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
-    if _is_idempotent(request):
+    match = request.resolver_match
+    if match and getattr(match.func, "litefs_idempotent", False):
         return isinstance(error, (*SAFE_TO_REPEAT, CommitOutcomeUnknown))
     # The error describes only the last transaction of the request.
     return isinstance(error, SAFE_TO_REPEAT) and not attempt_of(request).written.committed

@@ -4,14 +4,12 @@ import asyncio
 import logging
 import sqlite3
 import time
-from types import ModuleType
 
 import pytest
 from django.db import transaction
 from django.http import HttpResponse
 from django.test import AsyncClient, Client, RequestFactory
 from django.test.utils import override_settings
-from django.urls import path as route
 from litefs_py import NodeDown, Token, WaitTimeout
 from litefs_py.domain import cookie
 from litefs_py.usecases import writes
@@ -299,16 +297,14 @@ def test_how_the_transactions_of_a_request_begin(monkeypatch, method, configured
     assert [one.split()[1] for one in statements if one.startswith("BEGIN")] == modes
 
 
-@pytest.mark.parametrize(
-    ("is_idempotent", "status", "runs", "first_name"), [(False, 503, 1, ""), (True, 200, 2, "x")]
-)
-def test_a_get_that_loses_a_race_runs_again_only_if_it_may(is_idempotent, status, runs, first_name):
-    """Another writer is faster. The second run takes the write lock from the start, so it waits instead."""
+def test_a_get_that_reads_and_then_writes_is_retried():
+    """Another writer is faster. The retry takes the write lock from the start, so it waits instead."""
     from django.contrib.auth.models import User
     from django.db import connection
-    from litefs_django.consistency import idempotent
+    from litefs_django import errors
+    from litefs_django.middleware import LitefsMiddleware
 
-    user = User.objects.create(username=f"counted {runs} times")
+    user = User.objects.create(username="counted")
     connection.ensure_connection()
     path = connection.connection.execute("PRAGMA database_list").fetchone()[2]
     times = []
@@ -326,12 +322,17 @@ def test_a_get_that_loses_a_race_runs_again_only_if_it_may(is_idempotent, status
             found.save(update_fields=["first_name"])
         return HttpResponse("x")
 
-    urls = ModuleType("urls")
-    urls.urlpatterns = [route("", idempotent(view) if is_idempotent else view)]
-    with override_settings(ROOT_URLCONF=urls):
-        assert Client().get("/").status_code == status
+    def as_django(request):
+        """A handler calls the middlewares where a view fails."""
+        try:
+            return view(request)
+        except errors.SerializationFailure as error:
+            return middleware.process_exception(request, error)
+
+    middleware = LitefsMiddleware(as_django)
+    assert middleware(RequestFactory().get("/")).status_code == 200
     user.refresh_from_db()
-    assert (len(times), user.first_name, user.last_name) == (runs, first_name, "other")
+    assert (len(times), user.first_name, user.last_name) == (2, "x", "other")
     user.delete()
 
 

@@ -63,13 +63,27 @@ class LitefsMiddleware:
         except (NodeDown, WaitTimeout) as error:
             await _answer(scope, send, self.rules.failed(error))
             return
-        await self._serve(scope, receive, send, mount, token)
+        kept = dict(scope)
+        if await self._serve(scope, receive, send, mount, token):
+            return
+        # A reading request lost the race for its first write. Retry it with the write lock from the start.
+        scope.clear()
+        scope.update(kept)
+        await self._serve(scope, _replay_empty_body(receive), send, mount, token, again=True)
 
     async def _serve(
-        self, scope: Message, receive: Receive, send: Send, mount: Mount, token: Token
-    ) -> None:
+        self,
+        scope: Message,
+        receive: Receive,
+        send: Send,
+        mount: Mount,
+        token: Token,
+        again: bool = False,
+    ) -> bool:
+        """Serves the request. Returns false if it had no effect and should be retried."""
         begun = False
-        write = self.rules.is_write(scope["method"], self._path(scope))
+        write = again or self.rules.is_write(scope["method"], self._path(scope))
+
         failure: BaseException | None = None
 
         async def with_position(message: Message) -> None:
@@ -92,11 +106,14 @@ class LitefsMiddleware:
                 if begun or failure is None or names.committed:
                     raise
         if failure is None:
-            return
+            return True
         if names.committed:
             raise failure
+        if failures.was_overtaken(failure, names, scope["headers"]) and not write:
+            return False
         step = self.rules.after(scope["method"], self._path(scope), scope["headers"], failure)
         await self._forward_or_answer(step, scope, receive, send)
+        return True
 
     async def _socket(self, scope: Message, receive: Receive, send: Send) -> None:
         """Serves or refuses a WebSocket, which cannot be forwarded."""
@@ -176,6 +193,20 @@ async def _body(first: Message, receive: Receive) -> AsyncIterator[bytes]:
         if not message.get("more_body"):
             return
         message = await receive()
+
+
+def _replay_empty_body(receive: Receive) -> Receive:
+    """Replays the empty body for a retry. The only later message is the client's disconnect."""
+    told = False
+
+    async def next_message() -> Message:
+        nonlocal told
+        if told:
+            return await receive()
+        told = True
+        return await _nothing()
+
+    return next_message
 
 
 async def _nothing() -> Message:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
-from litefs_py import NotPrimaryError
-from litefs_py.framework import SAFE_TO_REPEAT
+from litefs_py import NotPrimaryError, SerializationFailure
+from litefs_py.framework import SAFE_TO_REPEAT, forwarding
 from litefs_py.framework.writes import Written
 
 
@@ -20,6 +20,17 @@ def safe_to_repeat(error: BaseException | None) -> BaseException | None:
 def behind_error_page(status: int, written: Written) -> BaseException | None:
     """Returns the error that a 500 stands for, if it allows a retry. Flask and others catch exceptions themselves."""
     return safe_to_repeat(written.last_error) if status == 500 and not written.committed else None
+
+
+def was_overtaken(
+    error: BaseException | None, written: set[str], headers: Iterable[tuple[bytes, bytes]]
+) -> bool:
+    """Returns whether a request lost a race for its first write and left nothing behind, so that it can be retried."""
+    return (
+        isinstance(error, SerializationFailure)
+        and not written
+        and not forwarding.has_body(list(headers))
+    )
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -25,7 +25,7 @@ def reading(yes: bool = True) -> Iterator[None]:
 
 @contextmanager
 def reading_until_written(written: Written, yes: bool = True) -> Iterator[None]:
-    """Like `reading`, until the block has written. A request must not be repeated after that, so it must not lose a race."""
+    """Like `reading`, until the block has written. A request cannot be run again after that, so it must not lose a race."""
     with _reading_while(lambda: yes and not written and not written.committed):
         yield
 

@@ -46,15 +46,23 @@ class LitefsWsgiMiddleware:
             token = cookie.reach(mount, token, self.litefs.settings.wait_timeout)
         except (NodeDown, WaitTimeout) as error:
             return _answer(environ, start_response, self.rules.failed(error))
-        return self._serve(environ, start_response, token)
+        kept = dict(environ)
+        answer = self._serve(environ, start_response, token)
+        if answer is None:
+            # A reading request lost the race for its first write. Retry it with the write lock from the start.
+            environ.clear()
+            environ.update(kept)
+            answer = self._serve(environ, start_response, token, again=True)
+        return answer if answer is not None else []
 
     def _serve(
-        self, environ: dict[str, Any], start_response: Start, token: Token
-    ) -> Iterable[bytes]:
+        self, environ: dict[str, Any], start_response: Start, token: Token, again: bool = False
+    ) -> Iterable[bytes] | None:
+        """Serves the request. Returns None if it had no effect and should be retried."""
         mount = self.litefs.mount
         method = environ["REQUEST_METHOD"]
         path = self._path(environ)
-        write = self.rules.is_write(method, path)
+        write = again or self.rules.is_write(method, path)
         begun = returned = False
         failure: BaseException | None = None
 
@@ -84,7 +92,10 @@ class LitefsWsgiMiddleware:
                 getattr(body, "close", lambda: None)()
                 if names.committed:
                     raise failure
-        step = self.rules.after(method, path, forwarding.of_environ(environ), failure)
+        headers = forwarding.of_environ(environ)
+        if failures.was_overtaken(failure, names, headers) and not write:
+            return None
+        step = self.rules.after(method, path, headers, failure)
         return self._forward_or_answer(step, environ, start_response)
 
     def _path(self, environ: dict[str, Any]) -> str:

@@ -248,8 +248,8 @@ def test_a_missing_secret_is_an_error():
 
 @both
 @pytest.mark.parametrize("has_error_page", [False, True])
-def test_a_get_that_loses_a_race_runs_only_once(make, litefs, tmp_path, has_error_page):
-    """The view may have had other effects, such as a mail."""
+def test_a_get_that_reads_and_then_writes_is_retried(make, litefs, tmp_path, has_error_page):
+    """Another writer is faster each time. The retry takes the write lock from the start, so it waits instead."""
     plain = Litefs(enabled=False, folder=tmp_path)
     engine = plain.create_engine("app.db")
     with engine.begin() as connection:
@@ -269,10 +269,10 @@ def test_a_get_that_loses_a_race_runs_only_once(make, litefs, tmp_path, has_erro
             connection.execute(text(f"UPDATE hits SET n = {n + 1}"))
             connection.commit()
 
-    assert make(litefs, hit, has_error_page)("GET", "/hit").status_code == 503
-    assert modes == [True]
+    assert make(litefs, hit, has_error_page)("GET", "/hit").status_code == 200
+    assert modes == [True, False]
     with engine.connect() as connection:
-        assert connection.execute(text("SELECT n FROM hits")).scalar() == 100
+        assert connection.execute(text("SELECT n FROM hits")).scalar() == 101
     engine.dispose()
 
 
