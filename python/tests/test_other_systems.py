@@ -14,7 +14,7 @@ sysconfig.get_config_vars()
 for module in ("fcntl", "grp", "pwd", "resource", "termios"):
     sys.modules[module] = None
 for name in ("O_CLOEXEC", "fork", "geteuid", "getuid", "killpg", "memfd_create", "register_at_fork", "statvfs", "uname"):
-    delattr(os, name)
+    vars(os).pop(name, None)
 del signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT, socket.AF_UNIX, ctypes.CDLL
 sys.platform = "win32"
 
