@@ -38,6 +38,7 @@ let
     packages.alembic
     packages.anyio
     packages.dj-database-url
+    packages.django-dbbackup
     packages.django-debug-toolbar
     packages.fastapi
     packages.flask
