@@ -32,7 +32,7 @@ pub(super) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Upper bounds of the histogram, in microseconds: from a fast disk to `commit_timeout`.
+/// Upper bounds of the histogram, in microseconds: from a fast disk to a long outage.
 const BOUNDS: [u64; 14] = [
     250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000, 125_000, 250_000, 500_000,
     1_000_000, 15_000_000,

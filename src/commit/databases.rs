@@ -14,6 +14,7 @@ use super::catalog::Catalog;
 use super::closing::Closing;
 use super::consensus::arbiter::{Arbiter, Holder};
 use super::consensus::propose::Event;
+use super::consensus::wait_limit::WaitLimit;
 use super::database::{Database, Names, Shared, resume};
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
 use super::log_entries::LogEntries;
@@ -31,6 +32,7 @@ use super::transfer::snapshot_source::SnapshotSource;
 use super::transfer::uploads::Intake;
 use super::visibility::Visibility;
 use litefs_py_base::engine::Copy;
+use litefs_py_base::procfs;
 use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
 use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
 use litefs_py_logic::cluster::{Command, State, Verdict};
@@ -280,7 +282,7 @@ impl file_api::Databases for AllDatabases {
         self.catalog.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
     }
 
-    fn unlink(&self, name: &DatabaseName, reply: Reply<()>) {
+    fn unlink(&self, name: &DatabaseName, thread: u32, reply: Reply<()>) {
         let Some(database) = self.find(name) else { return reply(Err(Errno(libc::ENOENT))) };
         if self.shared().is_read_only_for(name) {
             return reply(Err(Errno(libc::EROFS)));
@@ -305,12 +307,11 @@ impl file_api::Databases for AllDatabases {
                 }
             });
         });
-        self.shared().proposer.submit(
-            None,
-            make,
-            self.shared().settings.now().unlink_timeout,
-            on_event,
-        );
+        let timeout = self.shared().settings.now().directory_timeout();
+        let confirmation = self.shared().confirmation().filter(|_| timeout.is_none());
+        let is_killed = Arc::new(move || procfs::is_thread_ending(thread));
+        let limit = WaitLimit { timeout, is_killed: Some(is_killed) };
+        self.shared().proposer.submit(confirmation, make, limit, on_event);
     }
 
     fn primary(&self) -> Option<String> {

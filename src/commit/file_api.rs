@@ -1,7 +1,7 @@
 //! What the mount asks of the write path: the files of the databases, as operations.
 //!
-//! Every call either returns at once or answers later through its [`Reply`]. A reply always comes within a configured
-//! time (bounded-answer).
+//! Every call either returns at once or answers later through its [`Reply`]. A reply comes within a known time
+//! (bounded-answer), unless it waits for a quorum. Then it also comes when its caller is killed.
 
 use std::any::Any;
 use std::fs::File;
@@ -63,8 +63,8 @@ pub trait Databases: Send + Sync {
     /// is one.
     fn create(&self, name: &DatabaseName) -> Result<Arc<dyn DatabaseFiles>, Errno>;
 
-    /// Deletes a database on all nodes. The reply comes when a quorum has the deletion.
-    fn unlink(&self, name: &DatabaseName, reply: Reply<()>);
+    /// Deletes a database on all nodes. The reply comes when a quorum has the deletion. `thread` is the caller.
+    fn unlink(&self, name: &DatabaseName, thread: u32, reply: Reply<()>);
 
     /// The primary's name, when it is known and another node: what `.primary` holds.
     fn primary(&self) -> Option<String>;
@@ -132,6 +132,11 @@ pub trait DatabaseFiles: Send + Sync {
         data: Vec<u8>,
         reply: Reply<u32>,
     );
+
+    /// An `fsync`. It may wait for a quorum, or fail the COMMIT that it belongs to.
+    fn sync(&self, _kind: FileKind, _handle: Handle, reply: Reply<()>) {
+        reply(Ok(()));
+    }
 
     /// `handle` is `None` for truncate(2) by name.
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>);

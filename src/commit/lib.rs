@@ -21,7 +21,8 @@
 //!
 //! Promises kept here: no-lost-ack and invisible-until-committed (the commit point is withheld until
 //! the verdict), one-history (each transaction carries the position it was made on), bounded-answer
-//! (every wait has a deadline), readers-go-on (nothing here waits on a reader in WAL mode).
+//! (only the wait for a verdict has no deadline, and it ends with its caller), readers-go-on (nothing
+//! here waits on a reader in WAL mode).
 #![forbid(unsafe_code)]
 
 mod admission;
@@ -62,11 +63,13 @@ pub use announcements::Announced;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
 pub use consensus::rpc::WriteCall;
+pub use consensus::wait_limit::CALLER_POLL_INTERVAL;
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
 pub use ordinary_files::Except;
-pub use own_database::WriteReservation;
+pub use own_database::{OwnOutcome, WriteReservation};
 pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
+pub use own_proposals::Undecided;
 pub use record_source::{EarlierRecords, RecordSource};
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};

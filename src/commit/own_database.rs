@@ -11,7 +11,7 @@ use super::catalog::Catalog;
 use super::consensus::stage::StagedPayload;
 use super::database::Database;
 use super::database::staging::Target;
-use super::own_proposals::OwnProposals;
+use super::own_proposals::{OwnProposals, Undecided};
 use super::unavailable::unavailable;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
@@ -46,6 +46,17 @@ impl Drop for WriteReservation {
             database.step(gate::Event::Idle);
         }
     }
+}
+
+/// What became of a transaction of the daemon.
+#[derive(Debug)]
+pub enum OwnOutcome {
+    /// It is committed, and this node shows it.
+    Shown,
+    /// Another transaction came first.
+    Refused,
+    /// It may be committed, but this node does not show it yet.
+    Open(Undecided),
 }
 
 /// Reads and commits through the daemon's own connections.
@@ -111,7 +122,7 @@ impl<'a> OwnDatabases<'a> {
             }
             if Instant::now() >= deadline {
                 return Err(unavailable(format_args!(
-                    "this node was behind or other nodes were changing {name} until commit_timeout"
+                    "this node was behind or other nodes were changing {name} for too long"
                 )));
             }
             let Some(database) = self.catalog.find(name) else { return Ok(WriteReservation::NONE) };
@@ -144,9 +155,8 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Commits a transaction, and returns when this node shows it. Returns false if another transaction came first.
-    /// After an error it may still be committed. `keys` names what it changes, for the other nodes'
-    /// [`super::announcements`].
+    /// Commits a transaction, and returns when this node shows it. After an error, nothing was proposed. `keys` names
+    /// what it changes, for the other nodes' [`super::announcements`].
     pub fn commit(
         self,
         name: &DatabaseName,
@@ -154,7 +164,7 @@ impl<'a> OwnDatabases<'a> {
         transaction: &OwnTransaction,
         keys: Vec<u64>,
         timeout: Duration,
-    ) -> Result<bool, TransferError> {
+    ) -> Result<OwnOutcome, TransferError> {
         let shared = self.catalog.shared();
         let target = Target::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
         let target = transaction
@@ -183,16 +193,16 @@ impl<'a> OwnDatabases<'a> {
             })
         };
         let announced = self.announcements.send(shared, Announced::Transaction(new.txid.0), keys);
-        let Verdict::Accepted { index, .. } =
-            OwnProposals::new(shared).verdict_on(make, timeout)?
-        else {
-            return Ok(false);
+        let index = match OwnProposals::new(shared).verdict_on(make, timeout) {
+            Ok(Verdict::Accepted { index, .. }) => index,
+            Ok(Verdict::Refused(_)) => return Ok(OwnOutcome::Refused),
+            Err(undecided) => return Ok(OwnOutcome::Open(undecided)),
         };
         // The next node need not wait until this one has applied the transaction.
         drop(reservation);
         // It only fails if the node is stopping.
         let _ = announced.map(futures::executor::block_on);
-        let deadline = Instant::now() + shared.settings.now().commit_timeout;
+        let deadline = Instant::now() + shared.settings.now().stall_timeout();
         while Instant::now() < deadline {
             let Some(database) = self.catalog.find(name) else {
                 std::thread::sleep(POLL_INTERVAL);
@@ -200,11 +210,11 @@ impl<'a> OwnDatabases<'a> {
             };
             let mut state = database.state().lock();
             if state.gate.visible >= index {
-                return Ok(true);
+                return Ok(OwnOutcome::Shown);
             }
             database.state().wait_for_step(&mut state, Instant::now() + POLL_INTERVAL);
         }
-        Err(unavailable("the change is committed, but this node does not show it yet"))
+        Ok(OwnOutcome::Open(Undecided::accepted()))
     }
 }
 
@@ -221,7 +231,7 @@ mod tests {
         let own = node.databases.own_databases();
         let committed =
             own.commit(&database.name, WriteReservation::NONE, &stale, Vec::new(), TIMEOUT);
-        assert!(!committed.unwrap());
+        assert!(matches!(committed, Ok(OwnOutcome::Refused)));
         assert_eq!(database.store().position().txid.0, 2);
     }
 

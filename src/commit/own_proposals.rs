@@ -1,8 +1,8 @@
 //! Proposes the daemon's own commands, such as the records of this node's changes of files. The crate `files` makes
 //! those, and folds them into the tree.
 
-use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -16,6 +16,27 @@ use litefs_py_logic::cluster::{Batch, Command, Verdict};
 
 /// How often a proposal that waits for its verdict checks that a quorum still answers.
 const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A proposal that had no verdict when the wait for it ended. It is being abandoned, and may be committed nevertheless.
+#[derive(Debug, Clone, Default)]
+pub struct Undecided(Arc<OnceLock<bool>>);
+
+impl Undecided {
+    pub(crate) fn accepted() -> Self {
+        Self(Arc::new(OnceLock::from(true)))
+    }
+
+    /// Whether the log has accepted it. `None`: that is still open.
+    pub fn is_accepted(&self) -> Option<bool> {
+        self.0.get().copied()
+    }
+}
+
+impl From<Undecided> for TransferError {
+    fn from(_: Undecided) -> Self {
+        unavailable("no quorum answered in time, and the outcome is open")
+    }
+}
 
 /// Waits for each verdict, but gives up as soon as no quorum answers.
 #[derive(Clone, Copy)]
@@ -66,7 +87,7 @@ impl<'a> OwnProposals<'a> {
         watch.abort();
         match event {
             Some(Event::Verdict { verdict, .. }) => Ok(matches!(verdict, Verdict::Accepted { .. })),
-            _ => Err(unavailable("no quorum answered in time, and the outcome is open")),
+            _ => Err(Undecided::default().into()),
         }
     }
 
@@ -75,21 +96,25 @@ impl<'a> OwnProposals<'a> {
         self,
         make: impl FnOnce(TransactionId) -> Command,
         timeout: Duration,
-    ) -> Result<Verdict, TransferError> {
+    ) -> Result<Verdict, Undecided> {
         let (tell, told) = std::sync::mpsc::channel();
-        // Nobody listens for a verdict that comes late.
-        self.shared.proposer.submit_from_outside(
-            make,
-            timeout,
-            Box::new(move |_, event| _ = tell.send(event)),
-        );
+        let undecided = Undecided::default();
+        let is_accepted = Arc::clone(&undecided.0);
+        let on_event = move |_, event| {
+            // Each proposal has one final event, for which this call may no longer wait.
+            let _ = match event {
+                Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => is_accepted.set(true),
+                Event::Verdict { .. } | Event::NotProposed => is_accepted.set(false),
+                Event::TimedOut => Ok(()),
+            };
+            let _ = tell.send(event);
+        };
+        self.shared.proposer.submit_from_outside(make, timeout, Box::new(on_event));
         loop {
             match told.recv_timeout(SILENCE_POLL_INTERVAL) {
                 Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
                 Err(RecvTimeoutError::Timeout) if self.shared.hears_majority() => {}
-                _ => {
-                    return Err(unavailable("no quorum answered in time, and the outcome is open"));
-                }
+                _ => return Err(undecided),
             }
         }
     }

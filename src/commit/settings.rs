@@ -10,9 +10,9 @@ pub struct Settings {
     /// The longest that the kernel's lock request is held before it is answered EAGAIN: a held
     /// lock also stops the process's other threads. SQLite's busy timeout does the waiting.
     pub lock_wait: Duration,
-    /// The longest that a COMMIT waits for its verdict without any progress.
-    pub commit_timeout: Duration,
-    /// The same for a withheld unlink, which blocks every open in the directory.
+    /// The longest that a COMMIT waits for its verdict. `None`: it waits until the verdict comes (Rule 144).
+    pub commit_timeout: Option<Duration>,
+    /// Takes the place of a `commit_timeout` for a withheld unlink, which blocks every open in the directory.
     pub unlink_timeout: Duration,
     /// Bytes of pages above which a transaction travels as a staged file.
     pub staged_above: u64,
@@ -28,13 +28,25 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             lock_wait: Duration::from_millis(50),
-            commit_timeout: Duration::from_secs(15),
+            commit_timeout: None,
             unlink_timeout: Duration::from_secs(2),
             staged_above: 1 << 20,
             turn_to_wal: true,
             checkpoint_frames: 1000,
             wal_warn_bytes: 256 << 20,
         }
+    }
+}
+
+impl Settings {
+    /// How long something may make no progress, if it can fail without leaving an outcome open.
+    pub fn stall_timeout(&self) -> Duration {
+        self.commit_timeout.unwrap_or(STALL_TIMEOUT)
+    }
+
+    /// The longest that a call which keeps a directory locked waits for its verdict.
+    pub fn directory_timeout(&self) -> Option<Duration> {
+        self.commit_timeout.and(Some(self.unlink_timeout))
     }
 }
 
@@ -58,6 +70,9 @@ impl LiveSettings {
         *self.0.write() = settings;
     }
 }
+
+/// [`Settings::stall_timeout`], unless the operator has set a timeout.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long the leader keeps a lock request before it answers "waiting".
 pub const LOCK_CALL_TIME: Duration = Duration::from_millis(500);

@@ -201,7 +201,8 @@ impl TestNode {
         let own = self.databases.own_databases();
         let reservation = own.reserve(name, Instant::now() + TIMEOUT).unwrap();
         let transaction = self.transaction(name, sql);
-        assert!(own.commit(name, reservation, &transaction, Vec::new(), TIMEOUT).unwrap());
+        let outcome = own.commit(name, reservation, &transaction, Vec::new(), TIMEOUT);
+        assert!(matches!(outcome, Ok(crate::OwnOutcome::Shown)));
         // The log may still be busy with the entry.
         drop(self.group.state.lock());
         self.databases.find(name).unwrap()

@@ -165,7 +165,7 @@ impl<'a> Visibility<'a> {
     /// If a database at this path was deleted, waits until the tree shows all entries before that deletion.
     ///
     /// # Errors
-    /// The tree has not caught up within `commit_timeout`.
+    /// The tree has not caught up in time.
     pub async fn until_tree_shows_deletion(self, path: &[u8]) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
         let Ok(path) = str::from_utf8(path) else { return Ok(()) };
@@ -173,7 +173,7 @@ impl<'a> Visibility<'a> {
         let tree =
             self.catalog.find(&DatabaseName::of_tree()).filter(|tree| !tree.state().shows(index));
         let Some(tree) = tree else { return Ok(()) };
-        let timeout = shared.settings.now().commit_timeout;
+        let timeout = shared.settings.now().stall_timeout();
         let shown =
             async move { tokio::time::timeout(timeout, tree.state().until_shown(index)).await };
         match shared.runtime.spawn(shown).await {

@@ -206,7 +206,7 @@ impl Attributes {
             new.apply_to(&mut entry);
             if entry == old { Ok(()) } else { tables.entries().update(&mut entry) }
         };
-        self.queue.change(Kind::Small, set).await
+        self.queue.change_for_caller(Kind::Small, set).await
     }
 }
 

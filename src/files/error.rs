@@ -1,8 +1,9 @@
 //! Why an operation on a file fails.
 
-use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
+use litefs_py_base::{DatabaseName, Txid};
 use litefs_py_blocks::BlockError;
+use litefs_py_commit::Undecided;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
@@ -22,6 +23,9 @@ pub enum FileError {
     Block(#[from] BlockError),
     #[error(transparent)]
     Cluster(#[from] TransferError),
+    /// A transaction of the tree may still be committed, with this number.
+    #[error("no quorum answered in time, and the outcome is open")]
+    Undecided(Undecided, Txid),
     #[error("the disk failed: {0}")]
     Io(#[from] std::io::Error),
     #[error("the tree of files cannot be read or changed: {0}")]
@@ -62,6 +66,7 @@ impl FileError {
             Self::Cluster(TransferError::Unavailable(why)) => {
                 TransferError::Unavailable(why.clone()).into()
             }
+            Self::Undecided(undecided, _) => Self::Cluster(undecided.clone().into()),
             other => Self::refused(other.errno(), other.to_string()),
         }
     }
@@ -74,6 +79,7 @@ impl FileError {
             Self::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => libc::ENOSPC,
             Self::Block(error) if error.is_out_of_room() => libc::ENOSPC,
             Self::Cluster(_)
+            | Self::Undecided(..)
             | Self::Io(_)
             | Self::Tree(_)
             | Self::Block(_)

@@ -119,7 +119,7 @@ impl Links {
                 tables.contents().set(&mut entry, &pieces, own.size)?;
                 Ok((entry, pieces, tables.entries().path(own.id)?))
             };
-            match self.queue.change(kind, insert).await {
+            match self.queue.change_for_caller(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
                     if attempts.next().is_some() =>
                 {

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::FutureExt;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
@@ -18,10 +19,16 @@ use super::lock_check::LockCheck;
 use super::space::CONTENT_RESERVE_BYTES;
 use super::tables::{PIECE_BYTES, Tables};
 use super::tree::Tree;
+use super::verdict_wait::VerdictWait;
+use litefs_py_base::Txid;
+use litefs_py_commit::Undecided;
 
 /// A transaction with this much content still fits into an entry of the log, and delays no COMMIT for long.
 pub const BATCH_BYTES: u64 = 12 * PIECE_BYTES;
 const BATCH_CHANGES: usize = 64;
+
+/// How often a program's change is proposed, if it is abandoned each time.
+const ATTEMPTS_MAX: u32 = 2;
 
 /// A name needs little, and a new database needs a name.
 const FREE_BYTES_FOR_NAMES: u64 = 1 << 20;
@@ -54,13 +61,19 @@ trait Work: Send {
     fn run(&mut self, tables: &Tables<'_>) -> bool;
 
     /// `failure`: why the transaction was not committed.
-    fn answer(self: Box<Self>, failure: Option<FileError>);
+    fn answer(self: Box<Self>, failure: Option<&FileError>);
+}
+
+enum Answer<T> {
+    Final(Result<T>),
+    /// The work has given this value in a transaction with this number, which may still be committed.
+    Open(T, Undecided, Txid),
 }
 
 struct Pending<T, F> {
     work: F,
     outcome: Option<Result<T>>,
-    answer: oneshot::Sender<Result<T>>,
+    answer: oneshot::Sender<Answer<T>>,
 }
 
 impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> Work for Pending<T, F> {
@@ -68,11 +81,17 @@ impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> Work for Pending<T, F> {
         self.outcome.insert((self.work)(tables)).is_ok()
     }
 
-    fn answer(self: Box<Self>, failure: Option<FileError>) {
-        if let Some(outcome) = failure.map(Err).or(self.outcome) {
-            // The caller may not wait for it.
-            let _ = self.answer.send(outcome);
-        }
+    fn answer(self: Box<Self>, failure: Option<&FileError>) {
+        let answer = match (failure, self.outcome) {
+            (Some(FileError::Undecided(undecided, txid)), Some(Ok(value))) => {
+                Answer::Open(value, undecided.clone(), *txid)
+            }
+            (Some(failure), _) => Answer::Final(Err(failure.duplicate())),
+            (None, Some(outcome)) => Answer::Final(outcome),
+            (None, None) => return,
+        };
+        // The caller may not wait for it.
+        let _ = self.answer.send(answer);
     }
 }
 
@@ -127,7 +146,19 @@ impl CommitQueue {
     }
 
     /// Queues `work` at once, to be run on the newest tree. The future ends when a quorum has what it changed.
+    /// After an error, the change may still be committed.
     pub fn submit<T, F>(&self, kind: Kind, work: F) -> impl Future<Output = Result<T>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
+    {
+        self.enqueue(kind, work).map(|answer| match answer {
+            Answer::Final(result) => result,
+            Answer::Open(_, undecided, _) => Err(FileError::Cluster(undecided.into())),
+        })
+    }
+
+    fn enqueue<T, F>(&self, kind: Kind, work: F) -> impl Future<Output = Answer<T>> + use<T, F>
     where
         T: Send + 'static,
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
@@ -141,12 +172,12 @@ impl CommitQueue {
         let work = Box::new(Pending { work, outcome: None, answer });
         let change = Change { kind, deadline: self.0.tree.deadline(), work };
         if let Err(error) = LockCheck::of_call_now() {
-            change.work.answer(Some(error));
+            change.work.answer(Some(&error));
         } else if let Some(waiting) = &mut *self.0.waiting.lock() {
             insert(waiting, change);
         }
         self.0.arrived.notify_one();
-        async { answered.await.unwrap_or_else(|_| Err(FileError::stopping())) }
+        async { answered.await.unwrap_or_else(|_| Answer::Final(Err(FileError::stopping()))) }
     }
 
     /// Like [`Self::submit`], but `work` also runs again if it needs a block that has to be fetched.
@@ -162,6 +193,38 @@ impl CommitQueue {
             match self.submit(kind, move |tables| work.lock()(tables)).await {
                 Err(error) => self.0.tree.fetch_missing(error, &mut fetched).await?,
                 done => return done,
+            }
+        }
+    }
+
+    /// Like [`Self::change`], for the change that a program has asked for. Rule 144: it waits for the verdict, so after an
+    /// error nothing is changed. Rule 145: without a quorum it proposes nothing.
+    pub async fn change_for_caller<T: Send + 'static>(
+        &self,
+        kind: Kind,
+        work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let tree = &*self.0.tree;
+        let wait = VerdictWait::in_directory(tree);
+        let work = Arc::new(Mutex::new(work));
+        let mut fetched = Vec::new();
+        let mut attempts = 1..ATTEMPTS_MAX;
+        loop {
+            tree.check_writable()?;
+            tree.databases.shared().confirm_quorum().await?;
+            let work = Arc::clone(&work);
+            match self.enqueue(kind, move |tables| work.lock()(tables)).await {
+                Answer::Final(Ok(value)) => return Ok(value),
+                Answer::Final(Err(error)) => tree.fetch_missing(error, &mut fetched).await?,
+                Answer::Open(value, undecided, txid) => {
+                    if wait.is_committed(undecided, txid).await? {
+                        return Ok(value);
+                    }
+                    if attempts.next().is_none() {
+                        let why = "the cluster has not committed the change; try again";
+                        return Err(FileError::refused(libc::EIO, why));
+                    }
+                }
             }
         }
     }
@@ -215,7 +278,8 @@ impl Shared {
             Err(error) => Some(error),
         };
         // bounded-answer: changes whose deadline has passed fail with this batch, without an attempt of their own.
-        if let (Some(FileError::Cluster(_)), Some(waiting)) = (&failure, &mut *self.waiting.lock())
+        if let (Some(FileError::Cluster(_) | FileError::Undecided(..)), Some(waiting)) =
+            (&failure, &mut *self.waiting.lock())
         {
             let now = Instant::now();
             while let Some(late) = waiting.pop_front_if(|change| change.deadline <= now) {
@@ -223,7 +287,7 @@ impl Shared {
             }
         }
         for change in batch {
-            change.work.answer(failure.as_ref().map(FileError::duplicate));
+            change.work.answer(failure.as_ref());
         }
     }
 }

@@ -137,7 +137,7 @@ impl Retention {
             return Ok(());
         };
         let databases = &self.tree.databases;
-        let timeout = databases.shared().settings.now().commit_timeout;
+        let timeout = databases.shared().settings.now().stall_timeout();
         databases
             .visibility()
             .barrier(timeout)

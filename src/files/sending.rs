@@ -99,7 +99,7 @@ impl Sender {
             }
             voters
         };
-        let retry_time = databases.shared().settings.now().commit_timeout;
+        let retry_time = databases.shared().settings.now().stall_timeout();
         let is_hopeless = move || !databases.shared().hears_majority();
         self.tree
             .blocks

@@ -34,6 +34,7 @@ use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject};
 use super::to_database::ToDatabase;
 use super::to_file::ToFile;
 use super::tree::Tree;
+use super::verdict_wait::VerdictWait;
 use super::writeback::Writeback;
 use super::xattrs::ExtendedAttributes;
 use litefs_py_base::durable;
@@ -258,6 +259,15 @@ impl Files {
     /// Works with any executor.
     pub async fn sleep(&self, time: Duration) {
         self.tree.sleep(time).await;
+    }
+
+    /// Rule 144: repeats a `close` or an `fsync` while the cluster is unavailable. What it has not published is published
+    /// later, so an error would not be true.
+    pub async fn until_decided<F>(&self, call: impl Fn() -> F) -> Result<()>
+    where
+        F: Future<Output = Result<()>>,
+    {
+        VerdictWait::on_file(&self.tree).repeat(call).await
     }
 
     /// Rule 49: waits for a change of this that another node has announced, so that a program does not find the old

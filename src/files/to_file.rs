@@ -20,6 +20,7 @@ use super::queue::{CommitQueue, Kind};
 use super::sending::Sender;
 use super::tables::{Entry, TOMBSTONE, Tables};
 use super::tree::Tree;
+use super::verdict_wait::calling_thread;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
@@ -214,7 +215,8 @@ impl ToFile {
         };
         self.queue.change(Kind::Small, mark).await?;
         let (tell, told) = oneshot::channel();
-        self.tree.databases.unlink(name, Box::new(move |deleted| _ = tell.send(deleted)));
+        let reply = Box::new(move |deleted| _ = tell.send(deleted));
+        self.tree.databases.unlink(name, calling_thread(), reply);
         let deleted = told.await.map_err(|_| FileError::stopping())?;
         deleted.map_err(|error| FileError::Errno(error.0))?;
         let tree = Arc::clone(&self.tree);

@@ -20,12 +20,12 @@ use super::tables::{Entry, Format, Permissions, Tables, Transaction, now_ns};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
-use litefs_py_commit::{AllDatabases, WriteReservation};
+use litefs_py_commit::{AllDatabases, OwnOutcome, WriteReservation};
 use litefs_py_logic::cluster::Marks;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_store::{OwnConnection, OwnPages, OwnTransaction, off_worker};
 
-/// How long a change waits for its verdict. The kernel may keep a directory locked meanwhile.
+/// How long a transaction or a batch may take before it is abandoned. A program's call still waits for the verdict.
 pub const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the repair of a corrupt page may take, and how often the page is read meanwhile.
@@ -239,7 +239,7 @@ impl Tree {
 
     /// The deadline of a change that is requested now.
     pub fn deadline(&self) -> Instant {
-        Instant::now() + self.databases.shared().settings.now().commit_timeout
+        Instant::now() + self.databases.shared().settings.now().stall_timeout()
     }
 
     /// Runs `work` on the newest tree, and returns when a quorum has what it changed. It runs again if another node
@@ -312,21 +312,20 @@ impl Tree {
         keys.extend(shown.uncommitted.iter().flat_map(Uncommitted::keys));
         keys.sort_unstable();
         keys.dedup();
-        let committed = self.databases.own_databases().commit(
-            &self.name,
-            turn,
-            &transaction,
-            keys,
-            VERDICT_TIMEOUT,
-        );
-        let is_committed =
-            committed.inspect_err(|_| _ = self.failed_commits.fetch_add(1, Ordering::SeqCst))?;
-        if is_committed {
-            // A reader that has begun on the previous tree still needs these records.
-            let _overlay = self.overlay.lock();
-            self.own_records.drop_folded(self.databases.shared().group.me(), &marks);
+        let own = self.databases.own_databases();
+        match own.commit(&self.name, turn, &transaction, keys, VERDICT_TIMEOUT)? {
+            OwnOutcome::Shown => {
+                // A reader that has begun on the previous tree still needs these records.
+                let _overlay = self.overlay.lock();
+                self.own_records.drop_folded(self.databases.shared().group.me(), &marks);
+                Ok(true)
+            }
+            OwnOutcome::Refused => Ok(false),
+            OwnOutcome::Open(undecided) => {
+                self.failed_commits.fetch_add(1, Ordering::SeqCst);
+                Err(FileError::Undecided(undecided, transaction.new.txid))
+            }
         }
-        Ok(is_committed)
     }
 
     /// The pages of the records are in the transaction already. This adds their marks, and sets the lost ones aside.

@@ -145,7 +145,9 @@ pub enum Operation<'a> {
         offset: u64,
         wants_hole: bool,
     },
-    Sync,
+    Sync {
+        handle: FileHandle,
+    },
     SyncDirectory,
     /// The program that waits for the request of this number has got a signal.
     Interrupt(u64),
@@ -195,7 +197,7 @@ impl<'a> Operation<'a> {
             Self::SetXattr { .. } => ("setxattr", None),
             Self::Open { .. } | Self::CreateUnnamed { .. } => ("open", None),
             Self::Write { .. } | Self::Allocate { .. } | Self::SetAttributes(_) => ("write", None),
-            Self::Flush { .. } | Self::Release { .. } | Self::Sync | Self::SyncDirectory => {
+            Self::Flush { .. } | Self::Release { .. } | Self::Sync { .. } | Self::SyncDirectory => {
                 ("close or fsync", None)
             }
             Self::GetLock(_) | Self::SetLock(_) => ("lock", None),
@@ -325,7 +327,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         16 => write(fields)?,
         17 => Operation::FileSystem,
         18 => release(fields)?,
-        20 => Operation::Sync,
+        20 => Operation::Sync { handle: FileHandle(fields.u64()?) },
         30 => Operation::SyncDirectory,
         21..=24 => xattr(opcode, fields)?,
         25 => {

@@ -118,6 +118,17 @@ impl Shared {
         );
     }
 
+    /// Rule 12: durability depends only on the daemon's own syncs, so that no pragma weakens it. The write path may
+    /// delay or refuse the call for other reasons.
+    pub(super) fn sync(&self, inode: Option<Inode>, handle: FileHandle, reply: Reply) {
+        let Some((known, kind)) = self.file(inode) else { return reply.ok() };
+        let answer = move |result: Result<(), file_api::Errno>| match result {
+            Ok(()) => reply.ok(),
+            Err(error) => reply.error(Errno::from_i32(error.0)),
+        };
+        known.files.sync(kind, Handle(handle.0), Box::new(answer));
+    }
+
     /// Handles `chmod`, `chown`, `truncate` and similar calls. Times are not stored, so setting them succeeds and
     /// changes nothing.
     pub(super) fn change(

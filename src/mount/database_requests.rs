@@ -52,6 +52,7 @@ impl Shared {
             }
             Operation::Seek { offset, wants_hole } => self.seek(inode, *offset, *wants_hole, reply),
             Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
+            Operation::Sync { handle } => self.sync(inode, *handle, reply),
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
             Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
             Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
@@ -63,15 +64,13 @@ impl Shared {
             Operation::FileSystem => self.statfs(reply),
             // After ENOSYS, the kernel would stop sending this request for all files.
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
-            // After ENOSYS, the kernel answers these requests by itself. That is wanted for FSYNC, because durability
-            // depends only on the daemon's own syncs. It is also wanted for GETXATTR, which the kernel would send
-            // before each write. These two only get here on a flat mount.
+            // After ENOSYS, the kernel answers these requests by itself. That is wanted for GETXATTR, which the kernel
+            // would send before each write. It only gets here on a flat mount.
             Operation::Other(_)
             | Operation::GetXattr { .. }
             | Operation::ListXattrs { .. }
             | Operation::SetXattr { .. }
             | Operation::CreateUnnamed { .. }
-            | Operation::Sync
             | Operation::SyncDirectory
             | Operation::Interrupt(_)
             | Operation::ReadLink

@@ -189,7 +189,7 @@ impl Shared {
                     done(result, reply);
                     drop(removal);
                 };
-                self.inodes.databases.unlink(&base, Box::new(answer));
+                self.inodes.databases.unlink(&base, thread, Box::new(answer));
             }
             (Part::Journal | Part::Wal | Part::Shm, Some(kind)) if known.files.exists(kind) => {
                 let process = process::of_thread(thread);

@@ -64,7 +64,7 @@ impl Shared {
     }
 
     /// Answers when the lock is granted or refused (bounded-answer). That takes at most `lock_wait`, or
-    /// `commit_timeout` for a blocking request. The end of a WAL also waits for the daemon's checkpoint.
+    /// `Settings::stall_timeout` for a blocking request. The end of a WAL also waits for the daemon's checkpoint.
     pub(super) fn set_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
         match self.lockable(inode, asked) {
             Ok((known, request)) => {

@@ -83,14 +83,14 @@ def test_the_raft_log_is_purged_earlier(cluster, node, db):
 def test_a_changed_setting_is_stored_shown_and_reverted(cluster, node):
     assert config(cluster, "diff", node).stdout == "the running settings match the file\n"
     shown = config(cluster, "set", node, "write.commit_timeout", "20s").stdout
-    assert shown.splitlines()[1].split()[:3] == ["write.commit_timeout", "15s", "20s"]
+    assert shown.splitlines()[1].split()[:3] == ["write.commit_timeout", "never", "20s"]
     before = (node.config).read_bytes()
     cluster.restart(node)
     said = json.loads(config(cluster, "diff", node, "--json").stdout)
     assert said == [
         {
             "key": "write.commit_timeout",
-            "file": "15s",
+            "file": "never",
             "running": "20s",
             "why": "changed while it runs",
         }

@@ -183,7 +183,7 @@ def test_a_node_whose_disk_hangs_keeps_no_write_lock(site):
                 assert sick.ask(path, timeout=LONG)[0] == 200
         finally:
             site.disks[sick].repair()
-        # Its outcome is open.
+        # It may have been committed before the lock was lost.
         commit.exception()
     site.same("locked.db")
 

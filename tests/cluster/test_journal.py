@@ -16,8 +16,7 @@ FILL = "INSERT INTO t SELECT randomblob(3000) FROM pragma_function_list LIMIT 60
 
 @pytest.fixture(scope="module")
 def settings():
-    """A busy machine can reach the default of unlink_timeout, which fails a COMMIT with a rollback journal."""
-    return {"journal: wal": "journal: any", "unlink_timeout: 2s": "unlink_timeout: 15s"}
+    return {"journal: wal": "journal: any"}
 
 
 @pytest.fixture(params=MODES)
@@ -293,8 +292,8 @@ def test_the_page_size_changes_with_open_connections(cluster, db, way, tmp_path)
 
 
 def test_a_journal_commit_without_a_quorum_times_out_early(cluster, db):
-    """A pending unlink blocks every open in the directory. So it is answered after 2 s (unlink_timeout) with an
-    unknown outcome, and does not wait for commit_timeout."""
+    """A pending unlink blocks every open in the directory. So if the operator has set a commit_timeout, it is
+    answered after the shorter unlink_timeout, with an unknown outcome."""
     cluster.create("other.db", "CREATE TABLE t(x)")
     cluster.create(db, "PRAGMA journal_mode = delete", "CREATE TABLE t(x)")
     leader, others = cluster.leader(), cluster.followers()

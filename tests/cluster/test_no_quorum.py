@@ -78,8 +78,8 @@ def test_writes_resume_when_one_node_returns(cluster, db, alone):
 
 
 def test_a_commit_during_quorum_loss_is_on_all_nodes_or_none(cluster, db):
-    """The quorum is lost while a transaction is open. Its COMMIT returns within a bounded time, and if it was
-    acknowledged, it stays."""
+    """The quorum is lost while a transaction is open. Its COMMIT fails after the operator's timeout,
+    and its outcome is open."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA)
     leader, others = cluster.leader(), cluster.followers()
     with leader.client(db) as client:

@@ -24,8 +24,7 @@ def settings():
 def test_a_commit_has_its_true_outcome(cluster, db, mode):
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)")
     node = cluster.followers()[0]
-    # After this timeout the outcome of a COMMIT is open, and a busy machine can reach the default.
-    with node.changed(write={"unlink_timeout": "15s"}), node.client(db) as client:
+    with node.client(db) as client:
         assert client.one(f"PRAGMA journal_mode = {mode}") == mode
         for number in itertools.count(1):
             # So that each try makes the same requests.

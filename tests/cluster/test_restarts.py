@@ -27,8 +27,7 @@ ROWS = 3
 
 @pytest.fixture(scope="module")
 def settings():
-    """A busy machine can reach the default of unlink_timeout, which fails a COMMIT with a rollback journal."""
-    return {"journal: wal": "journal: any", "unlink_timeout: 2s": "unlink_timeout: 15s"}
+    return {"journal: wal": "journal: any"}
 
 
 def in_order(cluster, node):

@@ -23,7 +23,6 @@ from harness.guards import LONG_LEASE, Guard, status_of, wait_for_state
 
 @pytest.fixture(scope="module")
 def settings():
-    """The first commit of every new database has a rollback journal."""
     return SCALED_UNLINK_TIMEOUT
 
 

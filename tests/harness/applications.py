@@ -65,9 +65,9 @@ def shell(database, *commands, deadline=LONG, check=True, timeout=BUSY_DEADLINE)
 class Client:
     """A Python application with one connection that stays open."""
 
-    def __init__(self, database, timeout=BUSY):
+    def __init__(self, database, timeout=BUSY, inside=()):
         self.process = subprocess.Popen(
-            [*SQLITE_CLIENT, "serve", str(database), str(timeout)],
+            [*inside, *SQLITE_CLIENT, "serve", str(database), str(timeout)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             preexec_fn=die_with_parent,

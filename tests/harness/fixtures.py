@@ -11,7 +11,7 @@ from harness.dev_cluster import DevCluster
 from harness.processes import TIMEOUT_FACTOR
 from harness.programs import why_no_cluster
 
-# Settings for tests in which no commit with a rollback journal may time out. The limit is commit_timeout.
+# Settings for tests in which the daemon's switch of a new database to WAL mode may not time out.
 SCALED_UNLINK_TIMEOUT = {
     "unlink_timeout: 2s": f"unlink_timeout: {min(round(2 * TIMEOUT_FACTOR), 15)}s"
 }

@@ -65,6 +65,7 @@ def restore_witness_image(witness: Witness, image: bytes) -> None:
 
 def refuses_write(machine: Machine, database: str, statement: str) -> bool:
     assert machine.is_alive(), machine.log()[-2000:]
-    return bool(
-        shell(machine.db(database), statement, check=False, timeout=REFUSAL_TIMEOUT).returncode
-    )
+    # A node that still trusts its write lock proposes the transaction, and would wait for a quorum that never comes.
+    with machine.changed(write={"commit_timeout": "15s"}):
+        done = shell(machine.db(database), statement, check=False, timeout=REFUSAL_TIMEOUT)
+    return bool(done.returncode)

@@ -53,7 +53,7 @@ class Node:
             self.by_socket("/config", "PATCH", undone)
 
     def impatient(self):
-        """For a block without a quorum: a commit fails after two seconds instead of fifteen."""
+        """For a block without a quorum: a commit fails after two seconds instead of waiting."""
         return self.changed(write={"commit_timeout": "2s", "unlink_timeout": "2s"})
 
     def is_primary(self):

@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-# No operation may take this many seconds. commit_timeout is 15 s by default.
+# No operation may take this many seconds.
 LONG = 30.0
 # Deadlines are written for a machine that runs one test at a time, and are multiplied by this. `make test` and
 # `make verify` set it, because they run several. A test that passes is not slower for it.

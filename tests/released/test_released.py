@@ -26,6 +26,8 @@ HARMLESS = (
     "mount.files: default was false, is null",
     # The answer shares its schema with the file, but a node always answers with the mode that it has.
     '.mount.files: answers was ["boolean"], is ["boolean", "null"]',
+    # With that timeout, a COMMIT could fail and be committed later. A configuration that sets it keeps it.
+    'write.commit_timeout: default was "15s", is "never"',
 )
 
 

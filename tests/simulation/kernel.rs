@@ -120,7 +120,7 @@ impl Kernel {
 
     pub fn deletes(&self, name: &DatabaseName) -> Result<(), Errno> {
         let name = name.clone();
-        self.ask(move |daemon, reply| daemon.databases.unlink(&name, reply))
+        self.ask(move |daemon, reply| daemon.databases.unlink(&name, 0, reply))
     }
 
     fn cache(&self, files: &Arc<dyn DatabaseFiles>) -> Arc<PageCache> {

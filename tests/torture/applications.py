@@ -13,7 +13,7 @@ from harness.programs import native_library, newest_build
 
 HERE = Path(__file__).parent
 # A client must end within this many seconds after it is told to stop. That is the longest statement plus a margin
-# (bounded-answer: commit_timeout is 15 s, the busy timeout 5 s).
+# (bounded-answer: a stalled commit is abandoned after 15 s, and the busy timeout is 5 s).
 STOPPING = 40
 # The program for each kind of client in the plan.
 PROGRAMS = {

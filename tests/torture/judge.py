@@ -3,6 +3,7 @@
 One database at a time, so that a long run needs no more memory than its largest database.
 """
 
+import os
 from array import array
 from collections import Counter
 from pathlib import Path
@@ -29,14 +30,15 @@ EXPECTED = (
     "ended",
     "no such table",  # the bare directory beneath the mount, by a shell that was too early
 )
-# An error that comes within this many seconds has a known outcome (write.commit_timeout, less a margin).
+# Earlier versions have timeouts by default. Their errors are true only within this many seconds.
+HAS_TIMEOUTS = "LITEFS_PY_EARLIER" in os.environ
 COMMIT_TIMEOUT = 12
 UNLINK_TIMEOUT = 1.8
 # The end of a daemon is noticed within so many seconds.
 NOTICED = 0.5
 # An operation that takes longer than this many seconds counts as a stall.
 SLOW = 0.05
-# No statement takes longer (bounded-answer): busy timeout, commit_timeout, and a short pause of a daemon.
+# No statement takes longer (bounded-answer): busy timeout, the longest outage, and a short pause of a daemon.
 LONGEST = 30
 
 
@@ -90,9 +92,9 @@ def is_write(op):
     return op.op["f"] not in ("read", "long")
 
 
-def refused(op, lives, is_exclusive):
-    """Whether a failed COMMIT certainly did not happen. That is so if its daemon stayed alive and answered before
-    `commit_timeout`, because it then knew the verdict (docs/reference/databases.md, "A COMMIT that fails")."""
+def refused(op, lives, is_exclusive, has_timeouts=HAS_TIMEOUTS):
+    """Whether a failed COMMIT certainly did not happen. That is so if its daemon stayed alive and no timeout has
+    passed, because it then knew the verdict (docs/reference/databases.md, "A COMMIT that fails")."""
     if op.status != "unknown" or op.end is None:
         return False
     # The end of a rollback journal is answered after `unlink_timeout`. In exclusive use, SQLite ends it by a write.
@@ -101,7 +103,7 @@ def refused(op, lives, is_exclusive):
     is_shell_error = "disk I/O error" in op.error and "IOERR" not in op.error
     may_have_journal = is_shell_error or any(name in op.error for name in ends)
     limit = UNLINK_TIMEOUT if may_have_journal else COMMIT_TIMEOUT
-    if op.end - op.begin > limit * 1e9:
+    if has_timeouts and op.end - op.begin > limit * 1e9:
         return False
     said = any(name in op.error for name in ("IOERR", "disk I/O error", "FULL", "disk is full"))
     return said and not lives.outlived(op, margin=NOTICED)

@@ -367,7 +367,8 @@ def test_a_connection_that_outlived_its_mount_is_recognised():
 ])  # fmt: skip
 def test_a_commit_is_refused_only_before_its_timeout(error, seconds, is_refused):
     op = Operation(1, "n1", {"n": 1}, begin=0, end=int(seconds * 1e9), error=error)
-    assert judge.refused(op, LIVES, is_exclusive=False) == is_refused
+    assert judge.refused(op, LIVES, is_exclusive=False, has_timeouts=True) == is_refused
+    assert judge.refused(op, LIVES, is_exclusive=False, has_timeouts=False)
 
 
 @pytest.mark.parametrize(

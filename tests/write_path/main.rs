@@ -422,7 +422,7 @@ fn a_wal_is_not_restarted_beneath_a_checkpoint() {
     });
 }
 
-/// bounded-answer: `F_SETLKW` waits until the lock is free, or as long as a COMMIT may take.
+/// bounded-answer: `F_SETLKW` waits until the lock is free, but not for ever.
 #[test]
 fn a_blocking_lock_request_waits_for_the_lock() {
     with_cluster(1, Settings::default(), |cluster| {
@@ -435,7 +435,8 @@ fn a_blocking_lock_request_waits_for_the_lock() {
         assert!(waits.recv_timeout(Duration::from_millis(200)).is_err(), "it was answered");
         assert!(lock(1, LockKind::Unlock, false).recv().unwrap());
         assert!(waits.recv_timeout(Duration::from_secs(5)).unwrap());
-        let settings = Settings { commit_timeout: Duration::from_secs(1), ..Settings::default() };
+        let settings =
+            Settings { commit_timeout: Some(Duration::from_secs(1)), ..Settings::default() };
         cluster.nodes[0].databases.shared().settings.set(settings);
         assert!(!lock(1, LockKind::Exclusive, true).recv_timeout(Duration::from_secs(5)).unwrap());
     });

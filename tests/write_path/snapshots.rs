@@ -89,7 +89,7 @@ fn create(cluster: &Cluster, mode: &str) {
 /// No COMMIT of these tests gets its answer from a timeout.
 fn patient() -> Settings {
     let timeout = Duration::from_mins(2);
-    Settings { commit_timeout: timeout, unlink_timeout: timeout, ..Settings::default() }
+    Settings { commit_timeout: Some(timeout), unlink_timeout: timeout, ..Settings::default() }
 }
 
 /// The second node misses the rows 1 and 2. Returns the state between them.
@@ -144,7 +144,7 @@ fn no_writer_begins_on_a_database_that_waits_for_a_snapshot() {
         create(cluster, "wal");
         cluster.withhold_log(2);
         let shared = cluster.nodes[1].databases.shared();
-        let commit_timeout = Duration::from_millis(500);
+        let commit_timeout = Some(Duration::from_millis(500));
         shared.settings.set(Settings { commit_timeout, ..Settings::default() });
         assert!(insert(cluster, 2, 1).join().unwrap().is_err());
         shared.settings.set(patient());
@@ -310,7 +310,7 @@ fn a_snapshot_is_not_installed_into_files_that_are_gone() {
         assert!(hold(LockKind::Exclusive));
         let installs = install(cluster, &state);
         let (told, removed) = std::sync::mpsc::channel();
-        Databases::unlink(&**node, &name, Box::new(move |done| told.send(done).unwrap()));
+        Databases::unlink(&**node, &name, 0, Box::new(move |done| told.send(done).unwrap()));
         assert!(removed.recv().unwrap().is_ok());
         hold(LockKind::Unlock);
         installs.join().unwrap();

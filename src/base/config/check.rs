@@ -19,7 +19,7 @@ const LOG_PURGE_MIN: u64 = 1 << 20;
 /// A request for the write lock blocks other threads, so it must not wait longer.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// No commit may wait longer (bounded-answer).
+/// The longest timeout of a commit. Who wants to wait longer sets none.
 const COMMIT_TIMEOUT_MAX: Duration = Duration::from_mins(5);
 
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -370,15 +370,16 @@ fn check_times(config: &Config, problems: &mut Problems) {
         .unless(raft.staged_above <= STAGED_ABOVE_MAX, "raft.staged_above must be at most 8MiB");
     problems.unless(write.lock_wait <= LOCK_WAIT_MAX, "write.lock_wait must be at most 1s");
     problems.unless(
-        write.commit_timeout >= raft.election_timeout_max.saturating_mul(2),
+        write.commit_timeout.is_none_or(|it| it >= raft.election_timeout_max.saturating_mul(2)),
         "write.commit_timeout must be at least twice raft.election_timeout_max, or commits time out during a failover",
     );
     problems.unless(
-        write.commit_timeout <= COMMIT_TIMEOUT_MAX,
-        "write.commit_timeout must be at most 5m",
+        write.commit_timeout.is_none_or(|it| it <= COMMIT_TIMEOUT_MAX),
+        "write.commit_timeout must be at most 5m, or never",
     );
     problems.unless(
-        write.unlink_timeout > Duration::ZERO && write.unlink_timeout <= write.commit_timeout,
-        "write.unlink_timeout must be more than 0 and at most write.commit_timeout",
+        write.unlink_timeout > Duration::ZERO
+            && write.unlink_timeout <= write.commit_timeout.unwrap_or(COMMIT_TIMEOUT_MAX),
+        "write.unlink_timeout must be more than 0 and at most write.commit_timeout or 5m",
     );
 }

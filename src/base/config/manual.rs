@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN};
+use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN, TIMEOUT_PATTERN};
 use super::{Config, LIVE, Member, show};
 
 /// The sections of the file in their order; the empty name is the top.
@@ -126,6 +126,7 @@ fn type_of(schema: &Value) -> &str {
     };
     match (pattern, named) {
         (Some(DURATION_PATTERN), _) => "duration",
+        (Some(TIMEOUT_PATTERN), _) => "duration or `never`",
         (Some(SIZE_PATTERN), _) => "size",
         (Some(MODE_PATTERN), _) => "file mode",
         (_, Some("boolean")) => "true or false",

@@ -3,7 +3,7 @@
 //! An unknown key is an error, which names the key, the line and the nearest known key. [`parse`]
 //! takes the text of a file and always checks it.
 //!
-//! Every time that a node waits has an upper limit (bounded-answer).
+//! Every time that a node waits has an upper limit (bounded-answer), except for the wait for a verdict.
 
 mod check;
 mod erased;

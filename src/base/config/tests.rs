@@ -33,7 +33,7 @@ fn a_small_file_has_the_defaults() {
     assert_eq!(config.mount.path, std::path::Path::new("/litefs"));
     assert_eq!(config.mount.mode, Mode(0o660));
     assert_eq!(config.raft.heartbeat, Duration::from_millis(50));
-    assert_eq!(config.write.commit_timeout, Duration::from_secs(15));
+    assert_eq!(config.write.commit_timeout, None);
     assert_eq!(config.api.listen.to_string(), "127.0.0.1:8008");
 }
 
@@ -183,9 +183,13 @@ fn settings_must_fit_together() {
     assert!(refused(|c| c.raft.staged_above = 9 << 20).contains("at most 8MiB"));
     assert!(refused(|c| c.raft.log_purge_bytes = 1000).contains("log_purge_bytes"));
     assert!(refused(|c| c.write.lock_wait = ms(1001)).contains("lock_wait"));
-    assert!(refused(|c| c.write.commit_timeout = ms(500)).contains("during a failover"));
-    assert!(refused(|c| c.write.commit_timeout = ms(300_001)).contains("at most 5m"));
-    assert!(refused(|c| c.write.unlink_timeout = ms(15_001)).contains("unlink_timeout"));
+    assert!(refused(|c| c.write.commit_timeout = Some(ms(500))).contains("during a failover"));
+    assert!(refused(|c| c.write.commit_timeout = Some(ms(300_001))).contains("at most 5m"));
+    let longer_than_a_commit = refused(|c| {
+        c.write.commit_timeout = Some(ms(15_000));
+        c.write.unlink_timeout = ms(15_001);
+    });
+    assert!(longer_than_a_commit.contains("unlink_timeout"));
     let two = refused(|c| {
         c.cluster = "A".into();
         c.raft.heartbeat = ms(80);
@@ -260,7 +264,7 @@ prop_compose! {
         };
         config.write = WriteSettings {
             lock_wait: micros(wait),
-            commit_timeout: Duration::from_secs(15),
+            commit_timeout: (wait % 2 == 0).then_some(Duration::from_secs(15)),
             unlink_timeout: micros(unlink),
         };
         config.log.level = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug, LogLevel::Trace][level];

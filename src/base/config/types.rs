@@ -7,7 +7,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::units::{self, DurationText, Mode, SizeText};
+use super::units::{self, DurationText, Mode, SizeText, TimeoutText};
 use crate::DatabaseName;
 use crate::patterns::fits;
 use crate::report::events::EventType;
@@ -262,13 +262,13 @@ pub struct WriteSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub lock_wait: Duration,
-    /// How long a commit waits for a quorum, counted from the last progress. Then it fails with an I/O error, although
-    /// the transaction may still be committed.
-    #[serde(with = "units::duration")]
-    #[schemars(with = "DurationText")]
-    pub commit_timeout: Duration,
-    /// The timeout of a commit with a rollback journal, which blocks every open in the mount while it waits. It must
-    /// not exceed `commit_timeout`.
+    /// How long a COMMIT, a `close` or an `fsync` waits for a quorum. With a duration, such a call can fail with an I/O
+    /// error although its change is committed later.
+    #[serde(with = "units::timeout")]
+    #[schemars(with = "TimeoutText")]
+    pub commit_timeout: Option<Duration>,
+    /// If `commit_timeout` is a duration, this shorter one applies to a commit with a rollback journal and to the removal
+    /// of a database, which keep their directory locked.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub unlink_timeout: Duration,
@@ -585,7 +585,7 @@ impl Default for WriteSettings {
     fn default() -> Self {
         Self {
             lock_wait: Duration::from_millis(50),
-            commit_timeout: Duration::from_secs(15),
+            commit_timeout: None,
             unlink_timeout: Duration::from_secs(2),
         }
     }

@@ -29,6 +29,7 @@ const DURATION_WORDS: [(&[&str], u64); 7] = [
 /// Patterns for the JSON schema. Its own format `duration` would require `PT10S` (JSON Schema
 /// Validation 7.3.1).
 pub const DURATION_PATTERN: &str = "^([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$";
+pub(super) const TIMEOUT_PATTERN: &str = "^(never|([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+)$";
 pub(super) const SIZE_PATTERN: &str = "^[0-9]+([.][0-9]+)? ?([KMGTkmgt]i?)?[Bb]?$";
 pub(super) const MODE_PATTERN: &str = "^(0o)?0?[0-7]{3}$";
 
@@ -218,6 +219,31 @@ pub(super) mod duration {
     }
 }
 
+/// For `#[serde(with)]`: a [`Duration`] as text, or `never`.
+pub(super) mod timeout {
+    use super::{Duration, parse_duration, show_duration};
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    const NEVER: &str = "never";
+
+    // The signature is serde's.
+    #[allow(clippy::ref_option)]
+    pub fn serialize<S: Serializer>(
+        value: &Option<Duration>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&value.map_or_else(|| NEVER.to_owned(), show_duration))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Duration>, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let timeout = (text != NEVER).then(|| parse_duration(&text)).transpose();
+        timeout.map_err(|error| de::Error::custom(format_args!("{error}, or write {NEVER}")))
+    }
+}
+
 /// For `#[serde(with)]`: a number of bytes as text.
 pub(super) mod size {
     use super::{parse_size, show_size};
@@ -248,6 +274,23 @@ impl JsonSchema for DurationText {
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({"type": "string", "pattern": DURATION_PATTERN})
+    }
+}
+
+/// The JSON schema of a duration that may be `never`.
+pub(super) struct TimeoutText;
+
+impl JsonSchema for TimeoutText {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Timeout".into()
+    }
+
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        schemars::json_schema!({"type": "string", "pattern": TIMEOUT_PATTERN})
     }
 }
 

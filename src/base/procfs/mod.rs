@@ -13,7 +13,9 @@ use std::{fs, io};
 pub use descriptors::{Descriptor, Flock};
 pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
 pub use stat::Stat;
-pub use status::{groups_of, has_signal, ignores_hangup, process_and_parent};
+pub use status::{
+    groups_of, has_signal, ignores_hangup, is_process_ending, is_thread_ending, process_and_parent,
+};
 
 /// The ids of all processes.
 pub fn pids() -> impl Iterator<Item = u32> {

@@ -3,8 +3,22 @@
 use std::fs::{self, File};
 use std::io::Read;
 
+use rustix::process::Signal;
+
 /// The first seven lines of a status file fit into this. The longest one has a name of at most 64 escaped bytes.
 const HEAD_BYTES: usize = 512;
+
+/// The signals that do not end a process by default (signal(7)).
+const HARMLESS_SIGNALS: [Signal; 8] = [
+    Signal::CHILD,
+    Signal::CONT,
+    Signal::STOP,
+    Signal::TSTP,
+    Signal::TTIN,
+    Signal::TTOU,
+    Signal::URG,
+    Signal::WINCH,
+];
 
 /// The process that a thread belongs to, and the parent of that process.
 pub fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
@@ -28,6 +42,24 @@ pub fn has_signal(pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| is_signalled(&status))
 }
 
+/// Whether a thread that waits in a system call will never return to its program: a signal is about to end it, or it is
+/// closing the files of a process that exits. The file `stat` would tell the latter too, but reading it waits for an
+/// `execve` that is closing files (`do_task_stat`, fs/proc/array.c).
+pub fn is_thread_ending(thread: u32) -> bool {
+    // An exiting thread gives up its memory before its files (`do_exit`, kernel/exit.c).
+    fs::read_to_string(format!("/proc/{thread}/status"))
+        .is_ok_and(|status| has_fatal_signal(&status) || field(&status, "VmSize:").is_none())
+}
+
+/// Whether a signal is about to end a process of which one thread waits in a system call. That includes the SIGKILL that
+/// the thread gets when another one exits (`zap_other_threads`, kernel/signal.c).
+pub fn is_process_ending(pid: u32) -> bool {
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.any(|thread| {
+        fs::read_to_string(thread.path().join("status")).is_ok_and(|it| has_fatal_signal(&it))
+    })
+}
+
 /// Whether this process ignores SIGHUP.
 pub fn ignores_hangup() -> bool {
     fs::read_to_string("/proc/self/status").is_ok_and(|status| is_hangup_ignored(&status))
@@ -36,6 +68,17 @@ pub fn ignores_hangup() -> bool {
 /// `SigPnd` and `ShdPnd` are the signals "pending for thread and for process as a whole".
 fn is_signalled(status: &str) -> bool {
     (signals(status, "SigPnd:") | signals(status, "ShdPnd:")) & !signals(status, "SigBlk:") != 0
+}
+
+/// The kernel turns most fatal signals into SIGKILL, but not one that dumps core or finds another one pending
+/// (`complete_signal`, kernel/signal.c).
+fn has_fatal_signal(status: &str) -> bool {
+    let pending = signals(status, "SigPnd:") | signals(status, "ShdPnd:");
+    let handled =
+        signals(status, "SigBlk:") | signals(status, "SigIgn:") | signals(status, "SigCgt:");
+    let harmless =
+        HARMLESS_SIGNALS.iter().fold(0, |mask, signal| mask | (1 << (signal.as_raw() - 1)));
+    pending & !handled & !harmless != 0
 }
 
 fn is_hangup_ignored(status: &str) -> bool {
@@ -65,6 +108,24 @@ mod tests {
         assert!(is_signalled(&status("0000000000000000", "0000000000000002", "0000000000000001")));
         assert!(!is_signalled(&status("0000000000000000", "0000000000000002", "0000000000000002")));
         assert!(!has_signal(std::process::id()));
+    }
+
+    #[test]
+    fn only_a_signal_that_ends_the_process_is_fatal() {
+        let is_fatal = |signal: Signal, handling: &str| {
+            let mask = 1_u64 << (signal.as_raw() - 1);
+            has_fatal_signal(&format!("ShdPnd:\t{mask:016x}\n{handling}\t{mask:016x}\n"))
+        };
+        for signal in [Signal::KILL, Signal::TERM, Signal::QUIT] {
+            assert!(is_fatal(signal, "Other:"), "{signal:?}");
+        }
+        for handling in ["SigBlk:", "SigIgn:", "SigCgt:"] {
+            assert!(!is_fatal(Signal::TERM, handling), "{handling}");
+        }
+        assert!(!is_fatal(Signal::STOP, "Other:") && !is_fatal(Signal::CHILD, "Other:"));
+        for id in [0, std::process::id()] {
+            assert!(!is_thread_ending(id) && !is_process_ending(id));
+        }
     }
 
     #[test]

@@ -121,7 +121,7 @@ fn inspect(known: &Environment) -> Vec<Check> {
     checks.extend(missing.as_deref().map(not_set_up));
     checks.extend([
         system::fuse(),
-        system::request_timeout(config),
+        system::request_timeout(),
         system::passthrough(config),
         system::open_files(node.as_ref().and_then(|node| node.files)),
         system::clock(),

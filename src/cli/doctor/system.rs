@@ -1,7 +1,6 @@
 //! Checks the kernel, the limits of a process, and the clock.
 
 use std::path::Path;
-use std::time::Duration;
 
 use rustix::process::{Resource, geteuid, getrlimit};
 
@@ -103,11 +102,11 @@ pub fn open_files(node: Option<(u64, u64)>) -> Check {
 
 /// Checks the kernel's timeout for FUSE requests, after which it aborts the whole connection
 /// (Documentation/admin-guide/sysctl/fs.rst, "/proc/sys/fs/fuse").
-pub fn request_timeout(config: &Config) -> Check {
+pub fn request_timeout() -> Check {
     let read = |name: &str| std::fs::read_to_string(Path::new(FUSE_SETTINGS).join(name)).ok();
     let seconds = |name| read(name)?.trim().parse::<u64>().ok();
     let limit = request_limit(seconds("default_request_timeout"), seconds("max_request_timeout"));
-    check_request_timeout(limit, config.write.commit_timeout)
+    check_request_timeout(limit)
 }
 
 /// The effective timeout in seconds. A setting of 0 means none. The maximum limits the default, and also applies if
@@ -120,18 +119,14 @@ pub fn request_limit(default: Option<u64>, most: Option<u64>) -> Option<u64> {
     }
 }
 
-pub fn check_request_timeout(limit: Option<u64>, commit: Duration) -> Check {
+pub fn check_request_timeout(limit: Option<u64>) -> Check {
     let name = "fuse timeout";
     let Some(limit) = limit else { return Check::fine(name, "none") };
     Check::warning(
         name,
         format!("the kernel ends a mount that does not answer for {limit} s"),
-        format!(
-            "a COMMIT waits for a quorum, {} s and longer (write.commit_timeout), and would take the \
-             mount down: sysctl -w fs.fuse.default_request_timeout=0 fs.fuse.max_request_timeout=0, and \
-             the same in /etc/sysctl.d",
-            commit.as_secs()
-        ),
+        "a COMMIT waits until there is a quorum, and would take the mount down: sysctl -w \
+         fs.fuse.default_request_timeout=0 fs.fuse.max_request_timeout=0, and the same in /etc/sysctl.d",
     )
 }
 

@@ -161,9 +161,8 @@ fn the_kernels_timeout_for_fuse() {
     ] {
         assert_eq!(system::request_limit(default, most), limit, "{default:?} {most:?}");
     }
-    let commit = std::time::Duration::from_secs(15);
-    assert_eq!(system::check_request_timeout(None, commit).state, State::Fine);
-    assert!(system::check_request_timeout(Some(30), commit).found.contains("30 s"));
+    assert_eq!(system::check_request_timeout(None).state, State::Fine);
+    assert!(system::check_request_timeout(Some(30)).found.contains("30 s"));
 }
 
 #[test]

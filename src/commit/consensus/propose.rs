@@ -2,27 +2,32 @@
 //!
 //! Rule 6: the verdict comes only from this node's own applied log. The leader's answer only confirms that the proposal
 //! arrived. If no answer comes, or the leader changes, the same id is proposed again to the current leader, fenced to
-//! its term. That is always safe, because the state machine never judges an id twice (Rule 5). A proposer that times
-//! out proposes [`Command::Abandon`] instead, until the log shows which of the two came first. So an outcome can be
-//! unknown for a while, but not for ever.
+//! its term. That is always safe, because the state machine never judges an id twice (Rule 5). A proposer that gives
+//! up proposes [`Command::Abandon`] instead, until the log shows which of the two came first. So an outcome can be
+//! unknown for a while, but not for ever. It gives up at its [`WaitLimit`], and when a leader that it can reach does not
+//! commit the proposal. Only in the first case does the caller get an answer before the verdict.
 
 use std::collections::{HashMap, VecDeque};
+use std::future::pending;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FusedFuture, FutureExt};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::arbiter::Arbiter;
+use super::contact::Contact;
 use super::group::{GroupError, Leadership, SharedGroup, ask, unless_changed};
 use super::rpc::{Answer, Request};
 use super::stage::{STAGING_TIMEOUT, StagedPayload};
 use super::transaction_ids::TransactionIds;
-use crate::settings::CALL_TIMEOUT;
+use super::wait_limit::WaitLimit;
+use crate::settings::{CALL_TIMEOUT, STALL_TIMEOUT};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{Indeterminate, Outcome};
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
@@ -47,7 +52,7 @@ pub enum Event {
     /// The log's verdict, which is final. `late` is true if it follows [`Event::TimedOut`]. `in_snapshot` is true if
     /// this node gets a snapshot in place of the entry.
     Verdict { verdict: Verdict, entry: EntryId, late: bool, in_snapshot: bool },
-    /// The timeout has passed, and the transaction is *indeterminate*. The verdict follows later.
+    /// The [`WaitLimit`] is reached, and the transaction is *indeterminate*. The verdict follows later.
     TimedOut,
     /// The transaction could not be proposed in time, and never will be. This is final.
     NotProposed,
@@ -71,6 +76,7 @@ struct Waiting {
 /// Tracks the proposals that this daemon has made since it started.
 pub struct Proposer {
     group: SharedGroup,
+    pub(crate) contact: Contact,
     runtime: Handle,
     boot: Boot,
     ids: TransactionIds,
@@ -87,6 +93,7 @@ impl Proposer {
     pub fn new(group: SharedGroup, runtime: Handle, boot: Boot) -> Self {
         Self {
             ids: TransactionIds::new(group.me(), boot),
+            contact: Contact::new(Arc::clone(&group)),
             group,
             runtime,
             boot,
@@ -126,7 +133,7 @@ impl Proposer {
         self: &Arc<Self>,
         preparation: Option<BoxFuture<'static, bool>>,
         make: impl FnOnce(TransactionId) -> Command + Send + 'static,
-        limit: Duration,
+        limit: WaitLimit,
         mut on_event: OnEvent,
     ) {
         let Some(preparation) = preparation else {
@@ -136,7 +143,12 @@ impl Proposer {
         self.runtime.spawn(async move {
             // The transaction gets its id afterwards. This node may commit thousands of others meanwhile, and the log
             // would refuse such an old id as forgotten.
-            if preparation.await {
+            let is_prepared = tokio::select! {
+                biased;
+                is_prepared = preparation => is_prepared,
+                () = limit.until_killed() => false,
+            };
+            if is_prepared {
                 proposer.propose(make, limit, on_event, false);
             } else {
                 on_event(proposer.next_id(), Event::NotProposed);
@@ -149,10 +161,10 @@ impl Proposer {
     pub(crate) fn submit_from_outside(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
-        limit: Duration,
+        timeout: Duration,
         on_event: OnEvent,
     ) {
-        self.propose(make, limit, on_event, true);
+        self.propose(make, WaitLimit::after(timeout), on_event, true);
     }
 
     /// Asks the log what became of a transaction that this node proposed before it was restarted. If it is not in the
@@ -161,7 +173,7 @@ impl Proposer {
         self: &Arc<Self>,
         id: TransactionId,
         database: DatabaseName,
-        limit: Duration,
+        limit: WaitLimit,
         on_event: OnEvent,
     ) {
         let decided = Arc::new(Notify::new());
@@ -176,14 +188,15 @@ impl Proposer {
         self.waiting.lock().insert(id, waiting);
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
-            proposer.drive(id, Command::Abandon { id }, decided, Instant::now() + limit).await;
+            let reached = limit.until_reached();
+            proposer.drive(id, &Command::Abandon { id }, &decided, reached).await;
         });
     }
 
     fn propose(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
-        limit: Duration,
+        limit: WaitLimit,
         on_event: OnEvent,
         from_outside: bool,
     ) {
@@ -201,10 +214,13 @@ impl Proposer {
         self.waiting.lock().insert(id, waiting);
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
-            let deadline = Instant::now() + limit;
-            if proposer.turn(id, deadline).await {
-                proposer.drive(id, command, decided, deadline).await;
+            let mut reached = pin!(limit.until_reached());
+            tokio::select! {
+                biased;
+                () = proposer.until_turn(id) => {}
+                () = &mut reached => return proposer.withdraw(id),
             }
+            proposer.drive(id, &command, &decided, reached).await;
         });
     }
 
@@ -226,6 +242,7 @@ impl Proposer {
         self.ids.note_used(id);
         let Some(waiting) = self.waiting.lock().remove(&id) else { return false };
         waiting.decided.notify_one();
+        self.contact.note_answer();
         let late = waiting.timed_out;
         if late {
             self.note_outcome(id, verdict);
@@ -294,48 +311,84 @@ impl Proposer {
     }
 
     /// Waits until this proposal cannot push an older one's verdict out of the state machine ([`KEPT_VERDICTS`], Rule
-    /// 5). At the deadline it reports [`Event::NotProposed`] and returns false.
-    async fn turn(&self, id: TransactionId, deadline: Instant) -> bool {
+    /// 5).
+    async fn until_turn(&self, id: TransactionId) {
         loop {
             let settled = self.settled.notified();
             let of_now = |other: &&TransactionId| other.boot == id.boot;
             let oldest = self.waiting.lock().keys().filter(of_now).map(|id| id.sequence).min();
             if oldest.is_none_or(|oldest| id.sequence - oldest.min(id.sequence) < SEQUENCE_WINDOW) {
-                return true;
+                return;
             }
-            if timeout_at(deadline, settled).await.is_err() {
-                let waiting = self.waiting.lock().remove(&id);
-                if let Some(waiting) = waiting {
-                    (waiting.on_event.lock())(id, Event::NotProposed);
-                }
-                return false;
-            }
+            settled.await;
         }
     }
 
+    /// Ends a proposal that was never sent.
+    fn withdraw(&self, id: TransactionId) {
+        let waiting = self.waiting.lock().remove(&id);
+        if let Some(waiting) = waiting {
+            (waiting.on_event.lock())(id, Event::NotProposed);
+        }
+    }
+
+    /// Proposes the command, and then its abandonment if that is needed, until there is a verdict.
     async fn drive(
         &self,
         id: TransactionId,
-        mut command: Command,
-        decided: Arc<Notify>,
-        mut deadline: Instant,
+        command: &Command,
+        decided: &Notify,
+        limit_reached: impl Future<Output = ()>,
     ) {
+        let mut reached = pin!(limit_reached.map(|()| self.time_out(id)).fuse());
+        tokio::select! {
+            biased;
+            () = self.repeat(id, command, decided) => return,
+            () = &mut reached => {}
+            () = self.until_stalled() => {}
+        }
+        let abandon = Command::Abandon { id };
+        let mut abandoned = pin!(self.repeat(id, &abandon, decided));
+        if !reached.is_terminated() {
+            tokio::select! {
+                biased;
+                () = &mut abandoned => return,
+                () = reached => {}
+            }
+        }
+        abandoned.await;
+    }
+
+    /// Returns when this node has been in touch with a leader for [`STALL_TIMEOUT`]. A proposal that has no verdict by
+    /// then may never get one, for example because the leader cannot store its file.
+    async fn until_stalled(&self) {
+        let mut in_touch_for = Duration::ZERO;
+        while in_touch_for < STALL_TIMEOUT {
+            sleep(REPEAT_DELAY).await;
+            in_touch_for =
+                if self.group.in_touch() { in_touch_for + REPEAT_DELAY } else { Duration::ZERO };
+        }
+    }
+
+    /// Sends the command to each leader, again and again, until there is a verdict.
+    async fn repeat(&self, id: TransactionId, command: &Command, decided: &Notify) {
         let mut leadership = self.group.leadership();
         while self.waiting.lock().contains_key(&id) {
+            if let Some(staged) = command.commit().and_then(|it| StagedPayload::of(&it.payload)) {
+                staged.keep(&self.group);
+            }
             let now = *leadership.borrow_and_update();
-            // A round ends with the verdict, with a change of the leader, or at this time.
+            // A round ends with the verdict, with a change of the leader, or after this time.
             let round = match now.leader {
-                None => deadline,
+                None => REPEAT_DELAY,
                 Some(leader) => {
                     // A frozen leader never answers, so the call is cancelled when there is a new one.
-                    let send = unless_changed(&mut leadership, self.send(leader, now, &command));
-                    match timeout_at(deadline, send).await {
-                        Ok(Ok(())) => deadline.min(Instant::now() + REPEAT_DELAY),
-                        Ok(Err(error)) => {
+                    match unless_changed(&mut leadership, self.send(leader, now, command)).await {
+                        Ok(()) => REPEAT_DELAY,
+                        Err(error) => {
                             tracing::debug!(%id, leader = leader.0, %error, "the leader did not accept a proposal");
-                            deadline.min(Instant::now() + RETRY_DELAY)
+                            RETRY_DELAY
                         }
-                        Err(_over) => deadline,
                     }
                 }
             };
@@ -343,29 +396,19 @@ impl Proposer {
                 tokio::select! {
                     () = decided.notified() => {}
                     changed = leadership.changed() => if changed.is_err() {
-                        // The group is stopping: only the verdict or the deadline can come.
-                        std::future::pending::<()>().await;
+                        // The group is stopping: only the verdict can come.
+                        pending::<()>().await;
                     },
                 }
             };
-            let _ended_by_time = timeout_at(round, change).await;
-            if Instant::now() >= deadline {
-                if !self.time_out(id) {
-                    return;
-                }
-                command = Command::Abandon { id };
-                deadline = Instant::now() + Duration::from_hours(1);
-            }
+            let _ended_by_time = timeout(round, change).await;
         }
     }
 
-    /// Tells the proposer that the outcome stays open. Returns whether it was still waiting.
-    fn time_out(&self, id: TransactionId) -> bool {
+    /// Tells the proposer that the outcome stays open, unless it knows that or has the verdict.
+    fn time_out(&self, id: TransactionId) {
         let mut waiting = self.waiting.lock();
-        let Some(entry) = waiting.get_mut(&id) else { return false };
-        if entry.timed_out {
-            return true;
-        }
+        let Some(entry) = waiting.get_mut(&id).filter(|entry| !entry.timed_out) else { return };
         entry.timed_out = true;
         if let Some(database) = entry.database.clone() {
             self.keep_open(id, database);
@@ -380,7 +423,6 @@ impl Proposer {
             "indeterminate: no outcome in time; it follows from the log"
         );
         on_event(id, Event::TimedOut);
-        true
     }
 
     async fn send(

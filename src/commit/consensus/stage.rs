@@ -39,6 +39,11 @@ impl StagedPayload {
         }
     }
 
+    /// Keeps this node's file from being removed.
+    pub fn keep(self, group: &SharedGroup) {
+        group.keep_staged(self.sha256, self.len);
+    }
+
     /// Has any node fetch the file, and tries again a few times if that fails.
     ///
     /// # Errors
@@ -88,7 +93,7 @@ impl StagedPayload {
 
     async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Answer, GroupError> {
         // A large file takes long to send, and must not be removed here meanwhile.
-        group.keep_staged(self.sha256, self.len);
+        self.keep(group);
         let request = Request::Stage { sha256: self.sha256, len: self.len };
         ask(group, node, &request, CALL_TIMEOUT).await
     }

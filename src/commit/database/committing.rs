@@ -4,7 +4,8 @@
 //! Rule 7: everything that can fail, such as reserving space and reading the pages, happens before the proposal. If
 //! something fails after the quorum nevertheless, the process stops, and the next start recovers.
 //!
-//! A COMMIT that the previous daemon has proposed ([`super::restart`]) ends here too.
+//! Rule 144: the application waits for the verdict, so that it never repeats a transaction that is committed after all.
+//! [`CommitStage`] has the stages. A COMMIT that the previous daemon has proposed ([`super::restart`]) ends here too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,21 +13,25 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, OptionFuture};
 
+use super::commit_stage::CommitStage;
 use super::deferred::Deferred;
+use super::exclusive_use::{self, Ending};
 use super::journal_choice::JournalChoice;
 use super::lifecycle::Database;
 use super::ltx_builder::{Built, LtxBuilder, is_large};
-use super::open_transaction::{InheritedProposal, JournalAnswer, JournalEnd, Withheld};
+use super::open_transaction::{JournalAnswer, JournalEnd, Withheld};
 use super::shared::Shared;
 use super::staging::{open_payload, payload_bytes};
 use super::state::State;
-use super::{exclusive_use, locking, restart_state};
+use super::{locking, restart_state};
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
+use crate::consensus::wait_limit::WaitLimit;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
 use crate::record_source::EarlierRecords;
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId};
+use crate::settings::STALL_TIMEOUT;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position, TransactionId, procfs};
 use litefs_py_logic::cluster::{Batch, Command, Commit, Payload, Refusal, Verdict};
 use litefs_py_logic::gate::{self, Phase, Queued};
 use litefs_py_store::off_worker;
@@ -49,11 +54,8 @@ impl Database {
             return deferred.fail(withheld, self.storage.log().errno(&error));
         }
         self.step_in(state, gate::Event::CommitPoint, deferred);
-        if let Some(inherited) =
-            state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut())
-        {
-            inherited.withheld = Some(withheld);
-            return self.finish_inherited(state, deferred);
+        if state.stage().is_some_and(|stage| stage.is_inherited()) {
+            return self.take_resent(state, withheld, deferred);
         }
         let settings = self.shared.settings.now();
         if !is_large(&withheld, &settings, self.store.page_size()) {
@@ -61,6 +63,9 @@ impl Database {
             return self.propose(state, withheld, built, deferred);
         }
         // A large transaction is read and staged without the mutex, which readers need.
+        if let Some(stage) = state.stage() {
+            *stage = CommitStage::Building;
+        }
         deferred.task(self, move |database| {
             let built = database.build(base, &withheld);
             database.with_state(|state, deferred| {
@@ -94,27 +99,30 @@ impl Database {
             Ok(None) => {
                 self.finish_unchanged(withheld, deferred);
                 self.step_in(state, gate::Event::NothingChanged, deferred);
-                return exclusive_use::start_over(&self.storage, state, false);
+                return exclusive_use::start_over(&self.storage, state, Ending::Unchanged);
             }
             Err(errno) => {
                 deferred.fail(withheld, errno);
                 self.step_in(state, gate::Event::Refused, deferred);
-                return exclusive_use::start_over(&self.storage, state, true);
+                return exclusive_use::start_over(&self.storage, state, Ending::Failed);
             }
         };
         let Some(transaction) = state.transaction.as_mut() else {
             return deferred.fail(withheld, Errno(libc::EIO));
         };
         let settings = self.shared.settings.now();
-        let limit = match &withheld {
+        let timeout = match &withheld {
             Withheld::WalWrite { .. } => settings.commit_timeout,
-            // A held unlink blocks every open in the directory.
-            Withheld::Journal { .. } => settings.unlink_timeout,
+            // No program waits for the daemon's own transaction, but it keeps all readers out.
+            Withheld::Journal { end: JournalEnd::None, .. } => Some(settings.unlink_timeout),
+            Withheld::Journal { .. } => settings.directory_timeout(),
         };
-        transaction.withheld = Some((withheld, built.change));
+        let locks_directory = matches!(withheld, Withheld::Journal { end: JournalEnd::Unlink, .. });
+        transaction.stage = CommitStage::Proposed { withheld, change: built.change };
+        let limit = self.wait_limit(state.gate.hold.map_or(0, |hold| hold.pid), timeout);
         let bytes = payload_bytes(&built.payload);
         let (preparation, batch) =
-            prepare_proposal(&self.shared, &self.name, &built.payload, limit);
+            prepare_proposal(&self.shared, &self.name, &built.payload, timeout, locks_directory);
         let database = self.name.clone();
         let incarnation = state.gate.incarnation;
         let me = Arc::clone(self);
@@ -151,6 +159,28 @@ impl Database {
             database.on_event(id, event);
         });
         self.shared.proposer.submit(preparation, make, limit, on_event);
+    }
+
+    /// The limit for a COMMIT of this process. `pid` is 0 if the process is outside the daemon's PID namespace.
+    pub(super) fn wait_limit(self: &Arc<Self>, pid: u32, timeout: Option<Duration>) -> WaitLimit {
+        let me = Arc::clone(self);
+        let is_killed = move || {
+            if pid == 0 && !me.shared.hears_majority() {
+                me.interrupt_writer();
+            }
+            procfs::is_process_ending(pid)
+        };
+        WaitLimit { timeout, is_killed: Some(Arc::new(is_killed)) }
+    }
+
+    /// Lets a writer die if it has been killed, which the daemon cannot see. Otherwise it repeats its request.
+    fn interrupt_writer(self: &Arc<Self>) {
+        self.with_state(|state, deferred| {
+            let withheld = state.stage().and_then(CommitStage::withheld);
+            if let Some(answer) = withheld.and_then(Withheld::take_repeatable_answer) {
+                deferred.reply(answer, Err(Errno(libc::EINTR)));
+            }
+        });
     }
 
     fn finish_unchanged(self: &Arc<Self>, withheld: Withheld, deferred: &mut Deferred) {
@@ -195,7 +225,7 @@ impl Database {
                         "indeterminate transaction settled"
                     );
                     self.step_in(state, gate::Event::Settled, deferred);
-                    exclusive_use::start_over(&self.storage, state, true);
+                    exclusive_use::start_over(&self.storage, state, Ending::Failed);
                 }
             }
         });
@@ -208,8 +238,7 @@ impl Database {
         entry: EntryId,
         deferred: &mut Deferred,
     ) {
-        let withheld =
-            state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
+        let withheld = state.stage().and_then(CommitStage::take_proposed);
         let Some((withheld, change)) = withheld else { return };
         count(&self.shared.counters.committed);
         // An earlier entry can only be of a deleted database of this name. A snapshot brings the verdict without
@@ -263,25 +292,23 @@ impl Database {
     }
 
     fn refused(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
-        let withheld =
-            state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
+        let withheld = state.stage().and_then(CommitStage::take_proposed);
         if let Some((withheld, _)) = withheld {
             deferred.fail(withheld, Errno(libc::EIO));
         }
         self.step_in(state, gate::Event::Refused, deferred);
-        exclusive_use::start_over(&self.storage, state, true);
+        exclusive_use::start_over(&self.storage, state, Ending::Failed);
     }
 
-    /// Answers `EIO` when no verdict came in time. The outcome is indeterminate, and the lock stays until the log
-    /// decides.
+    /// Answers `EIO` after the operator's timeout, or to a writer that is killed. The outcome is indeterminate, and the
+    /// lock stays until the log decides.
     fn outcome_open(
         self: &Arc<Self>,
         state: &mut State,
         id: TransactionId,
         deferred: &mut Deferred,
     ) {
-        let withheld =
-            state.transaction.as_mut().and_then(|transaction| transaction.withheld.take());
+        let withheld = state.stage().and_then(CommitStage::take_proposed);
         if let Some((withheld, _)) = withheld {
             tracing::warn!(
                 database = %self.name, pid = state.gate.hold.as_ref().map(|hold| hold.pid), %id,
@@ -306,27 +333,66 @@ impl Database {
         });
     }
 
-    /// Finishes the previous daemon's COMMIT, once the verdict is known and the writer has either repeated its request
-    /// or gone.
-    pub(super) fn finish_inherited(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
-        let Some(transaction) = &mut state.transaction else { return };
-        let Some(inherited) = &transaction.inherited else { return };
-        let hold = state.gate.hold.as_ref();
-        let asks_no_more = hold
-            .is_none_or(|hold| hold.application().is_none() || hold.phase == Phase::OutcomeOpen);
-        if inherited.verdict.is_none() || (inherited.withheld.is_none() && !asks_no_more) {
-            return;
+    /// The kernel has sent the operation again that the previous daemon had withheld.
+    pub(super) fn take_resent(
+        self: &Arc<Self>,
+        state: &mut State,
+        withheld: Withheld,
+        deferred: &mut Deferred,
+    ) {
+        match state.stage() {
+            Some(&mut CommitStage::Decided(verdict)) => {
+                self.finish_inherited(state, withheld, verdict, deferred);
+            }
+            Some(stage) => *stage = CommitStage::Resent(withheld),
+            None => deferred.fail(withheld, Errno(libc::EIO)),
         }
-        let base = transaction.base;
-        let inherited = transaction.inherited.take();
-        let Some(InheritedProposal { verdict: Some(verdict), withheld }) = inherited else {
-            return;
-        };
-        let Some(withheld) = withheld else {
-            // If it was accepted, it is applied as another node's.
+    }
+
+    /// The log has decided the previous daemon's proposal.
+    pub(super) fn take_verdict(
+        self: &Arc<Self>,
+        state: &mut State,
+        verdict: Verdict,
+        deferred: &mut Deferred,
+    ) {
+        let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
+        match std::mem::replace(stage, CommitStage::Decided(verdict)) {
+            CommitStage::Resent(withheld) => {
+                self.finish_inherited(state, withheld, verdict, deferred);
+            }
+            _ => self.settle_unless_awaited(state, deferred),
+        }
+    }
+
+    /// Ends the previous daemon's COMMIT if it has its verdict, and its writer has gone or has got an error. If it was
+    /// accepted, it is applied as another node's.
+    pub(super) fn settle_unless_awaited(
+        self: &Arc<Self>,
+        state: &mut State,
+        deferred: &mut Deferred,
+    ) {
+        let is_awaited = state
+            .gate
+            .hold
+            .is_some_and(|hold| hold.application().is_some() && hold.phase != Phase::OutcomeOpen);
+        if let Some(stage @ CommitStage::Decided(_)) = state.stage().filter(|_| !is_awaited) {
+            *stage = CommitStage::Answered;
             self.step_in(state, gate::Event::Settled, deferred);
-            return exclusive_use::start_over(&self.storage, state, true);
-        };
+            exclusive_use::start_over(&self.storage, state, Ending::Failed);
+        }
+    }
+
+    fn finish_inherited(
+        self: &Arc<Self>,
+        state: &mut State,
+        withheld: Withheld,
+        verdict: Verdict,
+        deferred: &mut Deferred,
+    ) {
+        let Some(transaction) = &mut state.transaction else { return };
+        transaction.stage = CommitStage::Answered;
+        let base = transaction.base;
         match verdict {
             // A deletion empties the queue, so the transaction can no longer be finished.
             Verdict::Accepted { index, .. } if state.gate.life != gate::Life::Deleted => {
@@ -341,7 +407,7 @@ impl Database {
             Verdict::Accepted { .. } | Verdict::Refused(_) => {
                 deferred.fail(withheld, Errno(libc::EIO));
                 self.step_in(state, gate::Event::Refused, deferred);
-                exclusive_use::start_over(&self.storage, state, true);
+                exclusive_use::start_over(&self.storage, state, Ending::Failed);
             }
         }
     }
@@ -375,7 +441,7 @@ impl Database {
         match self.build(base, &withheld) {
             Ok(Some(built)) if built.new == queued.new => {
                 if let Some(transaction) = &mut state.transaction {
-                    transaction.withheld = Some((withheld, built.change));
+                    transaction.stage = CommitStage::Proposed { withheld, change: built.change };
                 }
                 self.accepted(state, queued.incarnation, queued.entry, deferred);
             }
@@ -409,20 +475,38 @@ impl Database {
 /// What has to reach the cluster before a transaction, and the records that go into its own entry. So a row does not
 /// survive without the earlier changes of files (Rule 134).
 fn prepare_proposal(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     name: &DatabaseName,
     payload: &Payload,
-    limit: Duration,
+    timeout: Option<Duration>,
+    locks_directory: bool,
 ) -> (Option<BoxFuture<'static, bool>>, Option<Batch>) {
     let (records, batch) = match shared.records_before(name) {
         EarlierRecords::None => (None, None),
         EarlierRecords::Attached(batch) => (None, Some(batch)),
         EarlierRecords::Separate(committed) => (Some(committed), None),
     };
-    let Some(staged) = StagedPayload::of(payload) else { return (records, batch) };
-    let group = Arc::clone(&shared.group);
+    let staged = StagedPayload::of(payload);
+    let confirms = locks_directory && timeout.is_none();
+    if staged.is_none() && (!confirms || shared.contact().is_fresh()) {
+        return (records, batch);
+    }
+    let shared = Arc::clone(shared);
     let preparation = async move {
-        OptionFuture::from(records).await != Some(false) && staged.distribute(&group, limit).await
+        if OptionFuture::from(records).await == Some(false)
+            || (confirms && !shared.contact().confirm().await)
+        {
+            return false;
+        }
+        let Some(staged) = staged else { return true };
+        while !staged.distribute(&shared.group, timeout.unwrap_or(STALL_TIMEOUT)).await {
+            // Only a missing quorum is waited for. A leader that is there may never take the file.
+            if timeout.is_some() || locks_directory || shared.hears_majority() {
+                return false;
+            }
+            staged.keep(&shared.group);
+        }
+        true
     };
     (Some(Box::pin(preparation)), batch)
 }

@@ -2,6 +2,7 @@
 //!
 //! No lock request announces these transactions, so their boundaries are inferred from the writes.
 
+use super::commit_stage::CommitStage;
 use super::open_transaction::{Follow, JournalFollow, OpenTransaction};
 use super::state::State;
 use super::storage::Storage;
@@ -31,18 +32,30 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
     );
     let transaction = state.transaction.take();
     let has_own_index = turned || transaction.as_ref().is_some_and(|before| before.has_own_index);
-    let (writes_as, inherited) =
-        transaction.map(|before| (before.writes_as, before.inherited)).unwrap_or_default();
+    let writes_as = transaction.as_ref().and_then(|before| before.writes_as);
+    let stage = transaction
+        .map(|before| before.stage)
+        .filter(CommitStage::is_inherited)
+        .unwrap_or_default();
     let next = OpenTransaction::new(storage.store().head(), follow);
     state.transaction =
-        Some(OpenTransaction { writes_as, has_own_index, is_next: true, inherited, ..next });
+        Some(OpenTransaction { writes_as, has_own_index, is_next: true, stage, ..next });
     // Without this record, the next daemon would mistake the new transaction for the committed one.
     state.record_for_restart(storage, false);
 }
 
-/// Starts over from the committed state when a transaction of exclusive use has ended without a commit. `has_journal`
-/// says that the application plays its journal back first.
-pub fn start_over(storage: &Storage, state: &mut State, has_journal: bool) {
+/// How a transaction has ended without a commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    /// It has changed nothing, and its journal has ended.
+    Unchanged,
+    /// Its COMMIT has failed, so the application plays its journal back first.
+    Failed,
+}
+
+/// Starts over from the committed state when a transaction of exclusive use has ended without a commit.
+pub fn start_over(storage: &Storage, state: &mut State, ending: Ending) {
+    let has_journal = ending == Ending::Failed;
     let hold = state.gate.hold;
     let Some(hold) = hold.filter(|hold| hold.phase == Phase::Writing) else { return };
     if !state.gate.writes_alone(&hold) {

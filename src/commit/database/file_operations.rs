@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::lifecycle::Database;
 use super::monitor::StateMonitor;
-use super::{file_writes, lock_caches, locking};
+use super::{file_writes, lock_caches, locking, syncs};
 use crate::file_api::{
     Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
 };
@@ -249,7 +249,7 @@ impl DatabaseFiles for Database {
     ) {
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
-            FileKind::Wal => file_writes::wal_write(&me, writer, offset, data, reply),
+            FileKind::Wal => file_writes::wal_write(&me, handle, writer, offset, data, reply),
             FileKind::Database => match refuse_unproven(self, handle) {
                 Ok(()) => file_writes::database_write(&me, handle, offset, &data, reply),
                 Err(errno) => reply(Err(errno)),
@@ -260,6 +260,17 @@ impl DatabaseFiles for Database {
                 let len = data.len() as u32;
                 reply(self.storage.write_bytes(FileKind::Shm, offset, &data).map(|()| len));
             }
+        }
+    }
+
+    fn sync(&self, kind: FileKind, handle: Handle, reply: Reply<()>) {
+        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        match kind {
+            FileKind::Wal => me.with_state(|state, deferred| {
+                deferred.answer(reply, syncs::wal_sync(&self.storage, state, handle));
+            }),
+            FileKind::Database => syncs::database_sync(&me, handle, reply),
+            FileKind::Journal | FileKind::Shm => reply(Ok(())),
         }
     }
 

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use super::commit_stage::CommitStage;
 use super::lifecycle::Database;
 use super::open_transaction::{JournalAnswer, JournalEnd, Withheld};
 use super::plain_writes::DatabaseWrite;
@@ -19,13 +20,26 @@ use litefs_py_logic::gate::Phase;
 /// would commit on an unknown base, and gets `EIO`.
 pub fn wal_write(
     database: &Arc<Database>,
+    handle: Handle,
     writer: Writer<'_>,
     offset: u64,
     data: Vec<u8>,
     reply: Reply<u32>,
 ) {
     database.with_state(|state, deferred| {
-        match write_checks::follow_wal(&database.storage, state, writer, offset, &data) {
+        if let Some(Withheld::WalWrite { offset: at, data: bytes, reply: interrupted, .. }) =
+            state.stage().and_then(CommitStage::withheld)
+            && (*at, &*bytes) == (offset, &data)
+        {
+            // The writer repeats the write after `EINTR`.
+            *interrupted = reply;
+            return;
+        }
+        let event = write_checks::follow_wal(&database.storage, state, writer, offset, &data);
+        if let Some(transaction) = state.transaction.as_mut().filter(|_| event.is_ok()) {
+            transaction.wal_handle = Some(handle);
+        }
+        match event {
             Ok(WalEvent::Pass | WalEvent::Repeat) => {
                 let len = data.len() as u32;
                 let result =
@@ -144,14 +158,19 @@ fn journal_event(
     event: impl FnOnce(&mut JournalCapture, &JournalEnd) -> JournalEvent,
 ) {
     database.with_state(|state, deferred| {
+        if let Some(Withheld::Journal { end: withheld, answer: interrupted, .. }) =
+            state.stage().and_then(CommitStage::withheld)
+            && *withheld == end
+        {
+            // The writer repeats the operation after `EINTR`.
+            *interrupted = answer;
+            return;
+        }
         let is_committing = state.gate.hold.is_some_and(|hold| hold.phase == Phase::Committing);
-        let inherited =
-            state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
-        if let Some(inherited) = inherited.filter(|_| is_committing) {
+        if is_committing && state.stage().is_some_and(|stage| stage.is_inherited()) {
             // The previous daemon had withheld it, and the kernel sends it again. The log has the pages.
-            let commit = JournalCommit::default();
-            inherited.withheld = Some(Withheld::Journal { end, commit, answer });
-            return database.finish_inherited(state, deferred);
+            let withheld = Withheld::Journal { end, commit: JournalCommit::default(), answer };
+            return database.take_resent(state, withheld, deferred);
         }
         match write_checks::follow_journal(&database.storage, state, &end, event) {
             Err(errno) => deferred.reply(answer, Err(errno)),

@@ -54,15 +54,15 @@ fn begins_to_read(state: &State, request: LockRequest) -> bool {
         && !state.gate.locks().reads_database(request.owner)
 }
 
-/// `F_SETLKW`: retries until the lock is free. Answers `EAGAIN` after the time that a COMMIT may take
-/// (bounded-answer).
+/// `F_SETLKW`: retries until the lock is free. Answers `EAGAIN` after
+/// [`stall_timeout`](crate::Settings::stall_timeout) (bounded-answer).
 ///
 /// SQLite does not use it, but programs that lock a database file themselves do. The kernel does not tell us that
 /// the waiting process got a signal (`fuse` answers INTERRUPT with ENOSYS), and cannot end the process before we
 /// answer. So we poll the process. `EINTR` lets the kernel deliver the signal, and repeat the request if the
 /// program wants that (`fuse_setlk`, fs/fuse/file.c).
 pub fn lock_when_free(database: &Arc<Database>, request: LockRequest, reply: Reply<()>) {
-    let deadline = Instant::now() + database.shared.settings.now().commit_timeout;
+    let deadline = Instant::now() + database.shared.settings.now().stall_timeout();
     try_until(database, deadline, request, reply);
 }
 

@@ -27,6 +27,7 @@
 mod applier;
 mod background;
 mod checkpoint;
+mod commit_stage;
 pub mod commit_time;
 mod committing;
 mod corrupt_pages;
@@ -58,6 +59,7 @@ pub mod staging;
 mod state;
 mod steps;
 mod storage;
+mod syncs;
 mod unshown;
 mod wal_switch;
 mod write_checks;

@@ -3,14 +3,14 @@
 //! The gate knows who writes and which phase the transaction is in ([`litefs_py_logic::gate::Hold`]). This module has the
 //! transaction's content.
 
+use super::commit_stage::CommitStage;
 use super::storage::{Storage, Wal};
-use crate::file_api::{Errno, FileKind, Owner, Reply};
+use crate::file_api::{Errno, FileKind, Handle, Owner, Reply};
 use litefs_py_base::Position;
 use litefs_py_base::ports::LockFile;
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, WalCapture, WalTransaction};
-use litefs_py_logic::cluster::Verdict;
 use litefs_py_logic::gate::{Hold, Phase};
-use litefs_py_store::{self as store, Preview, StoreError};
+use litefs_py_store::{self as store, StoreError};
 
 pub struct OpenTransaction {
     /// The lock owner that the kernel reports for writes, if it differs from the lock's owner (open-file locks).
@@ -18,23 +18,15 @@ pub struct OpenTransaction {
     /// The position that the transaction is based on.
     pub base: Position,
     pub follow: Follow,
-    /// While Raft decides, this has the operation that completes the transaction, and the change that it makes.
-    pub withheld: Option<(Withheld, Preview)>,
+    pub stage: CommitStage,
     /// The application has exclusive use of the database, and a wal-index in its own memory.
     pub has_own_index: bool,
     /// An earlier transaction was made under the same hold.
     pub is_next: bool,
     /// Set if the transaction decides whether this node stops using the WAL, although the file's header says WAL.
     pub leaves_wal: Option<bool>,
-    /// Set if the previous daemon proposed the transaction.
-    pub inherited: Option<InheritedProposal>,
-}
-
-/// A proposal of the previous daemon, whose writer was still there when that daemon ended.
-pub struct InheritedProposal {
-    pub verdict: Option<Verdict>,
-    /// The operation that completes the transaction, once the kernel has sent it again.
-    pub withheld: Option<Withheld>,
+    /// The handle through which the WAL was last written.
+    pub wal_handle: Option<Handle>,
 }
 
 /// Follows the application's writes to find the commit point.
@@ -99,11 +91,11 @@ impl OpenTransaction {
             writes_as: None,
             base,
             follow,
-            withheld: None,
+            stage: CommitStage::Writing,
             has_own_index: false,
             is_next: false,
             leaves_wal: None,
-            inherited: None,
+            wal_handle: None,
         }
     }
 
@@ -153,7 +145,10 @@ impl OpenTransaction {
 }
 
 /// Whether the end of a journal is a commit rather than a ROLLBACK.
-fn changes_anything(store: &store::Database, commit: &JournalCommit) -> Result<bool, StoreError> {
+pub fn changes_anything(
+    store: &store::Database,
+    commit: &JournalCommit,
+) -> Result<bool, StoreError> {
     let size = commit.page_size as usize;
     let mut written = vec![0; size];
     let mut committed = vec![0; size];
@@ -179,8 +174,24 @@ pub enum Withheld {
     Journal { end: JournalEnd, commit: JournalCommit, answer: JournalAnswer },
 }
 
+impl Withheld {
+    /// Takes the answer out, if SQLite repeats the operation after `EINTR`. It does so for a write and a truncation
+    /// (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
+    pub fn take_repeatable_answer(&mut self) -> Option<JournalAnswer> {
+        match self {
+            Self::WalWrite { reply, .. } => {
+                Some(JournalAnswer::Written(std::mem::replace(reply, Box::new(drop)), 0))
+            }
+            Self::Journal { end: JournalEnd::Unlink | JournalEnd::None, .. } => None,
+            Self::Journal { answer, .. } => {
+                Some(std::mem::replace(answer, JournalAnswer::Done(Box::new(drop))))
+            }
+        }
+    }
+}
+
 /// How a rollback journal ends in SQLite's journal modes DELETE, TRUNCATE and PERSIST.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JournalEnd {
     Unlink,
     Truncate(u64),

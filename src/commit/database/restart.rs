@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::commit_stage::CommitStage;
 use super::handles::Handles;
 use super::lifecycle::Database;
 use super::lock_caches::LockCaches;
-use super::open_transaction::{Follow, InheritedProposal, OpenTransaction};
+use super::open_transaction::{Follow, OpenTransaction};
 use super::restart_state::{Proposal, read_users};
 use crate::consensus::propose;
 use crate::file_api::{Errno, FileKind};
@@ -78,7 +79,9 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         transaction.has_own_index = has_own_index;
         transaction.is_next = is_alone;
         transaction.leaves_wal = change.leaves_wal;
-        transaction.inherited = id.map(|_| InheritedProposal { verdict: None, withheld: None });
+        if id.is_some() {
+            transaction.stage = CommitStage::Inherited;
+        }
         state.transaction = Some(transaction);
     }
 
@@ -96,17 +99,17 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     drop(state);
     // A program may be in the middle of a copy.
     database.file_upkeep().complete_main_file()?;
-    if let Some(id) = id {
-        settle_inherited(database, id);
+    if let Some((id, hold)) = id.zip(hold) {
+        settle_inherited(database, id, hold.pid);
     }
     Ok(())
 }
 
-/// Asks the log for the verdict on a proposal of the previous daemon.
-fn settle_inherited(database: &Arc<Database>, id: TransactionId) {
+/// Asks the log for the verdict on a proposal of the previous daemon. The process `pid` waits for it.
+fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
     let me = Arc::clone(database);
     let name = database.name.clone();
-    let limit = database.shared.settings.now().commit_timeout;
+    let limit = database.wait_limit(pid, database.shared.settings.now().commit_timeout);
     let on_event = Box::new(move |id, event| match event {
         propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
             tracing::info!(
@@ -134,33 +137,24 @@ fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
             // It fails when the node stops.
             let _ = applied.wait_for(|entry| entry.index >= index).await;
         }
-        let work = move || {
-            me.with_state(|state, deferred| {
-                let transaction = state.transaction.as_mut();
-                if let Some(inherited) =
-                    transaction.and_then(|transaction| transaction.inherited.as_mut())
-                {
-                    inherited.verdict = Some(verdict);
-                }
-                me.finish_inherited(state, deferred);
-            });
-        };
+        let work =
+            move || me.with_state(|state, deferred| me.take_verdict(state, verdict, deferred));
         let _ = tokio::task::spawn_blocking(work).await;
     });
 }
 
 fn inherited_timed_out(database: &Arc<Database>) {
     database.with_state(|state, deferred| {
-        let inherited =
-            state.transaction.as_mut().and_then(|transaction| transaction.inherited.as_mut());
-        if let Some(withheld) = inherited.and_then(|inherited| inherited.withheld.take()) {
+        let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
+        if let CommitStage::Resent(withheld) = std::mem::replace(stage, CommitStage::Inherited) {
             tracing::warn!(
                 database = %database.name,
                 "COMMIT was answered with an error, its outcome open (indeterminate)"
             );
             deferred.fail(withheld, Errno(libc::EIO));
-            database.step_in(state, Event::OutcomeOpen, deferred);
         }
+        // A request that the kernel has yet to send again fails at once.
+        database.step_in(state, Event::OutcomeOpen, deferred);
     });
 }
 

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
@@ -14,6 +16,7 @@ use super::corrupt_pages::CorruptPages;
 use crate::admission::Admission;
 use crate::batches::SharedBatches;
 use crate::consensus::arbiter::Arbiter;
+use crate::consensus::contact::{Contact, SILENCE_MAX};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
 use crate::counters::Counters;
@@ -25,10 +28,6 @@ use litefs_py_base::ports::CommittedMark;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
 use litefs_py_logic::cluster::applications::Applications;
-
-/// readers-go-on: the kernel keeps a directory locked while a name in it is changed, and SQLite looks into the
-/// directory for each new connection. So a change fails when no quorum has answered for this long.
-const SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 /// Looks up the name of a node.
 pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
@@ -151,6 +150,25 @@ impl Shared {
     /// Whether a quorum has answered so recently that a change of the files may be tried.
     pub fn hears_majority(&self) -> bool {
         self.group.silence() < SILENCE_MAX
+    }
+
+    pub(crate) fn contact(&self) -> &Contact {
+        &self.proposer.contact
+    }
+
+    /// Rule 145: finds out whether a quorum answers now, and returns `None` if one has just answered.
+    pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
+        let me = Arc::clone(self);
+        (!self.contact().is_fresh()).then(|| async move { me.contact().confirm().await }.boxed())
+    }
+
+    /// Rule 145: fails unless a quorum answers now. Works with any executor.
+    pub async fn confirm_quorum(self: &Arc<Self>) -> Result<(), TransferError> {
+        let Some(confirmation) = self.confirmation() else { return Ok(()) };
+        match self.runtime.spawn(confirmation).await {
+            Ok(true) => Ok(()),
+            _ => Err(unavailable("no quorum answers in time")),
+        }
     }
 
     /// Runs a task on the node's runtime, which may end before this thread does.

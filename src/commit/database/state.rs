@@ -1,5 +1,6 @@
 //! Everything that the mutex of a database guards, and the changes that concern several of its parts.
 
+use super::commit_stage::CommitStage;
 use super::handles::Handles;
 use super::idle::IdleTimer;
 use super::journal_choice::JournalChoice;
@@ -53,6 +54,11 @@ impl State {
             is_unshown: false,
             marked_at: None,
         }
+    }
+
+    /// The stage of the COMMIT of the holder of the write lock.
+    pub fn stage(&mut self) -> Option<&mut CommitStage> {
+        self.transaction.as_mut().map(|transaction| &mut transaction.stage)
     }
 
     /// Whether nobody has the database open, and nothing is in progress.

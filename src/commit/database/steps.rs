@@ -53,7 +53,7 @@ impl Database {
             self.unshown.set(self.slot, self, is_unshown);
         }
         state.record_for_restart(&self.storage, false);
-        self.finish_inherited(state, deferred);
+        self.settle_unless_awaited(state, deferred);
         self.state.notify_stepped();
     }
 

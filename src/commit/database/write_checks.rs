@@ -31,7 +31,7 @@ pub fn follow_wal(
         return Err(Errno(libc::EPERM));
     };
     let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
-    let Some(OpenTransaction { follow: Follow::Wal(capture), inherited, has_own_index, .. }) =
+    let Some(OpenTransaction { follow: Follow::Wal(capture), stage, has_own_index, .. }) =
         &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
@@ -40,7 +40,7 @@ pub fn follow_wal(
     let committed = match phase {
         Some(Phase::Writing) => false,
         // The previous daemon had withheld this write, and the kernel sends it again.
-        Some(Phase::Committing) if inherited.is_some() => false,
+        Some(Phase::Committing) if stage.is_inherited() => false,
         Some(Phase::Committed { .. }) => true,
         // The verdict is sticky for as long as the lock is held.
         _ => return Err(Errno(libc::EIO)),

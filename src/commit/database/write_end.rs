@@ -42,7 +42,8 @@ pub fn publish(
 }
 
 /// invisible-until-committed: stops the process if the writer has put a transaction into the wal-index that was not
-/// committed. Otherwise the writer would rely on a transaction that no other node will ever have.
+/// committed. Otherwise the writer would rely on a transaction that no other node will ever have. It is too late to
+/// fail its COMMIT, which only [`super::syncs::wal_sync`] can do.
 fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
     let missed = storage.store().wal_tip().map(|live| capture.missed(live));
     if !matches!(missed, Ok(false)) {

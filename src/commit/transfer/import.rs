@@ -113,7 +113,7 @@ impl<'a> Import<'a> {
         self.must_be_free()?;
         let Prepared { encoded, payload } = prepared;
         let len = payload_bytes(&payload);
-        let limit = shared.settings.now().commit_timeout + Duration::from_secs(len / SPEED_MIN);
+        let limit = shared.settings.now().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
         if let Some(staged) = StagedPayload::of(&payload) {
             self.give_to_all(staged).await?;
             if !staged.to_leader(&shared.group, limit).await {

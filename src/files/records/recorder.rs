@@ -14,6 +14,7 @@ use crate::lock_check::LockCheck;
 use crate::queue::{CommitQueue, Kind};
 use crate::tables::{FileId, Tables};
 use crate::tree::Tree;
+use crate::verdict_wait::VerdictWait;
 use litefs_py_base::applications::is_within;
 
 /// Rule 136: with write-behind, a call waits for its record if older ones have waited for this long, or are this large.
@@ -99,7 +100,8 @@ impl Recorder {
     }
 
     /// Makes a change, for which `work` uses only [`Tables::perform`]. In the directory of a running application it
-    /// becomes a record, and with write-behind this returns before a quorum has that.
+    /// becomes a record, and with write-behind this returns before a quorum has that. Rule 144: after an error,
+    /// nothing is changed.
     pub async fn change<T: Send + 'static>(
         &self,
         scope: Scope<'_>,
@@ -108,21 +110,46 @@ impl Recorder {
         let writers: BTreeSet<_> =
             scope.entries.iter().map(|entry| self.writer_of(*entry)).collect();
         let _crossing = (writers.len() > 1).then(|| Crossing::begin(&self.reservations));
-        if let Some(Some(writer)) = writers.first()
-            && let Some(value) = self.record(writer, &scope, &work).await?
-        {
-            return Ok(value);
+        if let Some(Some(writer)) = writers.first() {
+            let wait = VerdictWait::in_directory(&self.tree);
+            // Rule 145: a record cannot be taken back, so none is made that would keep its directory waiting for a quorum.
+            if !self.may_be_behind(writer) {
+                self.tree.databases.shared().confirm_quorum().await?;
+            }
+            if let Some((value, awaited)) = self.make_record(writer, &scope, &work).await? {
+                if let Some(number) = awaited {
+                    wait.repeat(|| self.committer.commit_up_to(writer, number)).await?;
+                }
+                return Ok(value);
+            }
         }
-        self.queue.change(scope.kind, work).await
+        self.queue.change_for_caller(scope.kind, work).await
     }
 
-    /// Like [`Self::change`], but returns `None` without any effect if the change needs a transaction.
+    /// Like [`Self::change`], but returns `None` without any effect if the change needs a transaction. After an error,
+    /// the record may still be committed.
     pub async fn record<T>(
         &self,
         writer: &Writer,
         scope: &Scope<'_>,
         work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
     ) -> Result<Option<T>> {
+        let Some((value, awaited)) = self.make_record(writer, scope, work).await? else {
+            return Ok(None);
+        };
+        if let Some(number) = awaited {
+            self.committer.commit_up_to(writer, number).await?;
+        }
+        Ok(Some(value))
+    }
+
+    /// Also returns the record's number if the call has to wait for it.
+    async fn make_record<T>(
+        &self,
+        writer: &Writer,
+        scope: &Scope<'_>,
+        work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
+    ) -> Result<Option<(T, Option<i64>)>> {
         if !self.tree.own_records.has_journal() || !self.tree.databases.shared().hears_majority() {
             return Ok(None);
         }
@@ -136,12 +163,10 @@ impl Recorder {
         let Some((value, number)) = self.try_to_record(writer, scope, promise, work)? else {
             return Ok(None);
         };
-        match promise {
-            Promise::Awaited => self.committer.commit_up_to(writer, number).await?,
-            Promise::Behind => self.committer.commit_soon(),
-            Promise::Later => {}
+        if promise == Promise::Behind {
+            self.committer.commit_soon();
         }
-        Ok(Some(value))
+        Ok(Some((value, (promise == Promise::Awaited).then_some(number))))
     }
 
     fn may_be_behind(&self, writer: &Writer) -> bool {

@@ -213,6 +213,13 @@ impl JournalCapture {
     }
 
     fn journal_ends(&mut self) -> JournalEvent {
+        let event = self.event_at_end();
+        self.committed |= matches!(event, JournalEvent::CommitPoint(_));
+        event
+    }
+
+    /// What the end of the journal would mean now.
+    pub fn event_at_end(&self) -> JournalEvent {
         if self.committed {
             return JournalEvent::Empty;
         }
@@ -240,7 +247,6 @@ impl JournalCapture {
         let is_resized = before.is_some_and(|before| before != page_size);
         let truncated_from =
             if is_resized { Some(1) } else { self.truncated_to.and_then(|len| page_of(len).ok()) };
-        self.committed = true;
         JournalEvent::CommitPoint(JournalCommit {
             page_size,
             dirty,

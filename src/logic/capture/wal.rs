@@ -71,6 +71,8 @@ pub struct WalCapture {
     pub(super) last_header: Option<u32>,
     /// See [`Self::writer_is_alone`].
     pub(super) is_alone: bool,
+    /// The end of the furthest write since the WAL's header was last changed.
+    written_to: u64,
     /// The page size that the WAL had when the capture began.
     page_size: Option<u32>,
     /// A buffer for one page.
@@ -89,6 +91,7 @@ impl WalCapture {
             begun: 0,
             last_header: Some(0),
             is_alone: false,
+            written_to: 0,
             body: Vec::new(),
         }
     }
@@ -119,6 +122,20 @@ impl WalCapture {
         live.frame > known.map_or(0, |base| base.frame)
     }
 
+    /// Whether the writer has written a frame that claims to end a transaction, although no write was a commit point.
+    /// Ask only between its frames. Those of a ROLLBACK have no commit size, and older ones are not looked at.
+    pub fn has_unrecognised_commit(&self, wal: &dyn ReadAt) -> Result<bool, CaptureError> {
+        let base = self.base.filter(|_| self.committed.is_none());
+        let (Some(base), Some(view)) = (base, View::new(wal, 0, &[])) else { return Ok(false) };
+        let is_written = |frame: &u32| frame_offset(base.page_size, *frame) < self.written_to;
+        for frame in (base.frame.saturating_add(1)..u32::MAX).take_while(is_written) {
+            if header_of(&view, base.page_size, frame)?.is_some_and(|header| header.commit != 0) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Handles a write that is about to be done. `wal` holds what was written before it.
     pub fn write(
         &mut self,
@@ -131,6 +148,7 @@ impl WalCapture {
         }
         let view = View::new(wal, offset, data).ok_or(CaptureError::TooFar { offset })?;
         let event = self.judge(&view)?;
+        self.written_to = self.written_to.max(view.end());
         if let Some(frame) = self.base.and_then(|base| last_header_in(&view, base.page_size)) {
             self.last_header = Some(frame);
         }
@@ -189,6 +207,7 @@ impl WalCapture {
         }
         self.base = None;
         self.begun = 0;
+        self.written_to = 0;
         self.last_header = Some(0);
         self.chain.clear();
         match header {

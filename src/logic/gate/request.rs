@@ -27,7 +27,7 @@ pub struct LockRequest {
     pub file: LockFile,
     pub range: ByteRange,
     pub kind: LockKind,
-    /// `F_SETLKW`: wait for it (within `commit_timeout`).
+    /// `F_SETLKW`: wait for it (for a limited time).
     pub wait: bool,
 }
 

@@ -40,10 +40,15 @@ impl Call<'_> {
             Operation::Seek { offset, wants_hole } => {
                 return files.content.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
-            Operation::Sync => files.content.sync(instance, thread).await,
+            Operation::Sync { .. } => {
+                files.until_decided(|| files.content.sync(instance, thread)).await
+            }
+            // This does not wait for a quorum to return, because the kernel keeps the directory locked (`fuse_dir_fsync`,
+            // fs/fuse/dir.c). It makes no change of its own, so its error is true.
             Operation::SyncDirectory => files.names.sync_directory(instance.file).await,
             Operation::Flush { handle, owner } => {
-                let flushed = files.content.flush(instance, handle.0, thread).await;
+                let flush = || files.content.flush(instance, handle.0, thread);
+                let flushed = files.until_decided(flush).await;
                 flushed.and(self.unlock_owner(instance.file, owner).await)
             }
             Operation::Release { handle, .. } => {
@@ -177,7 +182,7 @@ impl Call<'_> {
                 let truncate = async {
                     files.publisher.refresh(instance).await?;
                     files.content.truncate(instance, size, thread).await?;
-                    files.content.sync(instance, thread).await
+                    files.until_decided(|| files.content.sync(instance, thread)).await
                 };
                 truncate.await.and(files.content.release(instance, handle).await)?;
             }

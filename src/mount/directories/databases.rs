@@ -142,8 +142,6 @@ impl Call<'_> {
             return self.on_xattrs(self.id_for_xattrs(inode).await?).await;
         }
         let (known, part) = match (inode, &self.request.operation) {
-            // Rule 12: durability depends only on the daemon's own syncs, so that no pragma weakens it.
-            (_, Operation::Sync) => return Ok(Answer::Done),
             (_, Operation::Release { handle, .. }) => {
                 // The kernel ignores the answer, and the database has to learn of the close in any case.
                 let _ = self.unlock_handle(*handle).await;

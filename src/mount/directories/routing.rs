@@ -11,7 +11,7 @@ use crate::lock_caches::key_of;
 use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
 use crate::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
 use crate::nodes::names::Part;
-use litefs_py_files::FileError;
+use litefs_py_files::{FileError, on_behalf_of};
 use litefs_py_fuse::{Errno, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
 
 impl Directories {
@@ -49,6 +49,7 @@ impl Directories {
             Operation::Read { .. }
             | Operation::GetAttributes
             | Operation::GetLock(_)
+            | Operation::Sync { .. }
             | Operation::Flush { .. } => true,
             Operation::Write { .. } => {
                 main().is_none_or(|known| keeps_form(&known, &request.operation))
@@ -74,7 +75,7 @@ impl Directories {
         let call = Call { directories: self, shared: &self.shared, files: &self.files, request };
         let mut node = self.resolve(request.node);
         loop {
-            match call.run_under_locks(node).await {
+            match on_behalf_of(request.thread, call.run_under_locks(node)).await {
                 Ok(answer) => return self.give(answer, node, request, reply),
                 // Rule 35: the file has become a database meanwhile, or the database a file.
                 Err(_) if self.resolve(request.node) != node => node = self.resolve(request.node),

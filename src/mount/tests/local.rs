@@ -75,7 +75,7 @@ impl Databases for LocalDatabases {
         Ok(files)
     }
 
-    fn unlink(&self, name: &DatabaseName, reply: Reply<()>) {
+    fn unlink(&self, name: &DatabaseName, _: u32, reply: Reply<()>) {
         self.remove(name.as_str());
         std::thread::spawn(move || reply(Ok(())));
     }

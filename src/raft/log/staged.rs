@@ -52,8 +52,8 @@ pub trait StagedWriter: Write + Send {
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// An unreferenced file stays this long after it was last asked for. A commit and its second try
-/// are done well before (`commit_timeout`, 15 s).
+/// An unreferenced file stays this long after it was last asked for. A commit that waits for its
+/// verdict keeps asking.
 const RETENTION: Duration = Duration::from_mins(10);
 
 /// Staged files in a directory.

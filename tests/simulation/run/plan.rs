@@ -23,7 +23,10 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
         turn_to_wal: !rollback,
         staged_above: *chance.pick(&[8 << 10, 32 << 10, 1 << 20]).unwrap(),
         checkpoint_frames: *chance.pick(&[20, 100, 1000]).unwrap(),
-        commit_timeout: Duration::from_millis(*chance.pick(&[1_500, 4_000, 15_000]).unwrap()),
+        commit_timeout: chance
+            .pick(&[Some(1_500), Some(4_000), None])
+            .unwrap()
+            .map(Duration::from_millis),
         ..Settings::default()
     };
     let after = *chance.pick(&[16 << 10, 64 << 10, 1 << 20]).unwrap();

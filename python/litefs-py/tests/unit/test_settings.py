@@ -13,7 +13,7 @@ GOOD = {
 def test_a_configuration_round_trips(tmp_path):
     config = settings.parse({**GOOD, "write": {"lock_wait": "20ms"}})
     assert config.write.lock_wait == "20ms"
-    assert config.write.commit_timeout == "15s"
+    assert config.write.commit_timeout == "never"
     settings.save(config, tmp_path / "config.yml")
     assert settings.load(tmp_path / "config.yml") == config
     assert "commit_timeout" not in settings.render(config)

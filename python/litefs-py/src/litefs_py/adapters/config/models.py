@@ -286,9 +286,14 @@ class Webhook(Section):
 class Write(Section):
     """The timeouts of write locks and commits."""
 
-    commit_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
-        default="15s",
-        description="How long a commit waits for a quorum, counted from the last progress. Then it fails with an I/O error, although the transaction may still be committed.",
+    commit_timeout: Annotated[
+        str,
+        Field(
+            pattern="^(never|([0-9]+([.][0-9]+)? ?(us|ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+)$"
+        ),
+    ] = Field(
+        default="never",
+        description="How long a COMMIT, a `close` or an `fsync` waits for a quorum. With a duration, such a call can fail with an I/O error although its change is committed later.",
     )
     lock_wait: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="50ms",
@@ -296,7 +301,7 @@ class Write(Section):
     )
     unlink_timeout: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="2s",
-        description="The timeout of a commit with a rollback journal, which blocks every open in the mount while it waits. It must not exceed `commit_timeout`.",
+        description="If `commit_timeout` is a duration, this shorter one applies to a commit with a rollback journal and to the removal of a database, which keep their directory locked.",
     )
 
 

@@ -1,0 +1,69 @@
+//! An application's `fsync`. It makes nothing durable, because only the daemon's own syncs do that (Rule 12). But SQLite
+//! reports its result as that of the COMMIT.
+
+use std::sync::Arc;
+
+use super::lifecycle::Database;
+use super::open_transaction::{Follow, OpenTransaction, changes_anything};
+use super::state::State;
+use super::storage::{Storage, Wal};
+use crate::file_api::{Errno, Handle, Reply};
+use litefs_py_logic::capture::JournalEvent;
+use litefs_py_logic::gate::Phase;
+
+/// no-lost-ack: fails if the writer has put a commit into the WAL that was not recognised as one. SQLite syncs before it
+/// updates the wal-index (`walFrames`, wal.c), so its COMMIT then fails and nobody sees the transaction.
+pub fn wal_sync(storage: &Storage, state: &mut State, handle: Handle) -> Result<(), Errno> {
+    // Another connection syncs for its checkpoint at any moment, also in the middle of the writer's frame.
+    let Some(OpenTransaction { follow: Follow::Wal(capture), .. }) =
+        state.transaction.as_ref().filter(|transaction| transaction.wal_handle == Some(handle))
+    else {
+        return Ok(());
+    };
+    let Some(hold) = state.gate.hold.filter(|hold| hold.phase == Phase::Writing) else {
+        return Ok(());
+    };
+    let files = storage.files()?;
+    if capture.has_unrecognised_commit(&Wal(files.wal())).is_ok_and(|has_one| !has_one) {
+        return Ok(());
+    }
+    storage.log().refuse(
+        "sync of the WAL",
+        hold.pid,
+        "the program has written a commit that the daemon does not recognise, so its COMMIT fails; \
+         please report this with the program's version of SQLite",
+    );
+    state.gate.doom_writer();
+    Err(Errno(libc::EIO))
+}
+
+/// Rule 145: a COMMIT with a rollback journal waits for a quorum here, and not in the removal of its journal, which would
+/// keep the directory locked. The answer is always yes, because the commit point decides.
+pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
+    let shared = &database.shared;
+    let may_wait = shared.settings.now().commit_timeout.is_none() && !shared.contact().is_fresh();
+    let writer = may_wait.then(|| committing_process(database, handle)).flatten();
+    let Some(pid) = writer else { return reply(Ok(())) };
+    let limit = database.wait_limit(pid, None);
+    let waiting = Arc::clone(shared);
+    shared.runtime.spawn(async move {
+        tokio::select! {
+            biased;
+            () = waiting.contact().until_confirmed() => {}
+            () = limit.until_killed() => {}
+        }
+        reply(Ok(()));
+    });
+}
+
+/// The process whose COMMIT syncs this handle. A ROLLBACK syncs too, but needs no quorum. A process that the daemon
+/// cannot see is left out, because it could not be killed during the wait.
+fn committing_process(database: &Database, handle: Handle) -> Option<u32> {
+    let state = database.state.lock();
+    let hold = state.gate.hold.filter(|hold| hold.handle == handle && hold.pid != 0)?;
+    let Follow::Journal(follow) = &state.transaction.as_ref()?.follow else { return None };
+    let JournalEvent::CommitPoint(commit) = follow.capture.event_at_end() else { return None };
+    let commits =
+        hold.phase == Phase::Writing && changes_anything(&database.store, &commit).ok()?;
+    commits.then_some(hold.pid)
+}
