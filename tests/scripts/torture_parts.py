@@ -126,9 +126,9 @@ def machines(minutes: int, *options: str, before: tuple[list[str], ...] = ()) ->
     return part.after(["make", "deb", "oci"], *before, LITEFS_PY_STATIC=SHIPPED)
 
 
-def with_site(minutes: int, *options: str) -> Part:
-    """The scenario with a Django site, which is installed from our wheels."""
-    site = [sys.executable, "tests/scripts/wheels_for_machines.py"]
+def with_site(minutes: int, debian: str, *options: str) -> Part:
+    """The scenario with a Django site, which is installed from our wheels for that release of Debian."""
+    site = [sys.executable, "tests/scripts/wheels_for_machines.py", f"--debian={debian}"]
     part = machines(minutes, "django_site", *options, before=(site,))
     part = replace(part, inputs=(*MACHINES, "python"))
     return part.after(LITEFS_PY_SITE=str(ROOT / "target/site"))
@@ -214,11 +214,11 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
             machines(15, "--flake", "module", "module_seed", "apps"),
             inputs=(*MACHINES, "nixos", "tests/packaging/nix"),
         ),
-        "flake-site": with_site(10, "--flake"),
+        "flake-site": with_site(10, "13", "--flake"),
         "qemu": machines(25, "appliance", before=(image,)),
         "seeded": machines(35, "seeded", before=(image,)),
         "old-kernel": machines(20, "old_kernel", before=([*image, "--debian=12"],)),
-        "site": with_site(10),
+        "site": with_site(10, "12"),
     }
     for number in range(1, 5):
         step = django_step("--part", f"{number}/4")

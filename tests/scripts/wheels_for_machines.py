@@ -1,7 +1,11 @@
 #!/usr/bin/env python3
 """Builds the wheels of litefs-py and litefs-django, and installs them with Django into target/site, for the Python
-of the machines in vm-tests. It needs python/.venv and .venv."""
+of the machines in vm-tests. It needs python/.venv and .venv.
 
+    tests/scripts/wheels_for_machines.py [--debian 13]
+"""
+
+import argparse
 import os
 import shutil
 import subprocess
@@ -9,12 +13,17 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 SITE, WHEELS = ROOT / "target" / "site", ROOT / "target" / "site-wheels"
-# Debian 12's.
-PYTHON = "3.11"
+# The Python of each release of Debian. Some dependencies are compiled for one version.
+PYTHONS = {"12": "3.11", "13": "3.13"}
 DJANGO = "django>=5.2,<5.3"
 
 
 def main():
+    arguments = argparse.ArgumentParser(
+        description="Installs the wheels and Django into target/site."
+    )
+    arguments.add_argument("--debian", choices=PYTHONS, default="12", help="the machines' release")
+    python = PYTHONS[arguments.parse_args().debian]
     for directory in (SITE, WHEELS):
         shutil.rmtree(directory, ignore_errors=True)
     program = os.environ["LITEFS_PY_STATIC"]
@@ -40,7 +49,7 @@ def main():
         "--quiet",
         "--disable-pip-version-check",
     ]
-    place = ["--target", SITE, "--python-version", PYTHON, "--only-binary=:all:"]
+    place = ["--target", SITE, "--python-version", python, "--only-binary=:all:"]
     subprocess.run([*install, *place, DJANGO, *WHEELS.glob("*.whl")], check=True)
 
 
