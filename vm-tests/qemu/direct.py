@@ -27,6 +27,9 @@ PARAMETERS = [
     # These only shorten the boot and the system calls.
     "loglevel=5", "mitigations=off", "cryptomgr.notests", "lsm=landlock,yama", "audit=0",
 ]  # fmt: skip
+if ACCELERATOR == "tcg":
+    # QEMU finds translated code by its address, so it would translate a program anew at each start.
+    PARAMETERS.append("norandmaps")
 # An emulated guest is slow, and would miss the deadlines of Raft and of systemd's watchdog. So its clock is slowed
 # by the factor that also multiplies the scenario's deadlines.
 SLOWDOWN = 1 if ACCELERATOR == "kvm" else TIMEOUT_FACTOR

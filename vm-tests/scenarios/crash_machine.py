@@ -1,6 +1,6 @@
 # machines: n1 n2 n3
-# The leader's machine loses its power under load, and is brought back; then a follower's; then all three together. Only
-# the last cut shows whether the nodes sync, because no page cache has the rows afterwards.
+# All three machines lose their power under load, and are brought back; then the leader's alone; then a follower's. Only
+# the first cut shows whether the nodes sync, because no page cache has the rows afterwards.
 def bring_back(*nodes):
     for node in nodes:
         node.start()
@@ -14,6 +14,19 @@ def bring_back(*nodes):
 
 start_all()
 form(n1, n2, n3)
+
+with subtest("the power goes everywhere"):
+    load(n1, n2, n3)
+    for node in (n1, n2, n3):
+        more(node, rows=5)
+    remember(n1, n2, n3)
+    for node in (n1, n2, n3):
+        node.crash()
+    bring_back(n1, n2, n3)
+
+acked, failed = stop_load(n1, n2, n3)
+nothing_lost_but([n1, n2, n3], acked, n1, n2, n3)
+
 load(n1, n2, n3)
 
 with subtest("the leader's power goes"):
@@ -35,15 +48,3 @@ with subtest("a follower's power goes"):
 
 acked, failed = stop_load(n1, n2, n3)
 nothing_lost_but([crashed], acked, n1, n2, n3)
-
-with subtest("the power goes everywhere"):
-    load(n1, n2, n3)
-    for node in (n1, n2, n3):
-        more(node)
-    remember(n1, n2, n3)
-    for node in (n1, n2, n3):
-        node.crash()
-    bring_back(n1, n2, n3)
-
-acked, failed = stop_load(n1, n2, n3)
-nothing_lost_but([n1, n2, n3], acked, n1, n2, n3)
