@@ -310,7 +310,10 @@ impl file_api::Databases for AllDatabases {
         let timeout = self.shared().settings.now().directory_timeout();
         let confirmation = self.shared().confirmation().filter(|_| timeout.is_none());
         let is_killed = Arc::new(move || procfs::is_thread_ending(thread));
-        let limit = WaitLimit { timeout, is_killed: Some(is_killed) };
+        let shared = Arc::clone(self.shared());
+        let has_lost_lock = Arc::new(move || shared.has_lost_lock(thread));
+        let limit =
+            WaitLimit { timeout, is_killed: Some(is_killed), has_lost_lock: Some(has_lost_lock) };
         self.shared().proposer.submit(confirmation, make, limit, on_event);
     }
 

@@ -107,3 +107,26 @@ def test_a_lost_lock_stops_its_holder_in_the_directory_of_an_application(
     changes = ["os.unlink('next')", "write('other', '')", "os.chmod('next', 0o600)"]
     assert [a.errno(change) for change in changes] == ["EIO"] * 3
     a("flock(lock, LOCK_UN); os.unlink('next')")
+
+
+def test_a_commit_that_waits_for_a_quorum_does_not_outlast_the_lock(cluster, programs, settle):
+    a, b, c = programs
+    create(a, "bills.db")
+    a("flock(lock := open('lock', 'w'), LOCK_EX)")
+    a(f"calls.connect('bills.db', 'rw', 'BEGIN', '{INSERT}')")
+    settle()
+    cluster.pause(b.node)
+    # A paused leader would find the transaction in its socket.
+    cluster.kill(c.node)
+    a.begin("calls.connect('bills.db', 'rw', 'COMMIT')")
+    wait_for(lambda: a.node.by_socket("/cluster")[1]["quorum"]["ok"] is False, LONG, "no quorum")
+    cluster.pause(a.node)
+    cluster.resume(b.node)
+    cluster.restart(c.node)
+    wait_for(lambda: not b.errno("flock(lock := open('lock'), LOCK_EX)"), LONG, "the lock")
+    assert rows(b, "bills.db") == 0
+    cluster.heal()
+    assert a.finish() == {"value": "SQLITE_IOERR"}
+    a("flock(lock, LOCK_UN); calls.connect('bills.db', 'rw', 'BEGIN IMMEDIATE', 'COMMIT')")
+    settle()
+    assert rows(b, "bills.db") == 0

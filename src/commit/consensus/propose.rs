@@ -189,7 +189,7 @@ impl Proposer {
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
             let reached = limit.until_reached();
-            proposer.drive(id, &Command::Abandon { id }, &decided, reached).await;
+            proposer.drive(id, &Command::Abandon { id }, &decided, &limit, reached).await;
         });
     }
 
@@ -220,7 +220,7 @@ impl Proposer {
                 () = proposer.until_turn(id) => {}
                 () = &mut reached => return proposer.withdraw(id),
             }
-            proposer.drive(id, &command, &decided, reached).await;
+            proposer.drive(id, &command, &decided, &limit, reached).await;
         });
     }
 
@@ -338,17 +338,18 @@ impl Proposer {
         id: TransactionId,
         command: &Command,
         decided: &Notify,
+        limit: &WaitLimit,
         limit_reached: impl Future<Output = ()>,
     ) {
         let mut reached = pin!(limit_reached.map(|()| self.time_out(id)).fuse());
         tokio::select! {
             biased;
-            () = self.repeat(id, command, decided) => return,
+            () = self.repeat(id, command, decided, || limit.may_propose()) => {}
             () = &mut reached => {}
             () = self.until_stalled() => {}
         }
         let abandon = Command::Abandon { id };
-        let mut abandoned = pin!(self.repeat(id, &abandon, decided));
+        let mut abandoned = pin!(self.repeat(id, &abandon, decided, || true));
         if !reached.is_terminated() {
             tokio::select! {
                 biased;
@@ -370,10 +371,16 @@ impl Proposer {
         }
     }
 
-    /// Sends the command to each leader, again and again, until there is a verdict.
-    async fn repeat(&self, id: TransactionId, command: &Command, decided: &Notify) {
+    /// Sends the command to each leader, again and again, until there is a verdict or it may not be sent any more.
+    async fn repeat(
+        &self,
+        id: TransactionId,
+        command: &Command,
+        decided: &Notify,
+        may_send: impl Fn() -> bool,
+    ) {
         let mut leadership = self.group.leadership();
-        while self.waiting.lock().contains_key(&id) {
+        while self.waiting.lock().contains_key(&id) && may_send() {
             if let Some(staged) = command.commit().and_then(|it| StagedPayload::of(&it.payload)) {
                 staged.keep(&self.group);
             }

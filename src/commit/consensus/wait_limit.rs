@@ -20,12 +20,19 @@ pub struct WaitLimit {
     pub timeout: Option<Duration>,
     /// `None`: no program waits.
     pub is_killed: Option<IsKilled>,
+    /// Says whether the caller has lost a lock. Its proposal is then abandoned, and it still waits for the verdict.
+    pub has_lost_lock: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl WaitLimit {
     /// The limit for the daemon's own work.
     pub fn after(timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), is_killed: None }
+        Self { timeout: Some(timeout), is_killed: None, has_lost_lock: None }
+    }
+
+    /// Rule 142: the next holder of a lock may have done the same work by the time a quorum is back.
+    pub(crate) fn may_propose(&self) -> bool {
+        self.has_lost_lock.as_ref().is_none_or(|has_lost_lock| !has_lost_lock())
     }
 
     pub(crate) async fn until_killed(&self) {

@@ -87,8 +87,9 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         let program = state.gate.hold.filter(|hold| hold.application().is_some());
+        let me = Arc::clone(self);
         let has_lost_lock =
-            || program.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid));
+            move || program.is_some_and(|hold| locking::has_lost_lock(&me.storage, hold.pid));
         let built = match built {
             Ok(Some(_)) if has_lost_lock() => Err(Errno(libc::EIO)),
             built => built,
@@ -120,6 +121,7 @@ impl Database {
         let locks_directory = matches!(withheld, Withheld::Journal { end: JournalEnd::Unlink, .. });
         transaction.stage = CommitStage::Proposed { withheld, change: built.change };
         let limit = self.wait_limit(state.gate.hold.map_or(0, |hold| hold.pid), timeout);
+        let limit = WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..limit };
         let bytes = payload_bytes(&built.payload);
         let (preparation, batch) =
             prepare_proposal(&self.shared, &self.name, &built.payload, timeout, locks_directory);
@@ -170,7 +172,7 @@ impl Database {
             }
             procfs::is_process_ending(pid)
         };
-        WaitLimit { timeout, is_killed: Some(Arc::new(is_killed)) }
+        WaitLimit { timeout, is_killed: Some(Arc::new(is_killed)), has_lost_lock: None }
     }
 
     /// Lets a writer die if it has been killed, which the daemon cannot see. Otherwise it repeats its request.
