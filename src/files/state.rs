@@ -1,7 +1,7 @@
 //! Puts the parts of the files together.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs, io};
@@ -108,6 +108,25 @@ impl fmt::Debug for Files {
     }
 }
 
+fn make_private_directory(directory: &Path) -> io::Result<()> {
+    durable::make_directory(directory)?;
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
+}
+
+/// The directory of the application whose grant has this epoch.
+fn directory_in(databases: &AllDatabases, epoch: u64) -> Option<String> {
+    let applications = databases.shared().applications.borrow();
+    let (_, owner) =
+        applications.all().find(|(_, it)| it.grant.is_some_and(|it| it.epoch == epoch))?;
+    Some(owner.options.directory.clone())
+}
+
+fn empty_scratch(tree: &Tree) -> io::Result<()> {
+    // Best effort: the previous daemon may have ended while it converted a file.
+    let _ = fs::remove_dir_all(tree.scratch());
+    fs::create_dir_all(tree.scratch())
+}
+
 impl Files {
     /// Loads what the previous daemon left in `directory`. `is_resumed` says that programs still use its mount.
     pub fn load(
@@ -118,24 +137,18 @@ impl Files {
         Timing { lease, expiry }: Timing,
         is_resumed: bool,
     ) -> io::Result<Arc<Self>> {
-        durable::make_directory(&directory)?;
-        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
+        make_private_directory(&directory)?;
         let runtime = databases.shared().runtime.clone();
         let open_files = Arc::new(OpenFiles::load(&directory, is_resumed)?);
-        let directory_in = |epoch| {
-            let applications = databases.shared().applications.borrow();
-            let (_, owner) =
-                applications.all().find(|(_, it)| it.grant.is_some_and(|it| it.epoch == epoch))?;
-            Some(owner.options.directory.clone())
-        };
+        let directory_in = |epoch| directory_in(&databases, epoch);
         let own_records = OwnRecords::load(&directory, is_resumed, directory_in)?;
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
+        empty_scratch(&tree)?;
         let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);
         let committer = Committer::new(&tree, &queue);
         let recorder = Arc::new(Recorder::new(&tree, &queue, &committer));
         let notifier = Arc::new(Notifier::new(Pool::new(&runtime)));
         let cache = Arc::new(KernelCache::new(&tree, &open_files, &notifier));
-        let fetcher = Fetcher::new(&tree);
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, is_resumed));
         let held = Arc::clone(leases.held());
@@ -186,7 +199,6 @@ impl Files {
         let creator = Creator::new(&tree, &queue, &recorder, &committer, &open_files, &content);
         let links = Links::new(&tree, &queue, &recorder, &open_files, &sender, &publisher);
         let attributes = Attributes::new(&tree, &queue, &recorder, &open_files);
-        let xattrs = ExtendedAttributes::new(&tree, &recorder);
         let epochs = Arc::new(Epochs::new(
             &tree,
             &queue,
@@ -198,7 +210,9 @@ impl Files {
         ));
         let retention = Retention::new(&tree, &queue, &open_files, &sender, &slow_pool);
         let packer = Packer::new(&tree, &queue, &sender, &slow_pool);
-        let files = Arc::new(Self {
+        Ok(Arc::new(Self {
+            fetcher: Fetcher::new(&tree),
+            xattrs: ExtendedAttributes::new(&tree, &recorder),
             tree,
             queue,
             committer,
@@ -206,7 +220,6 @@ impl Files {
             open_files,
             notifier,
             cache,
-            fetcher,
             leases,
             publisher,
             locks,
@@ -219,16 +232,11 @@ impl Files {
             creator,
             links,
             attributes,
-            xattrs,
             epochs,
             retention,
             packer,
             listing_pool: Pool::new(&runtime),
-        });
-        // Best effort: the previous daemon may have ended while it converted a file.
-        let _ = fs::remove_dir_all(files.tree.scratch());
-        fs::create_dir_all(files.tree.scratch())?;
-        Ok(files)
+        }))
     }
 
     /// Whether changes in the directory of this application return before a quorum has them.

@@ -8,6 +8,7 @@ use super::file_handles::FileHandles;
 use super::files::shm::View;
 use super::location::Location;
 use super::ports::{APPLIER_LOCK_OWNER, Ports};
+use crate::files::shown_frames::PageRanges;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_logic::sqlite::index_header::READ_MARK_NOT_USED;
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
@@ -100,7 +101,7 @@ impl<'a> LiveWal<'a> {
 
     /// Shows the frames that the database file lacks. Returns the last one, and the ranges of the file that have changed.
     /// The caller keeps checkpoints away, so only a WAL that is copied whole can be restarted meanwhile.
-    pub(crate) fn show_frames(&self) -> Result<Option<(u32, Vec<(u64, u64)>)>, StoreError> {
+    pub(crate) fn show_frames(&self) -> Result<Option<(u32, PageRanges)>, StoreError> {
         let view = self.header_view()?;
         let before = self.settled_header(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;

@@ -14,6 +14,9 @@ use std::os::unix::fs::FileExt;
 
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 
+/// The offset and the length of pages in the database file.
+pub(crate) type PageRanges = Vec<(u64, u64)>;
+
 #[derive(Default)]
 pub struct ShownFrames {
     page_size: u32,
@@ -26,14 +29,8 @@ pub struct ShownFrames {
 }
 
 impl ShownFrames {
-    /// Adds frames, each with its page, in the order of the WAL. `pages` is the size of the database after them. Returns
-    /// the offset and the length of each page.
-    pub(crate) fn add(
-        &mut self,
-        frames: &[(u32, u32)],
-        page_size: u32,
-        pages: u32,
-    ) -> Vec<(u64, u64)> {
+    /// Adds frames, each with its page, in the order of the WAL. `pages` is the size of the database after them.
+    pub(crate) fn add(&mut self, frames: &[(u32, u32)], page_size: u32, pages: u32) -> PageRanges {
         let page_bytes = u64::from(page_size);
         let offset_of = |pgno: u32| u64::from(pgno.saturating_sub(1)) * page_bytes;
         let added: BTreeMap<_, _> =
