@@ -86,7 +86,7 @@ impl Attributes {
         let entry = self.tree.entry(instance.file)?;
         let of_draft = self.open_files.get(instance).ok().and_then(|open| {
             let state = &open.draft.lock().state;
-            (state.has_new_permissions || entry.is_none()).then_some(state.entry.permissions)
+            state.new_permissions.or(entry.is_none().then_some(state.entry.permissions))
         });
         let permissions = of_draft.or(entry.map(|entry| entry.permissions));
         permissions.map(|permissions| permissions.mode).ok_or(FileError::Errno(libc::ESTALE))
@@ -109,9 +109,7 @@ impl Attributes {
                 },
                 None => Entry { parent: 0, ..draft.state.entry.clone() },
             };
-            if draft.state.has_new_permissions {
-                entry.permissions = draft.state.entry.permissions;
-            }
+            entry.permissions = draft.state.new_permissions.unwrap_or(entry.permissions);
             let links = names_of(&entry);
             return Ok(Stat { entry, links, stored_bytes: stored_bytes(size, &draft.pieces) });
         }
@@ -148,19 +146,21 @@ impl Attributes {
             let state = &mut draft.state;
             // The first version of a new file gets its mode and its owner in the same commit as its content.
             let is_first = in_tree.as_ref().map_or(state.is_unnamed(), |entry| {
-                entry.version == entry.id && state.is_unpublished() && !state.is_fenced
+                entry.version == entry.id && state.is_unpublished() && !state.stage.is_fenced()
             });
-            if is_first && !(state.is_overdue && new.sets_permissions()) {
+            if is_first && !(state.stage.is_overdue() && new.sets_permissions()) {
                 self.tree.check_grant(&state.users.path)?;
-                if let Some(entry) = in_tree.filter(|_| !state.has_new_permissions) {
+                if let Some(entry) = in_tree.filter(|_| state.new_permissions.is_none()) {
                     state.entry.permissions = entry.permissions;
                 }
-                state.has_new_permissions |= new.sets_permissions();
-                std::mem::take(&mut new).apply_to(&mut state.entry);
+                if new.sets_permissions() {
+                    state.new_permissions = Some(state.entry.permissions);
+                }
+                state.set_attributes(std::mem::take(&mut new));
                 draft.note();
             } else if state.change != Change::None {
                 // The time goes with the content, and the permissions in the draft must not undo this change.
-                new.apply_to(&mut state.entry);
+                state.set_attributes(new);
                 new.mtime_ns = None;
                 draft.note();
             }

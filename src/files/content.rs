@@ -8,7 +8,7 @@ use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::kernel::Notifier;
 use super::leases::Leases;
-use super::open::{Change, Draft, OpenFile, Opener};
+use super::open::{Change, Draft, DraftState, OpenFile, Opener, Origin};
 use super::open_files::{InTree, OpenFiles};
 use super::publish::{Cause, Publisher};
 use super::records::Committer;
@@ -17,6 +17,7 @@ use super::space::check_room;
 use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId};
 use super::tree::Tree;
 use super::writeback::Writeback;
+use litefs_py_base::procfs::process_and_parent;
 
 /// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
 const PAGE_BYTES: u64 = 4096;
@@ -71,7 +72,8 @@ impl FileContent {
         let Some(entry) = self.tree.named(instance.file)? else { return Ok(true) };
         Ok(self.open_files.get(instance).is_ok_and(|open| {
             let state = &open.draft.lock().state;
-            state.is_fenced || (!state.is_unpublished() && state.entry.version < entry.version)
+            state.stage.is_fenced()
+                || (!state.is_unpublished() && state.entry.version < entry.version)
         }))
     }
 
@@ -254,7 +256,8 @@ impl FileContent {
             habit.since_sync += 1;
             habit.syncs_each && habit.since_sync == 1
         };
-        let is_ready = |draft: &Draft| draft.split_append.is_none() && !draft.state.is_overdue;
+        let is_ready =
+            |draft: &Draft| draft.split_append.is_none() && !draft.state.stage.is_overdue();
         if is_expected && is_ready(&open.draft.lock()) {
             // The `fsync` reports a failure.
             let _ = self.publisher.publish(open, Cause::Call(thread)).await;
@@ -301,7 +304,7 @@ impl FileContent {
             habit.syncs_each = std::mem::take(&mut habit.since_sync) == 1;
         }
         let published = self.publisher.publish(&open, Cause::Sync(thread)).await;
-        published.and(report_lost_writes(&open))?;
+        published.and(report_lost_writes(&open, |state| handles_of(state, thread)))?;
         // The file may have been moved since it was opened.
         let opened_at = || open.draft.lock().state.users.path.clone();
         self.committer
@@ -316,13 +319,14 @@ impl FileContent {
         let open = self.open_files.get(instance)?;
         let (writes, may_wait) = {
             let state = &open.draft.lock().state;
-            let may_wait = state.change == Change::Emptied && !state.has_new_name;
+            let may_wait = state.change == Change::Emptied && state.origin == Origin::Tree;
             (state.handles.get(&handle) == Some(&true), may_wait)
         };
         if !writes || may_wait {
             return Ok(());
         }
-        self.publisher.publish(&open, Cause::Call(thread)).await.and(report_lost_writes(&open))
+        let published = self.publisher.publish(&open, Cause::Call(thread)).await;
+        published.and(report_lost_writes(&open, |_| vec![handle]))
     }
 
     /// The last close of a handle. What a program stored through a mapping may have come after its last flush.
@@ -342,6 +346,7 @@ impl FileContent {
             let mut draft = open.draft.lock();
             draft.state.handles.remove(&handle).ok_or(FileError::Errno(libc::ESTALE))?;
             draft.state.users.openers.remove(&handle);
+            draft.state.users.untold.remove(&handle);
             draft.note();
         }
         self.open_files.close_if_unused(instance);
@@ -358,21 +363,38 @@ fn seek_in(pieces: &[PieceId], size: u64, offset: u64, wants_hole: bool) -> Opti
         .filter(|_| offset < size)
 }
 
-/// As on a disk, the next `close` or `fsync` reports a writeback that failed.
-fn report_lost_writes(open: &OpenFile) -> Result<()> {
+/// The handles that this thread's process has opened. If there are none, it may be using any of the others.
+fn handles_of(state: &DraftState, thread: u32) -> Vec<u64> {
+    let process = process_and_parent(thread).map(|(process, _)| process);
+    let is_own = |handle: &u64| state.users.openers.get(handle).map(|it| it.pid) == process;
+    let (own, others): (Vec<_>, Vec<_>) = state.handles.keys().copied().partition(is_own);
+    if own.is_empty() { others } else { own }
+}
+
+/// As on a disk, the next `close` or `fsync` of each handle reports a writeback that failed. `handles` gives the caller's.
+fn report_lost_writes(
+    open: &OpenFile,
+    handles: impl FnOnce(&DraftState) -> Vec<u64>,
+) -> Result<()> {
     let mut draft = open.draft.lock();
-    if !draft.state.users.has_lost_writes {
+    if draft.state.users.untold.is_empty() {
         return Ok(());
     }
-    draft.state.users.has_lost_writes = draft.state.is_fenced;
-    draft.note();
+    let handles = handles(&draft.state);
+    if !handles.iter().any(|handle| draft.state.users.untold.contains(handle)) {
+        return Ok(());
+    }
+    if !draft.state.stage.is_fenced() {
+        draft.state.users.untold.retain(|handle| !handles.contains(handle));
+        draft.note();
+    }
     Err(FileError::Errno(libc::EIO))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::open::new_open_file;
+    use crate::open::{Stage, new_open_file};
 
     #[test]
     fn the_end_of_a_file_is_a_hole_and_nothing_follows_it() {
@@ -386,13 +408,16 @@ mod tests {
     }
 
     #[test]
-    fn lost_writes_are_reported_once_unless_the_file_is_fenced() {
+    fn lost_writes_are_reported_once_to_each_handle_unless_the_file_is_fenced() {
         let directory = tempfile::tempdir().unwrap();
         let open = new_open_file(directory.path());
-        for is_fenced in [false, true] {
-            open.draft.lock().state.users.has_lost_writes = true;
-            open.draft.lock().state.is_fenced = is_fenced;
-            assert_eq!([(); 2].map(|()| report_lost_writes(&open).is_err()), [true, is_fenced]);
+        open.draft.lock().state.handles = [(1, true), (2, true)].into();
+        for stage in [Stage::Live, Stage::Dead] {
+            open.draft.lock().state.note_lost_writes();
+            open.draft.lock().state.stage = stage;
+            let fails = |handle| report_lost_writes(&open, |_| vec![handle]).is_err();
+            let again = stage.is_fenced();
+            assert_eq!([1, 1, 2, 2].map(fails), [true, again, true, again]);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::content::FileContent;
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::names::{NewEntry, RequestId, make_in};
-use super::open::{Draft, OpenFile, Opener};
+use super::open::{Draft, OpenFile, Opener, Origin, Stage};
 use super::open_files::OpenFiles;
 use super::queue::{CommitQueue, Kind};
 use super::records::{Committer, Promise, Recorder, Scope};
@@ -73,7 +73,7 @@ impl Creator {
         };
         let instance = Instance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
-        draft.state.has_new_name = true;
+        draft.state.origin = Origin::NewName;
         draft.state.users.path = path;
         self.open_files.insert(draft);
         // From now on, a close, a sync and the writeback all publish the draft, and with it the name.
@@ -109,7 +109,7 @@ impl Creator {
         let entry = self.queue.change(Kind::NewName, draw).await?;
         let instance = Instance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
-        draft.state.is_nameless = true;
+        draft.state.stage = Stage::Nameless;
         draft.note();
         self.open_files.insert(draft);
         Ok(instance)

@@ -106,7 +106,8 @@ impl Epochs {
         for open in self.open_files.all() {
             let mut draft = open.draft.lock();
             let is_older = |entry: Entry| entry.version < draft.state.entry.version;
-            if !draft.state.is_fenced && self.tree.entry(open.instance.file)?.is_some_and(is_older)
+            if !draft.state.stage.is_fenced()
+                && self.tree.entry(open.instance.file)?.is_some_and(is_older)
             {
                 draft.fence();
             }

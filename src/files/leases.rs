@@ -77,7 +77,7 @@ impl Leases {
             ));
         }
         let open = self.open_files.get(instance)?;
-        if open.draft.lock().state.is_fenced {
+        if open.draft.lock().state.stage.is_fenced() {
             return Err(FileError::refused(
                 libc::EIO,
                 "the file or its lock has gone to another program; open it again",
@@ -102,7 +102,7 @@ impl Leases {
         for open in self.open_files.all() {
             let mut draft = open.draft.lock();
             let guards = &draft.state.edits.guards;
-            if draft.state.is_fenced {
+            if draft.state.stage.is_fenced() {
                 continue;
             }
             // A file without a name is never published, so its guards need not stay.

@@ -151,9 +151,7 @@ impl Names {
     /// A program on this node has removed the file, with all that was written to it.
     fn forget_drafts(&self, file: FileId) {
         for open in self.open_files.of_file(file) {
-            let mut draft = open.draft.lock();
-            draft.state.is_nameless = true;
-            draft.note();
+            open.draft.lock().forget_changes();
         }
     }
 

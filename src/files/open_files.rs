@@ -39,7 +39,10 @@ impl OpenFiles {
             for draft in &mut drafts {
                 draft.state.handles.clear();
                 draft.state.users.openers.clear();
-                draft.state.is_fenced |= !draft.state.is_overdue;
+                draft.state.users.untold.clear();
+                if !draft.state.stage.is_overdue() {
+                    draft.state.stage = draft.state.stage.fenced();
+                }
                 draft.note();
             }
         }
@@ -73,7 +76,8 @@ impl OpenFiles {
         let usable = open.iter().filter_map(|open| {
             let state = &open.draft.lock().state;
             let is_newest = state.is_unpublished() || state.entry.version >= entry.version;
-            (is_newest && !state.is_fenced).then_some((state.is_unpublished(), open.instance))
+            (is_newest && !state.stage.is_fenced())
+                .then_some((state.is_unpublished(), open.instance))
         });
         let mut all = (0..=u16::MAX).map(|number| Instance { file: entry.id, number });
         let free = || {
@@ -159,7 +163,8 @@ impl OpenFiles {
         let unchanged =
             all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
                 let draft = open.draft.lock();
-                (draft.state.change == Change::None && !draft.state.is_fenced).then_some(draft)
+                (draft.state.change == Change::None && !draft.state.stage.is_fenced())
+                    .then_some(draft)
             });
         let newest = unchanged
             .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version));

@@ -11,7 +11,7 @@ use super::instance::Instance;
 use super::kernel::Notifier;
 use super::leases::Leases;
 use super::merge::{Difference, Upload};
-use super::open::{Change, Draft, DraftState, OpenFile, Sent, WriterGuard};
+use super::open::{Change, Draft, DraftState, Failure, OpenFile, Origin, Sent, Stage, WriterGuard};
 use super::open_files::OpenFiles;
 use super::process::is_killed;
 use super::queue::{CommitQueue, Kind};
@@ -87,9 +87,7 @@ impl Attempt {
 
     fn give_attributes(&self, entry: &mut Entry) {
         entry.mtime_ns = self.state.entry.mtime_ns;
-        if self.state.has_new_permissions {
-            entry.permissions = self.state.entry.permissions;
-        }
+        entry.permissions = self.state.new_permissions.unwrap_or(entry.permissions);
     }
 
     /// Rule 44: a late draft must not replace a version that was acknowledged since its first change.
@@ -101,8 +99,8 @@ impl Attempt {
 
 /// Whether a program has removed the file. Rule 133: one whose record was lost has never been in the tree, and its draft
 /// must not be dropped as if it were removed.
-fn was_removed(tree: &Tree, tables: &Tables<'_>, file: FileId, has_new_name: bool) -> Result<bool> {
-    let may_be_lost = has_new_name || tree.own_records.has_lost_file(file);
+fn was_removed(tree: &Tree, tables: &Tables<'_>, file: FileId, origin: Origin) -> Result<bool> {
+    let may_be_lost = origin == Origin::NewName || tree.own_records.has_lost_file(file);
     Ok(tables.entries().get(file)?.map_or(!may_be_lost, |entry| entry.is_removed()))
 }
 
@@ -211,7 +209,8 @@ impl Publisher {
         // Nobody waits for the close of a program that was killed while its node had no daemon.
         let is_abandoned = (is_old || open.draft.lock().changed_at.is_none())
             && state.users.openers.values().any(|opener| is_killed(opener.pid));
-        let is_late = state.is_overdue || is_abandoned || (is_old && cause == Cause::Writeback);
+        let is_late =
+            state.stage.is_overdue() || is_abandoned || (is_old && cause == Cause::Writeback);
         let is_alone = self.open_files.of_file(state.entry.id).iter().all(|other| {
             other.instance == open.instance || {
                 let other = &other.draft.lock().state;
@@ -246,8 +245,7 @@ impl Publisher {
                 Ok(())
             }
             Ok(Outcome::Nameless) => {
-                draft.state.is_nameless = true;
-                draft.note();
+                draft.forget_changes();
                 Ok(())
             }
             Ok(Outcome::SetAside { path, newest }) => {
@@ -255,34 +253,39 @@ impl Publisher {
                     kept = path,
                     "what a program wrote cannot become the file's next version, and is set aside"
                 );
-                draft.state.users.has_lost_writes = true;
+                draft.state.note_lost_writes();
                 if let Some(Version { entry, pieces }) = newest {
                     let earlier = draft.rebase(entry, pieces);
                     self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
                 } else {
-                    draft.state.is_nameless = true;
-                    draft.fence();
+                    draft.state.stage = Stage::Dead;
+                    draft.note();
                 }
                 Err(FileError::Errno(libc::EIO))
             }
             Err(error) => {
-                // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
-                let is_released = |guard: &Locker| self.leases.held().holder(*guard).is_none();
-                let is_waited_for = draft.state.edits.guards.iter().any(is_released);
-                let is_temporary =
-                    error.is_unavailable() || matches!(error, FileError::VotersChanged);
-                draft.state.is_fenced |= is_waited_for && !is_temporary;
-                // A draft that is on its way to `lost+found` already must not be dropped for lack of room.
-                let is_named = || matches!(self.tree.named(open.instance.file), Ok(Some(_)));
-                draft.state.has_found_no_room |=
-                    error.errno() == libc::ENOSPC && (!draft.state.is_overdue || is_named());
-                if !draft.state.is_overdue && !draft.state.has_found_no_room {
-                    copy_tree_pieces(&self.tree, &mut draft);
-                }
-                draft.make_durable()?;
+                self.keep(&mut draft, &error)?;
                 Err(error)
             }
         }
+    }
+
+    /// Rule 34: keeps the draft of an attempt that has failed with this error.
+    fn keep(&self, draft: &mut Draft, error: &FileError) -> Result<()> {
+        // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
+        let is_released = |guard: &Locker| self.leases.held().holder(*guard).is_none();
+        let is_temporary = error.is_unavailable() || matches!(error, FileError::VotersChanged);
+        if !is_temporary && draft.state.edits.guards.iter().any(is_released) {
+            draft.state.stage = draft.state.stage.fenced();
+        }
+        let is_first = !draft.state.stage.is_overdue();
+        // A draft that is on its way to `lost+found` already must not be dropped for lack of room.
+        let is_named = || matches!(self.tree.named(draft.instance().file), Ok(Some(_)));
+        let lacks_room = error.errno() == libc::ENOSPC && (is_first || is_named());
+        if is_first && !lacks_room {
+            copy_tree_pieces(&self.tree, draft);
+        }
+        Ok(draft.make_durable(if lacks_room { Failure::NoRoom } else { Failure::Other })?)
     }
 
     async fn send(
@@ -293,10 +296,10 @@ impl Publisher {
         let open = &attempt.open;
         let state = &attempt.state;
         let file = state.entry.id;
-        let has_new_name = state.has_new_name;
+        let origin = state.origin;
         let tree = Arc::clone(&self.tree);
-        let is_gone = move |tables: &Tables<'_>| was_removed(&tree, tables, file, has_new_name);
-        if !state.outlives_its_file()
+        let is_gone = move |tables: &Tables<'_>| was_removed(&tree, tables, file, origin);
+        if !state.stage.outlives_its_file()
             && self.tree.named(file)?.is_none()
             && self.queue.submit(Kind::Small, is_gone).await?
         {
@@ -350,7 +353,7 @@ impl Publisher {
                 return Ok(None);
             }
         }
-        let is_fenced = attempt.open.draft.lock().state.is_fenced;
+        let is_fenced = attempt.open.draft.lock().state.stage.is_fenced();
         let Some(entry) = tables.entries().named(attempt.state.entry.id)?.filter(|_| !is_fenced)
         else {
             return Ok(None);
@@ -385,7 +388,7 @@ impl Publisher {
             tables.perform(Action::Content(NewContent {
                 entry: entry.clone(),
                 previous_version: own.version,
-                sets_permissions: state.has_new_permissions,
+                sets_permissions: state.new_permissions.is_some(),
                 is_appended: state.change == Change::Appended,
                 pieces,
                 path: tables.entries().path(own.id)?,
@@ -452,7 +455,7 @@ impl Publisher {
             let size = state.entry.size;
             Difference { base: draft.base.clone(), written: draft.written()?, cut, base_size, size }
         };
-        let is_only_a_name = state.has_new_name && state.entry.size == 0;
+        let is_only_a_name = state.origin == Origin::NewName && state.entry.size == 0;
         let kind = if is_only_a_name { Kind::NewName } else { Kind::Content(upload.bytes()) };
         let attempt = Arc::clone(attempt);
         let me = Arc::clone(self);
@@ -549,8 +552,8 @@ impl Publisher {
                     tables.entries().path(own.id)?,
                 )
             }
-            None if was_removed(&self.tree, tables, own.id, state.has_new_name)? => {
-                (!state.outlives_its_file(), state.users.path.clone())
+            None if was_removed(&self.tree, tables, own.id, state.origin)? => {
+                (!state.stage.outlives_its_file(), state.users.path.clone())
             }
             None => (state.handles.is_empty() && own.size == 0, state.users.path.clone()),
         };

@@ -173,7 +173,7 @@ impl Retention {
             let sent = {
                 let draft = open.draft.lock();
                 let is_slow = draft.changed_at.is_none_or(|at| at.elapsed() > self.tree.expiry / 4);
-                if is_slow && !draft.state.is_overdue {
+                if is_slow && !draft.state.stage.is_overdue() {
                     draft.sent.blocks()
                 } else {
                     BTreeSet::new()

@@ -410,7 +410,7 @@ impl ToDatabase {
             self.open_files.of_file(entry.id).iter().any(|open| {
                 let state = &open.draft.lock().state;
                 let is_kept_open = !suffix.is_empty() && state.has_writer();
-                (state.is_unpublished() || is_kept_open) && !state.is_fenced
+                (state.is_unpublished() || is_kept_open) && !state.stage.is_fenced()
             })
         })
     }

@@ -43,7 +43,7 @@ const REST_FACTOR: u32 = 10;
 fn is_due(draft: &Draft) -> bool {
     let state = &draft.state;
     let is_old = draft.changed_at.is_none_or(|at| at.elapsed() >= WRITEBACK_DELAY);
-    state.is_unpublished() && (is_old || state.is_overdue || !state.has_writer())
+    state.is_unpublished() && (is_old || state.stage.is_overdue() || !state.has_writer())
 }
 
 /// Decides when a draft is published without a call, and knows what only this node has.
@@ -106,7 +106,7 @@ impl Writeback {
 
     async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> Instance {
         let began = Instant::now();
-        let was_overdue = open.draft.lock().state.is_overdue;
+        let was_overdue = open.draft.lock().state.stage.is_overdue();
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
         if (!was_overdue || self.tree.databases.shared().hears_majority())
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
@@ -151,7 +151,7 @@ impl Writeback {
             let mut draft = open.draft.lock();
             let mut filled = std::mem::take(&mut draft.sent.filled);
             let state = &draft.state;
-            if state.is_overdue || !state.is_unpublished() || draft.split_append.is_some() {
+            if state.stage.is_overdue() || !state.is_unpublished() || draft.split_append.is_some() {
                 return;
             }
             let appended = state.entry.size.saturating_sub(state.base_size);
@@ -185,7 +185,7 @@ impl Writeback {
                     .read(|tables| tables.entries().path(state.entry.id))
                     .unwrap_or_else(|_| state.users.path.clone())
             };
-            (state.is_overdue && state.is_unpublished())
+            (state.stage.is_overdue() && state.is_unpublished())
                 .then(|| String::from_utf8_lossy(&path()).into_owned())
         };
         let overdue =

@@ -13,7 +13,9 @@ use super::edits::{joined, take_changes};
 use super::sent::Sent;
 use super::slots::{SlotContent, Slots};
 use super::spool::{RANGES_MAX, Spool};
+use super::stage::Failure;
 use super::state::{Change, DraftState};
+use super::stored::{decode, encode};
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
 use crate::space::check_reserve;
@@ -99,18 +101,18 @@ impl Draft {
         let mut drafts = Vec::new();
         for name in Spool::list(path)? {
             let spool = Spool::open(path, name, false)?;
-            if let Some(state) = DraftState::decode(&spool.state()?) {
+            if let Some(state) = decode(&spool.state()?) {
                 let pieces = spool.pieces(state.entry.size)?;
                 drafts.push(Self { spool: Some(spool), ..load(name, state, pieces) });
             } else {
-                spool.remove(false);
+                spool.remove();
             }
         }
         for (slot, SlotContent { file, number, serial, has_blocks, state, pieces }) in records {
             let format = if has_blocks { Format::Two } else { Format::One };
             let name = (Instance { file, number }, serial, format);
             let draft = |state| Self { slot: Some(slot), ..load(name, state, pieces) };
-            drafts.extend(DraftState::decode(&state).map(draft));
+            drafts.extend(decode(&state).map(draft));
         }
         // The previous daemon may have ended before it removed what a later spool or slot has replaced. A spool always wins over a
         // slot, because a draft can be published twice.
@@ -135,12 +137,12 @@ impl Draft {
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
-        (new.state.last_append, new.state.is_fenced) =
-            (self.state.last_append, self.state.is_fenced);
+        new.state.last_append = self.state.last_append;
+        new.state.stage = self.state.stage.rebased();
         new.note();
         let mut old = std::mem::replace(self, new);
         old.clear_slot();
-        old.spool.iter().for_each(|spool| spool.remove(old.state.is_overdue));
+        old.spool.iter().for_each(Spool::remove);
         old
     }
 
@@ -175,7 +177,7 @@ impl Draft {
     pub fn discard(&mut self) {
         self.clear_slot();
         if let Some(spool) = self.spool.take() {
-            spool.remove(self.state.is_overdue);
+            spool.remove();
         }
     }
 
@@ -185,14 +187,14 @@ impl Draft {
         }
     }
 
-    fn spool(&mut self) -> io::Result<&Spool> {
+    fn spool(&mut self) -> io::Result<&mut Spool> {
         let spool = if let Some(spool) = self.spool.take() {
             spool
         } else {
             let name = (self.instance, self.serial, self.format);
             let spool = Spool::open(&self.directory.path, name, true)?;
             spool.write_pieces(0, &self.pieces)?;
-            spool.write_state(&self.state.encode()?)?;
+            spool.write_state(&encode(&self.state)?)?;
             self.clear_slot();
             spool
         };
@@ -200,7 +202,7 @@ impl Draft {
     }
 
     fn save(&mut self) -> io::Result<()> {
-        let state = self.state.encode()?;
+        let state = encode(&self.state)?;
         if self.spool.is_none() && self.state.change == Change::None {
             let Instance { file, number } = self.instance;
             let serial = self.serial;
@@ -223,13 +225,19 @@ impl Draft {
     }
 
     pub fn fence(&mut self) {
-        self.state.is_fenced = true;
+        self.state.stage = self.state.stage.fenced();
+        self.note();
+    }
+
+    /// The file has lost its last name, with all that was written to it.
+    pub fn forget_changes(&mut self) {
+        self.state.stage = self.state.stage.removed();
         self.note();
     }
 
     /// Rule 34: makes the draft survive a power loss until it is published.
-    pub fn make_durable(&mut self) -> io::Result<()> {
-        self.state.is_overdue = true;
+    pub fn make_durable(&mut self, failure: Failure) -> io::Result<()> {
+        self.state.stage = self.state.stage.failed(failure);
         self.sync()
     }
 
@@ -320,7 +328,7 @@ impl Draft {
             self.spool()?.write(offset, &bytes[..len as usize])?;
         }
         // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
-        if self.state.is_overdue && copies.iter().any(|(_, bytes)| !bytes.is_empty()) {
+        if self.state.stage.is_overdue() && copies.iter().any(|(_, bytes)| !bytes.is_empty()) {
             self.spool()?.sync()?;
         }
         self.sent.unsent_bytes += copies.len() as u64 * PIECE_BYTES;
@@ -329,7 +337,7 @@ impl Draft {
 
     /// Puts zeros in place of pieces that nobody has any more. The draft can only be set aside then.
     pub fn give_up_pieces(&mut self, indices: &[usize]) -> io::Result<()> {
-        self.state.is_fenced = true;
+        self.state.stage = self.state.stage.fenced();
         self.sync()?;
         indices.iter().try_for_each(|index| self.set_piece(*index, HOLE))
     }

@@ -5,7 +5,9 @@ mod edits;
 mod sent;
 mod slots;
 mod spool;
+mod stage;
 mod state;
+mod stored;
 
 use parking_lot::Mutex;
 
@@ -13,7 +15,8 @@ use super::instance::Instance;
 
 pub use draft::{Draft, DraftDirectory, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
-pub use state::{Change, DraftState, Opener};
+pub use stage::{Failure, Stage};
+pub use state::{Change, DraftState, Opener, Origin};
 
 /// The writer's lock of an [`OpenFile`]. A function that needs the content to stay as it is takes this.
 pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;

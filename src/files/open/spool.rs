@@ -25,6 +25,8 @@ pub struct Spool {
     file: File,
     path: PathBuf,
     format: Format,
+    /// This daemon has synced it, or an earlier one may have.
+    is_durable: bool,
 }
 
 fn prefix(format: Format) -> &'static str {
@@ -51,6 +53,7 @@ impl Spool {
                 .open(&path)?,
             path,
             format,
+            is_durable: !is_new,
         })
     }
 
@@ -125,14 +128,15 @@ impl Spool {
         self.file.set_len(self.content_offset() + size)
     }
 
-    pub fn sync(&self) -> io::Result<()> {
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.is_durable = true;
         self.file.sync_all().and_then(|()| durable::sync_parent(&self.path))
     }
 
-    /// `is_durable`: it must not come back after a power loss.
-    pub fn remove(&self, is_durable: bool) {
+    /// One that was synced does not come back after a power loss.
+    pub fn remove(&self) {
         let removed = fs::remove_file(&self.path)
-            .and_then(|()| if is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
+            .and_then(|()| if self.is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
         if let Err(error) = removed {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove the local copy of replicated writes from the data directory");
         }

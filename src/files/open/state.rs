@@ -1,12 +1,12 @@
 //! What the next daemon has to know of a draft, besides its content.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::tables::{Entry, Locker};
+use super::stage::Stage;
+use crate::tables::{Entry, Locker, NewAttributes, Permissions};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
@@ -27,48 +27,41 @@ pub struct Opener {
     pub may_map: bool,
 }
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a field of the spool")]
+/// Where the file was when the draft began.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Origin {
+    #[default]
+    Tree,
+    /// Rule 86: its name was not committed yet, so a missing entry does not mean that the file was removed.
+    NewName,
+}
+
+#[derive(Debug, Clone, Default)]
 pub struct DraftState {
     /// Its version is the one that was opened. Size, time and stamp are the draft's own.
     pub entry: Entry,
     pub base_size: u64,
     pub change: Change,
+    pub stage: Stage,
+    pub origin: Origin,
     /// Whether each handle may write.
     pub handles: BTreeMap<u64, bool>,
-    /// An attempt to publish it has failed.
-    pub is_overdue: bool,
-    /// Nothing of it is published any more.
-    pub is_nameless: bool,
-    /// It must not become the file's next version: its lock is lost, it came late, or its program never closed it.
-    pub is_fenced: bool,
     /// The last request that appended.
     pub last_append: u64,
-    /// These two follow the other fields in the spool. Version 0.1.0 neither reads nor writes them.
-    #[serde(skip)]
     pub users: Users,
-    #[serde(skip)]
     pub edits: Edits,
-    /// A program has changed the permissions in `entry`, and they are published with the content. It follows those two.
-    #[serde(skip)]
-    pub has_new_permissions: bool,
-    /// An attempt to publish it has failed with ENOSPC. It follows that one.
-    #[serde(skip)]
-    pub has_found_no_room: bool,
-    /// Rule 86: the file's name was not committed when the draft began, so a missing entry does not mean that the file
-    /// was removed. It comes last in the spool.
-    #[serde(skip)]
-    pub has_new_name: bool,
+    /// The permissions that are published with the content. `entry` has them too.
+    pub new_permissions: Option<Permissions>,
 }
 
 /// The part of the state that stays when the draft is rebased.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default)]
 pub struct Users {
     pub openers: BTreeMap<u64, Opener>,
     /// The path of the file when it was last opened.
     pub path: Vec<u8>,
-    /// Something that a program wrote was set aside, and no `close` or `fsync` has said so yet.
-    pub has_lost_writes: bool,
+    /// The handles whose writes were set aside, and whose `close` or `fsync` has not said so yet.
+    pub untold: BTreeSet<u64>,
 }
 
 /// What programs have done since the draft began.
@@ -90,13 +83,7 @@ pub struct Edits {
 
 impl DraftState {
     pub fn is_unpublished(&self) -> bool {
-        self.change != Change::None && !self.is_nameless
-    }
-
-    /// Whether it goes to `lost+found` if another node removes its file. One that has found no room does not, because
-    /// removing the file is the cure for a full disk.
-    pub fn outlives_its_file(&self) -> bool {
-        self.is_overdue && !self.has_found_no_room
+        self.change != Change::None && self.stage.is_kept()
     }
 
     /// Whether `O_TMPFILE` has made it, and it has never had a name.
@@ -112,58 +99,15 @@ impl DraftState {
         self.users.openers.values().any(|opener| opener.may_map)
     }
 
-    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        let flags = [self.has_new_permissions, self.has_found_no_room, self.has_new_name];
-        postcard::to_allocvec(&(self, &self.users, &self.edits, flags)).map_err(io::Error::other)
+    /// What was written is set aside. Each handle that may have written a part of it has to learn that.
+    pub fn note_lost_writes(&mut self) {
+        let writers = self.handles.iter().filter(|(_, writes)| **writes);
+        self.users.untold.extend(writers.map(|(handle, _)| *handle));
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut state, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
-        if let Ok((added, rest)) = postcard::take_from_bytes(rest) {
-            (state.users, state.edits) = added;
-            // Each flag is one byte, and earlier versions wrote fewer.
-            [state.has_new_permissions, state.has_found_no_room, state.has_new_name] =
-                [0, 1, 2].map(|at| rest.get(at) == Some(&1));
-            return Some(state);
-        }
-        // Version 0.1.0 kept no ranges, and published a draft as a whole.
-        let entry = &state.entry;
-        let is_whole = matches!(state.change, Change::Emptied | Change::Rewritten);
-        state.users.path.clone_from(&entry.name);
-        state.users.openers = state
-            .handles
-            .iter()
-            .map(|(handle, writes)| (*handle, Opener { pid: 0, may_map: *writes }))
-            .collect();
-        state.edits = Edits {
-            cut: is_whole.then_some(0),
-            last_range: state.base_size..entry.size,
-            first_ns: entry.mtime_ns,
-            last_ns: entry.mtime_ns,
-            seen_version: entry.version,
-            ..Edits::default()
-        };
-        Some(state)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_draft_of_the_first_release_is_read_as_a_whole_new_version() {
-        // File 5, "f", mode 0o644, 3 bytes, version 9, rewritten through handle 2, overdue.
-        let released =
-            [10, 2, 1, b'f', 164, 131, 2, 0, 0, 3, 0, 0, 18, 0, 1, 3, 1, 2, 1, 1, 0, 0, 0];
-        let state = DraftState::decode(&released).unwrap();
-        assert_eq!((state.entry.id, state.entry.size, state.change), (5, 3, Change::Rewritten));
-        assert_eq!(
-            (state.is_overdue, state.edits.cut, state.edits.seen_version),
-            (true, Some(0), 9)
-        );
-        let written = state.encode().unwrap();
-        assert!(written.starts_with(&released), "that release reads what is written today");
-        assert_eq!(DraftState::decode(&written).unwrap().users.path, b"f");
+    /// Changes the attributes in `entry`. New permissions that wait for the content follow.
+    pub fn set_attributes(&mut self, new: NewAttributes) {
+        new.apply_to(&mut self.entry);
+        self.new_permissions = self.new_permissions.and(Some(self.entry.permissions));
     }
 }

@@ -1,0 +1,120 @@
+//! The life cycle of a draft.
+//!
+//! ```text
+//!            an attempt fails            it must not be published            it is set aside
+//!   Live  ------------------->  Overdue  ------------------------>  Fenced  ---------------->  Dead
+//!    ^                             |
+//!    +-------- published ----------+
+//! ```
+//!
+//! A draft can skip stages on its way to the right. If its file loses its last name, it becomes `Nameless`, or `Dead` if it
+//! was fenced.
+
+/// Why an attempt to publish a draft has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// A disk is full. Removing the file is the cure for that, so it also discards the draft.
+    NoRoom,
+    /// The draft goes to `lost+found` if another node removes its file.
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Stage {
+    /// What programs write becomes the file's next version.
+    #[default]
+    Live,
+    /// An attempt to publish it has failed. It survives a power loss, and is tried again.
+    Overdue(Failure),
+    /// Its programs get EIO, and what they have written is on its way to `lost+found`: its lock or its grant is lost, or
+    /// its program never closed it. An attempt to take it there may have failed.
+    Fenced(Option<Failure>),
+    /// Its file has no name. Programs go on using it, and nothing of it is published.
+    Nameless,
+    /// Its programs get EIO, and nothing of it is left to keep.
+    Dead,
+}
+
+impl Stage {
+    pub fn failure(self) -> Option<Failure> {
+        match self {
+            Self::Overdue(failure) => Some(failure),
+            Self::Fenced(failure) => failure,
+            Self::Live | Self::Nameless | Self::Dead => None,
+        }
+    }
+
+    /// Whether an attempt to publish it, or to set it aside, has failed.
+    pub fn is_overdue(self) -> bool {
+        self.failure().is_some()
+    }
+
+    pub fn is_fenced(self) -> bool {
+        matches!(self, Self::Fenced(_) | Self::Dead)
+    }
+
+    /// Whether its changes still have to reach the cluster, under the file's name or in `lost+found`.
+    pub fn is_kept(self) -> bool {
+        !matches!(self, Self::Nameless | Self::Dead)
+    }
+
+    /// Whether it goes to `lost+found` if another node removes its file.
+    pub fn outlives_its_file(self) -> bool {
+        self.failure() == Some(Failure::Other)
+    }
+
+    /// An attempt has failed. A lack of room is remembered through later failures.
+    #[must_use]
+    pub fn failed(self, failure: Failure) -> Self {
+        let failure = self.failure().filter(|it| *it == Failure::NoRoom).unwrap_or(failure);
+        match self {
+            Self::Live | Self::Overdue(_) => Self::Overdue(failure),
+            Self::Fenced(_) => Self::Fenced(Some(failure)),
+            Self::Nameless | Self::Dead => self,
+        }
+    }
+
+    /// It must not become the file's next version.
+    #[must_use]
+    pub fn fenced(self) -> Self {
+        if self.is_kept() { Self::Fenced(self.failure()) } else { Self::Dead }
+    }
+
+    /// Its file has lost its last name.
+    #[must_use]
+    pub fn removed(self) -> Self {
+        if self.is_fenced() { Self::Dead } else { Self::Nameless }
+    }
+
+    /// The stage of the next draft of the same programs. Rule 54: fenced handles never write again.
+    #[must_use]
+    pub fn rebased(self) -> Self {
+        if self.is_fenced() { Self::Fenced(None) } else { Self::Live }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Failure::{NoRoom, Other};
+    use super::Stage::{Dead, Fenced, Live, Nameless, Overdue};
+
+    #[test]
+    fn each_event_leads_to_one_stage() {
+        let [fenced, failed, full] = [None, Some(Other), Some(NoRoom)].map(Fenced);
+        // The stage, and what follows from a failure, a full disk, a fence, a removal and a new version.
+        for (stage, next) in [
+            (Live, [Overdue(Other), Overdue(NoRoom), fenced, Nameless, Live]),
+            (Overdue(Other), [Overdue(Other), Overdue(NoRoom), failed, Nameless, Live]),
+            (Overdue(NoRoom), [Overdue(NoRoom), Overdue(NoRoom), full, Nameless, Live]),
+            (fenced, [failed, full, fenced, Dead, fenced]),
+            (failed, [failed, full, failed, Dead, fenced]),
+            (full, [full, full, full, Dead, fenced]),
+            (Nameless, [Nameless, Nameless, Dead, Nameless, Live]),
+            (Dead, [Dead, Dead, Dead, Dead, fenced]),
+        ] {
+            let [other, no_room] = [Other, NoRoom].map(|failure| stage.failed(failure));
+            let found = [other, no_room, stage.fenced(), stage.removed(), stage.rebased()];
+            assert_eq!(found, next, "{stage:?}");
+        }
+    }
+}
