@@ -1,18 +1,23 @@
 //! Opening, reading, writing and closing ordinary files.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use futures::future::{Either, select};
 
 use super::error::{FileError, Result};
-use super::instance::Instance;
+use super::instance::{Instance, inode_of};
 use super::kernel::Notifier;
 use super::leases::Leases;
-use super::open::{Change, Draft, DraftState, OpenFile, Opener, Origin};
+use super::open::{Change, Draft, DraftState, OpenFile, Opener, Origin, Stage};
 use super::open_files::{InTree, OpenFiles};
+use super::process::can_write;
 use super::publish::{Cause, Publisher};
 use super::records::Committer;
 use super::salvage::follow_packing;
+use super::shared_memory;
 use super::space::check_room;
 use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId};
 use super::tree::Tree;
@@ -24,6 +29,9 @@ const PAGE_BYTES: u64 = 4096;
 
 /// The size of a SQLite database is a multiple of this.
 const PAGE_BYTES_MIN: u64 = 512;
+
+/// How long a `close` waits for `/proc`. A process that closes a file in `execve` holds locks that a reader there may need.
+const DESCRIPTORS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the offset of a write is determined.
 #[derive(Debug, Clone, Copy)]
@@ -97,6 +105,9 @@ impl FileContent {
                 if writes {
                     self.tree.check_grant(path)?;
                 }
+                if writes && entry.hard_links > 0 {
+                    self.tree.read(|tables| self.tree.check_grant_of(tables, entry.id))?;
+                }
             }
             Ok(Some(InTree { format: self.tree.format(), entry, pieces, path }))
         })
@@ -119,6 +130,7 @@ impl FileContent {
         let len = u64::from(len);
         let mut fetched = Vec::new();
         let mut may_follow = true;
+        open.draft.lock().unseen.forget(&(offset..offset.saturating_add(len)));
         loop {
             let reads_blocks = open.draft.lock().reads_blocks(offset, len);
             let read = if reads_blocks {
@@ -165,6 +177,9 @@ impl FileContent {
     ) -> Result<()> {
         let open = self.open_files.get(instance)?;
         let mut fetched = Vec::new();
+        let parts = (&*self.tree, &*self.open_files, &**self.leases.held(), &*self.notifier);
+        let checked = shared_memory::check_write(parts, &open, thread).await;
+        checked.inspect_err(|_| open.cache.lock().has_failed_write = true)?;
         let writer = open.writer.lock().await;
         self.writeback.throttle(&writer, &open).await;
         // An edit reads all that it needs before it changes anything.
@@ -241,7 +256,9 @@ impl FileContent {
                     .get(&handle)
                     .copied();
                 let write = |open: &Arc<OpenFile>, draft: &mut Draft| {
-                    draft.write_mapped(tree, offset, bytes, &open.cache.lock().earlier)
+                    let first =
+                        draft.write_mapped(tree, offset, bytes, &open.cache.lock().earlier)?;
+                    first.map_or(Ok(()), |byte| shared_memory::note_store(tree, draft, byte))
                 };
                 self.edit(instance, opener.map_or(0, |opener| opener.pid), write).await
             }
@@ -313,20 +330,46 @@ impl FileContent {
         self.leases.usable(instance).map(drop)
     }
 
-    /// A process closes a handle. A shell does that once before it writes to `> file`, so a file that was only emptied
-    /// waits for the last close, unless its name is new.
+    /// A process closes a descriptor of a handle.
     pub async fn flush(&self, instance: Instance, handle: u64, thread: u32) -> Result<()> {
         let open = self.open_files.get(instance)?;
-        let (writes, may_wait) = {
-            let state = &open.draft.lock().state;
-            let may_wait = state.change == Change::Emptied && state.origin == Origin::Tree;
-            (state.handles.get(&handle) == Some(&true), may_wait)
-        };
-        if !writes || may_wait {
+        let writes = open.draft.lock().state.handles.get(&handle) == Some(&true);
+        if !writes || self.awaits_content(&open, handle, thread).await {
             return Ok(());
         }
         let published = self.publisher.publish(&open, Cause::Call(thread)).await;
         published.and(report_lost_writes(&open, |_| vec![handle]))
+    }
+
+    /// Whether the file was only emptied, and the handle has another descriptor, whose `close` is still to come. A shell closes
+    /// one before its command writes to `> file`. The kernel takes a descriptor out of the process before it flushes it
+    /// (`close`, fs/open.c).
+    async fn awaits_content(&self, open: &OpenFile, handle: u64, thread: u32) -> bool {
+        let opener = {
+            let state = &open.draft.lock().state;
+            let is_emptied = state.change == Change::Emptied
+                && state.origin == Origin::Tree
+                && state.stage == Stage::Live;
+            state.users.openers.get(&handle).filter(|_| is_emptied).map(|opener| opener.pid)
+        };
+        let Some(opener) = opener else { return false };
+        // `/proc` does not say to which handle a descriptor belongs.
+        let has_other_writer = self.open_files.of_file(open.instance.file).iter().any(|open| {
+            open.draft
+                .lock()
+                .state
+                .handles
+                .iter()
+                .any(|(other, writes)| *other != handle && *writes)
+        });
+        if has_other_writer {
+            return false;
+        }
+        let inode = inode_of(open.instance.file);
+        let look = move || [opener, thread].into_iter().any(|pid| can_write(pid, inode));
+        let found = pin!(self.tree.block_pool.run(look));
+        let timeout = pin!(self.tree.sleep(DESCRIPTORS_TIMEOUT));
+        matches!(select(found, timeout).await, Either::Left((Ok(true), _)))
     }
 
     /// The last close of a handle. What a program stored through a mapping may have come after its last flush.
@@ -394,7 +437,7 @@ fn report_lost_writes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::open::{Stage, new_open_file};
+    use crate::open::new_open_file;
 
     #[test]
     fn the_end_of_a_file_is_a_hole_and_nothing_follows_it() {

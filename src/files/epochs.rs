@@ -18,8 +18,8 @@ use super::tree::Tree;
 use litefs_py_base::applications::is_within;
 
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
-    Ok(tables.entries().named(file)?.is_some()
-        && is_within(&tables.entries().path(file)?, directory.as_bytes()))
+    let Some(entry) = tables.entries().named(file)? else { return Ok(false) };
+    Ok(tables.entries().paths(&entry)?.iter().any(|path| is_within(path, directory.as_bytes())))
 }
 
 /// It changes the tree even if there are no locks.

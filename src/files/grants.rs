@@ -1,7 +1,9 @@
 //! Which node may write in the directory of an application.
 
+use std::sync::Arc;
+
 use super::error::{FileError, Result};
-use super::tables::{FileId, Tables, join};
+use super::tables::{Entry, FileId, Name, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::applications::is_within;
 use litefs_py_logic::cluster::applications::Grant;
@@ -39,12 +41,66 @@ impl Tree {
         self.check_grants(|| Ok(path), false)
     }
 
-    /// Like [`Self::check_grant`], for a change of an entry. One that has lost its name belongs to no application.
+    /// Like [`Self::check_grant`], for a change of an entry. That shows under each of its names, so all of them count. One
+    /// that has lost its name belongs to no application.
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
-        self.check_grants(
-            || tables.entries().named(id)?.map_or(Ok(Vec::new()), |_| tables.entries().path(id)),
-            false,
-        )
+        if self.databases.shared().applications.borrow().is_empty() {
+            return Ok(());
+        }
+        let Some(entry) = tables.entries().named(id)? else { return Ok(()) };
+        tables.entries().paths(&entry)?.iter().try_for_each(|path| self.check_grant(path))
+    }
+
+    /// Fails if a file with these names would belong to two applications. No node could write it once they run apart.
+    fn check_one_owner(&self, paths: &[Vec<u8>]) -> Result<()> {
+        let applications = self.databases.shared().applications.borrow();
+        let mut owners = paths.iter().filter_map(|path| Some(applications.owner_of(path)?.0));
+        let Some(first) = owners.next() else { return Ok(()) };
+        owners.find(|other| *other != first).map_or(Ok(()), |other| {
+            let why = format!(
+                "a file cannot have hard links in the directories of both {first} and {other}; copy it instead"
+            );
+            Err(FileError::refused(libc::EXDEV, why))
+        })
+    }
+
+    /// Like [`Self::check_one_owner`], for a file that gets the further name `path`.
+    pub fn check_link(&self, tables: &Tables<'_>, file: &Entry, path: Vec<u8>) -> Result<()> {
+        if self.databases.shared().applications.borrow().all().nth(1).is_none() {
+            return Ok(());
+        }
+        let mut paths = tables.entries().paths(file)?;
+        paths.push(path);
+        self.check_one_owner(&paths)
+    }
+
+    /// Like [`Self::check_one_owner`], for the files whose paths change when `entry` gets the name `to`.
+    pub fn check_move(&self, tables: &Tables<'_>, entry: &Entry, to: &Name) -> Result<()> {
+        let applications = Arc::clone(&self.databases.shared().applications.borrow());
+        if applications.all().nth(1).is_none() || !(entry.is_directory() || entry.hard_links > 0) {
+            return Ok(());
+        }
+        let entries = tables.entries();
+        let from = join(&entries.path(entry.parent)?, &entry.name);
+        let to = join(&entries.path(to.parent)?, &to.name);
+        let enters = applications.all().any(|(_, application)| {
+            let directory = application.options.directory.as_bytes();
+            is_within(directory, &to) || (is_within(&to, directory) && !is_within(&from, directory))
+        });
+        if !enters {
+            return Ok(());
+        }
+        let files =
+            if entry.is_directory() { entries.linked_files()? } else { vec![entry.clone()] };
+        for file in files {
+            let (moved, mut paths): (Vec<_>, Vec<_>) =
+                entries.paths(&file)?.into_iter().partition(|path| is_within(path, &from));
+            if !moved.is_empty() {
+                paths.extend(moved.iter().map(|path| [&to, &path[from.len()..]].concat()));
+                self.check_one_owner(&paths)?;
+            }
+        }
+        Ok(())
     }
 
     /// Like [`Self::check_grant`], for a name that is made, removed or renamed.

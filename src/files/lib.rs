@@ -4,7 +4,7 @@
 //! backs it up like any other. A change of [`names`] is one transaction, or one of the [`records`] of an application's
 //! node. What programs write stays in a *draft* on this
 //! node ([`open`]) until they close or sync the file, or until its [`writeback`]. It is then published as a new version
-//! ([`publish`], [`merge`]). The content of large files is in *blocks* beside the tree ([`sending`], [`packing`],
+//! ([`publish`], [`choice`], [`merge`]). The content of large files is in *blocks* beside the tree ([`sending`], [`packing`],
 //! [`fetching`], [`retention`]). A database hides the file of its path; [`to_database`] and [`to_file`] turn one into
 //! the other.
 //!
@@ -16,6 +16,7 @@
 mod attributes;
 mod cached_entries;
 mod caching;
+mod choice;
 mod commit_times;
 mod content;
 mod conversion_lock;
@@ -56,6 +57,7 @@ mod revision;
 mod salvage;
 mod scrubbing;
 mod sending;
+mod shared_memory;
 mod space;
 mod state;
 mod sweeping;

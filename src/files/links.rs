@@ -13,7 +13,7 @@ use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
 use super::records::{Recorder, Scope};
 use super::sending::Sender;
-use super::tables::{Action, Entry, FileId, Name, Tables};
+use super::tables::{Action, Entry, FileId, Name, Tables, join};
 use super::tree::Tree;
 
 /// Gives files further names.
@@ -74,6 +74,7 @@ impl Links {
             }
             match find_to_change(&tree, tables, parent, &name)? {
                 Found::Nothing => {
+                    tree.check_link(tables, &file, join(&tables.entries().path(parent)?, &name))?;
                     let name = Name::new(parent, &name);
                     tables.perform(Action::Link {
                         file: file.id,

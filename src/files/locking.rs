@@ -21,6 +21,7 @@ use super::open_files::OpenFiles;
 use super::process::Lineage;
 use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
+use super::shared_memory;
 use super::tables::{FileId, FileLock, Locker, Tables, Wanted};
 use super::tree::Tree;
 use super::waiters::Waiters;
@@ -155,8 +156,23 @@ impl FileLocks {
     ) -> Result<()> {
         let LockRequest { locker, holder, thread, .. } = request;
         let is_new = self.leases.held().holder(locker).is_none();
+        if !is_new {
+            shared_memory::check_lock(&self.open_files, &self.notifier, &request).await?;
+        }
         self.take(request, give_up).await?;
-        let shown = self.show_newest(locker, holder).await;
+        let shown = async {
+            if is_new {
+                shared_memory::note_lock(
+                    &self.tree,
+                    &self.open_files,
+                    self.leases.held(),
+                    locker,
+                    holder,
+                )?;
+            }
+            self.show_newest(locker, holder).await
+        };
+        let shown = shown.await;
         if shown.is_err() && is_new {
             self.unlock(|other, _| *other == locker, thread).await?;
         }

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
+use super::choice::Overlap;
 use super::error::{FileError, Result};
 use super::open::LOCAL;
 use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
@@ -52,9 +54,12 @@ fn padded(mut piece: Vec<u8>) -> Vec<u8> {
 }
 
 /// How a draft differs from the version that it began with.
+#[derive(Default)]
 pub struct Difference {
     /// The pieces of that version, if they are known.
     pub base: Option<Vec<PieceId>>,
+    /// The content of some of them, which the tree may have deleted.
+    pub base_copies: BTreeMap<usize, Arc<[u8]>>,
     /// The written ranges, sorted and disjoint.
     pub written: Vec<Range<u64>>,
     /// The offset from which the draft replaces everything, including the end of the file.
@@ -66,8 +71,7 @@ pub struct Difference {
 pub struct Merged {
     pub pieces: Vec<PieceId>,
     pub size: u64,
-    /// Something is replaced that the other version had changed.
-    pub is_conflict: bool,
+    pub overlap: Overlap,
 }
 
 impl Difference {
@@ -87,7 +91,7 @@ impl Difference {
             None => their_size.max(written_end),
         };
         let id_in = |pieces: &[PieceId], index: usize| pieces.get(index).copied().unwrap_or(HOLE);
-        let mut merged = Merged { pieces: theirs.to_vec(), size, is_conflict: false };
+        let mut merged = Merged { pieces: theirs.to_vec(), size, overlap: Overlap::None };
         merged.pieces.resize(size.div_ceil(PIECE_BYTES) as usize, HOLE);
         for (index, ranges) in self.by_piece(size.max(their_size)) {
             let their_id = id_in(theirs, index);
@@ -98,18 +102,24 @@ impl Difference {
             let may_have_grown = base_len < PIECE_BYTES && their_size > self.base_size;
             let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
             let mut id = None;
-            if !is_unchanged && (!is_covered || !merged.is_conflict) {
+            if !is_unchanged && (!is_covered || merged.overlap != Overlap::Different) {
                 let own = upload.piece(tables, index)?;
                 let mut piece = padded(tables.pieces().read(their_id)?);
                 // If the first version is unknown or has expired, all but zeros counts as their change.
                 let mut base = match base_id.map(|id| tables.pieces().read(id)) {
-                    None | Some(Err(FileError::PieceGone)) => Vec::new(),
+                    None | Some(Err(FileError::PieceGone)) => {
+                        self.base_copies.get(&index).map(|copy| copy.to_vec()).unwrap_or_default()
+                    }
                     Some(piece) => piece?,
                 };
                 base.truncate(base_len.min(PIECE_BYTES) as usize);
                 let base = padded(base);
                 for at in ranges.into_iter().flatten() {
-                    merged.is_conflict |= piece[at] != base[at] && piece[at] != own[at];
+                    if piece[at] != base[at] {
+                        let is_equal = piece[at] == own[at];
+                        let overlap = if is_equal { Overlap::Equal } else { Overlap::Different };
+                        merged.overlap = merged.overlap.max(overlap);
+                    }
                     piece[at] = own[at];
                 }
                 if !is_covered && index < merged.pieces.len() {
@@ -189,12 +199,14 @@ mod tests {
             let base = Some(grown.clone());
             let written = vec![written];
             let size = own.len() as u64;
-            let difference = Difference { base, written, cut: None, base_size: 3, size };
+            let difference =
+                Difference { base, written, base_size: 3, size, ..Difference::default() };
             let merged = difference.merge(&tables, &upload(own), &grown, 7).unwrap();
-            (tables.pieces().read(merged.pieces[0]).unwrap(), merged.is_conflict)
+            (tables.pieces().read(merged.pieces[0]).unwrap(), merged.overlap)
         };
-        assert_eq!(merge(b"Old", 0..1), (b"Old new".to_vec(), false));
-        assert_eq!(merge(b"old!", 3..4), (b"old!new".to_vec(), true));
+        assert_eq!(merge(b"Old", 0..1), (b"Old new".to_vec(), Overlap::None));
+        assert_eq!(merge(b"old!", 3..4), (b"old!new".to_vec(), Overlap::Different));
+        assert_eq!(merge(b"old ", 3..4), (b"old new".to_vec(), Overlap::Equal));
     }
 
     proptest! {
@@ -213,6 +225,7 @@ mod tests {
             let written = ours.1 as u64..(ours.1 + ours.2) as u64;
             let difference = Difference {
                 base: Some(upload(&base).store(&tables).unwrap()),
+                base_copies: BTreeMap::new(),
                 written: vec![written],
                 cut: ours.0.map(|cut| cut as u64),
                 base_size: base.len() as u64,
@@ -228,8 +241,9 @@ mod tests {
             }
             prop_assert!(bytes == expected);
             let count = |file: &[u8]| file.iter().map(|byte| usize::from(*byte == 3)).sum::<usize>();
-            prop_assert!(merged.is_conflict || count(&bytes) == count(&other));
-            prop_assert!(!merged.is_conflict || count(&bytes) < count(&other) || theirs.0.is_some());
+            let is_conflict = merged.overlap == Overlap::Different;
+            prop_assert!(is_conflict || count(&bytes) == count(&other));
+            prop_assert!(!is_conflict || count(&bytes) < count(&other) || theirs.0.is_some());
         }
     }
 }

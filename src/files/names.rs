@@ -205,7 +205,9 @@ impl Names {
             let entry =
                 movable(&tree, tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
             let other = movable(&tree, tables, to.0, &to.1, libc::ENOTEMPTY)?;
-            let rename = Action::Rename { from: Name::of(&entry), to: Name::new(to.0, &to.1) };
+            let to = Name::new(to.0, &to.1);
+            tree.check_move(tables, &entry, &to)?;
+            let rename = Action::Rename { from: Name::of(&entry), to };
             match (how, other) {
                 // rename(2): two names of one file both stay.
                 (Renaming::Replace | Renaming::Exchange(_), Some(other))
@@ -215,6 +217,7 @@ impl Names {
                 }
                 (Renaming::Exchange(request), other) => {
                     let other = other.ok_or(Errno(libc::ENOENT))?;
+                    tree.check_move(tables, &other, &Name::of(&entry))?;
                     let stamp = stamp_of(&tree, request);
                     if !request.is_resent || other.stamp != stamp {
                         tables.perform(Action::Exchange {

@@ -1,6 +1,6 @@
 //! The list of the files that are open on this node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
 use super::instance::Instance;
-use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener};
+use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener, Sharing};
 use super::tables::{Entry, FileId, Format, PieceId};
 
 /// The newest version of a file that is being opened.
@@ -29,6 +29,8 @@ pub struct OpenFiles {
     /// The version that the kernel may have cached of each closed instance. Only the same version may use those pages
     /// again, or readers would get old content (Rule 70).
     cached_versions: Mutex<BTreeMap<Instance, i64>>,
+    /// The instances that may share something with another node. It is locked before the list.
+    guests: Mutex<BTreeSet<Instance>>,
 }
 
 impl OpenFiles {
@@ -46,10 +48,16 @@ impl OpenFiles {
                 draft.note();
             }
         }
+        let guests = Mutex::new(drafts.iter().map(Draft::instance).collect());
         let all = drafts
             .into_iter()
             .map(|draft| (draft.instance(), Arc::new(OpenFile::inherited(draft))));
-        Ok(Self { all: Mutex::new(all.collect()), directory, cached_versions: Mutex::default() })
+        Ok(Self {
+            all: Mutex::new(all.collect()),
+            directory,
+            cached_versions: Mutex::default(),
+            guests,
+        })
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<OpenFile>> {
@@ -63,6 +71,22 @@ impl OpenFiles {
     pub(crate) fn of_file(&self, file: FileId) -> Vec<Arc<OpenFile>> {
         let instances = Instance { file, number: 0 }..=Instance { file, number: u16::MAX };
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
+    }
+
+    /// The files whose [`Sharing`] is not `Nothing`.
+    pub(crate) fn guests(&self) -> Vec<Arc<OpenFile>> {
+        let is_guest =
+            |open: &Arc<OpenFile>| open.draft.lock().state.users.sharing != Sharing::Nothing;
+        let mut guests = self.guests.lock();
+        let open: Vec<_> =
+            guests.iter().filter_map(|it| self.get(*it).ok()).filter(is_guest).collect();
+        *guests = open.iter().map(|open| open.instance).collect();
+        open
+    }
+
+    /// The instance's [`Sharing`] has changed.
+    pub(crate) fn note_sharing(&self, instance: Instance) {
+        self.guests.lock().insert(instance);
     }
 
     /// The instance that a program gets if it opens the file now. Rule 32: each version has its own, so that no reader
@@ -204,7 +228,7 @@ mod tests {
     fn open(files: &OpenFiles, version: i64) -> Arc<OpenFile> {
         let found =
             InTree { format: Format::Two, entry: entry(version), pieces: Vec::new(), path: None };
-        files.open(FIRST, 1, false, Opener { pid: 1, may_map: false }, || Ok(Some(found))).unwrap();
+        files.open(FIRST, 1, false, Opener::default(), || Ok(Some(found))).unwrap();
         files.get(FIRST).unwrap()
     }
 

@@ -43,6 +43,22 @@ pub fn parent_and_start_ticks(pid: u32) -> Option<(u32, u64)> {
     stat.parent().zip(stat.start_ticks())
 }
 
+/// Whether the process has a descriptor that can write a file of this inode number, as far as the daemon may see that.
+pub fn can_write(pid: u32, inode: u64) -> bool {
+    let all = Descriptor::all_of(pid).unwrap_or_default();
+    all.iter().any(|descriptor| descriptor.inode == inode && descriptor.writes)
+}
+
+/// Whether the thread has a shared, writable mapping of a file of this inode number (`proc_pid_maps(5)`). `None`: the daemon
+/// may not see its mappings.
+pub fn has_mapped(thread: u32, inode: u64) -> Option<bool> {
+    let maps = std::fs::read(format!("/proc/{thread}/maps")).ok()?;
+    Some(String::from_utf8_lossy(&maps).lines().any(|line| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        matches!(fields[..], [_, "rw-s" | "-w-s", _, _, number, ..] if number.parse() == Ok(inode))
+    }))
+}
+
 pub fn is_killed(pid: u32) -> bool {
     Stat::of(pid).is_some_and(|stat| stat.is_killed())
 }

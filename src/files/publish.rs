@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::choice::{Choice, Facts, Loser, Newest, Occasion, Work, choose, choose_in_conflict};
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::kernel::Notifier;
@@ -54,11 +55,13 @@ struct Version {
 }
 
 enum Outcome {
-    /// `is_merged` says that it has bytes of other drafts. `replaced` is the path to which a conflicting version was
-    /// set aside.
-    Published {
+    /// The draft is the newest version.
+    Published(Version),
+    /// The newest version also has bytes of other drafts. `theirs` are the pieces onto which a change in place was put, and
+    /// `replaced` is the path to which a conflicting version was set aside.
+    Merged {
         version: Version,
-        is_merged: bool,
+        theirs: Option<Vec<PieceId>>,
         replaced: Option<String>,
     },
     /// `newest` is the version with which the draft's programs continue.
@@ -80,20 +83,31 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Whether somebody else has made a version since the first change of the draft.
-    fn is_overtaken_by(&self, entry: &Entry) -> bool {
-        entry.version > self.state.edits.seen_version && entry.stamp != self.state.entry.stamp
+    /// `entry` is the file's newest version.
+    fn facts(&self, entry: &Entry, now_ns: i64) -> Facts {
+        let DraftState { entry: own, edits, .. } = &self.state;
+        let newest = if entry.version == own.version {
+            Newest::Same
+        } else if entry.stamp == own.stamp {
+            Newest::Own
+        } else if entry.version <= edits.seen_version {
+            Newest::Earlier
+        } else if entry.ctime_ns <= edits.last_ns {
+            Newest::Meanwhile
+        } else {
+            Newest::Later
+        };
+        let occasion = match self.cause {
+            _ if self.is_late || now_ns - edits.last_ns > LATE_TRANSACTION_NS => Occasion::Late,
+            Cause::Writeback => Occasion::Writeback,
+            Cause::Call(_) | Cause::Sync(_) => Occasion::Call,
+        };
+        Facts { work: self.state.work(), newest, occasion }
     }
 
     fn give_attributes(&self, entry: &mut Entry) {
         entry.mtime_ns = self.state.entry.mtime_ns;
         entry.permissions = self.state.new_permissions.unwrap_or(entry.permissions);
-    }
-
-    /// Rule 44: a late draft must not replace a version that was acknowledged since its first change.
-    fn loses_against(&self, entry: &Entry, now_ns: i64) -> bool {
-        self.is_overtaken_by(entry)
-            && (self.is_late || now_ns - self.state.edits.last_ns > LATE_TRANSACTION_NS)
     }
 }
 
@@ -174,6 +188,7 @@ impl Publisher {
                 self.notifier.changed_beneath_kernel(&open, &draft, Some(earlier));
             }
         }
+        open.draft.lock().unseen.clear();
         let is_cached = open.cache.lock().is_behind();
         if is_cached { self.notifier.drop_cache(&open).await } else { Ok(()) }
     }
@@ -231,7 +246,11 @@ impl Publisher {
         // The new version has another change time. A request for that waits for the draft.
         self.notifier.drop_attributes(open.instance);
         match outcome {
-            Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced }) => {
+            Ok(Outcome::Published(Version { entry, pieces })) => {
+                draft.rebase(entry, pieces);
+                Ok(())
+            }
+            Ok(Outcome::Merged { version: Version { entry, pieces }, theirs, replaced }) => {
                 if let Some(path) = replaced {
                     tracing::warn!(
                         kept = path,
@@ -239,9 +258,10 @@ impl Publisher {
                     );
                 }
                 let earlier = draft.rebase(entry, pieces);
-                if is_merged {
-                    self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
+                if let Some((base, theirs)) = earlier.base.as_ref().zip(theirs) {
+                    draft.unseen.add(base, &theirs);
                 }
+                self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
                 Ok(())
             }
             Ok(Outcome::Nameless) => {
@@ -305,10 +325,13 @@ impl Publisher {
         {
             return Ok(Outcome::Nameless);
         }
-        if let Some(outcome) = self.record(&attempt).await? {
+        let work = state.work();
+        if work != Work::SharedMemory
+            && let Some(outcome) = self.record(&attempt).await?
+        {
             return Ok(outcome);
         }
-        if state.change == Change::Appended
+        if work == Work::Appended
             && let Some(outcome) = self.append(&attempt).await?
         {
             return Ok(outcome);
@@ -360,7 +383,10 @@ impl Publisher {
         };
         let path = tables.entries().path(entry.id)?;
         let is_hidden = self.tree.is_hidden(tables, &entry, &path)?;
-        Ok((!is_hidden && self.tree.check_grant(&path).is_ok()).then_some(entry))
+        let paths =
+            if entry.hard_links == 0 { vec![path] } else { tables.entries().paths(&entry)? };
+        let is_granted = paths.iter().all(|path| self.tree.check_grant(path).is_ok());
+        Ok((!is_hidden && is_granted).then_some(entry))
     }
 
     /// Publishes a small change of the newest version in the directory of a running application. `None`: the draft needs
@@ -395,7 +421,7 @@ impl Publisher {
             }))?;
             entry.ctime_ns = tables.now_ns();
             let version = Version { entry, pieces: tables.entries().pieces(own.id)? };
-            Ok(Some(Outcome::Published { version, is_merged: false, replaced: None }))
+            Ok(Some(Outcome::Published(version)))
         };
         let scope = Scope {
             entries: &[own.id],
@@ -427,7 +453,7 @@ impl Publisher {
                     .unwrap_or(attempt.state.base_size);
                 let is_merged = entry.version != own.version;
                 if end < own.size {
-                    if attempt.loses_against(&entry, tables.now_ns()) {
+                    if attempt.facts(&entry, tables.now_ns()).is_too_late() {
                         return Ok(None);
                     }
                     let bytes = attempt.open.draft.lock().read(&me.tree, end, APPEND_BYTES_MAX)?;
@@ -436,7 +462,12 @@ impl Publisher {
                     tables.contents().append(&mut entry, &bytes, (own.stamp, end))?;
                 }
                 let version = Version { entry, pieces: tables.entries().pieces(own.id)? };
-                Ok(Some((end, Outcome::Published { version, is_merged, replaced: None })))
+                let outcome = if is_merged {
+                    Outcome::Merged { version, theirs: None, replaced: None }
+                } else {
+                    Outcome::Published(version)
+                };
+                Ok(Some((end, outcome)))
             });
             let step = step.await?;
             if step.as_ref().is_none_or(|(end, _)| *end >= size) {
@@ -450,10 +481,14 @@ impl Publisher {
         let upload = self.sender.send_ahead(&attempt.open).await?;
         let difference = {
             let mut draft = attempt.open.draft.lock();
-            let cut = state.edits.cut;
-            let base_size = state.base_size;
-            let size = state.entry.size;
-            Difference { base: draft.base.clone(), written: draft.written()?, cut, base_size, size }
+            Difference {
+                base: draft.base.clone(),
+                base_copies: draft.base_copies.clone(),
+                written: draft.written()?,
+                cut: state.edits.cut,
+                base_size: state.base_size,
+                size: state.entry.size,
+            }
         };
         let is_only_a_name = state.origin == Origin::NewName && state.entry.size == 0;
         let kind = if is_only_a_name { Kind::NewName } else { Kind::Content(upload.bytes()) };
@@ -472,63 +507,52 @@ impl Publisher {
         difference: &Difference,
     ) -> Result<Outcome> {
         let state = &attempt.state;
-        let own = &attempt.state.entry;
-        let Some(mut entry) = self.target(tables, attempt)? else {
-            return self.set_aside(tables, state, upload, None);
+        let set_aside = |newest| self.set_aside(tables, state, upload, newest);
+        let Some(entry) = self.target(tables, attempt)? else { return set_aside(None) };
+        let facts = attempt.facts(&entry, tables.now_ns());
+        let newest = Version { pieces: tables.entries().pieces(entry.id)?, entry };
+        let next_version = |mut entry: Entry, pieces: Vec<PieceId>, size| {
+            attempt.give_attributes(&mut entry);
+            entry.stamp = state.entry.stamp;
+            tables.contents().set(&mut entry, &pieces, size).map(|()| Version { entry, pieces })
         };
-        let theirs = tables.entries().pieces(own.id)?;
-        let newest = || Version { entry: entry.clone(), pieces: theirs.clone() };
-        let is_late = attempt.loses_against(&entry, tables.now_ns());
-        // The other version was written after `O_TRUNC`, so there is nothing to lose.
-        if state.change == Change::Emptied
-            && attempt.is_overtaken_by(&entry)
-            && (is_late || attempt.cause == Cause::Writeback)
-        {
-            return Ok(Outcome::Published { version: newest(), is_merged: true, replaced: None });
-        }
-        // A log goes on without the lines that came late.
-        if state.change == Change::Appended {
-            return self.set_aside(tables, state, upload, Some(newest()));
-        }
-        if is_late {
-            return self.set_aside(tables, state, upload, None);
-        }
-        let is_merged = entry.version != own.version;
-        let mut replaced = None;
-        let (pieces, size) = if is_merged {
-            let merged = difference.merge(tables, upload, &theirs, entry.size)?;
-            if merged.is_conflict && entry.stamp != own.stamp {
-                // Of two versions with the same bytes changed, a close wins, and otherwise the one that was written
-                // last.
-                let is_older =
-                    attempt.is_overtaken_by(&entry) && state.edits.last_ns < entry.ctime_ns;
-                if attempt.cause == Cause::Writeback && is_older {
-                    return self.set_aside(tables, state, upload, None);
+        match choose(facts) {
+            Choice::Publish => {
+                let mut pieces = upload.store(tables)?;
+                // Rule 67: what the program has not changed stays in the blocks into which it was packed meanwhile,
+                // because its old pieces expire.
+                let base = difference.base.iter().flatten();
+                for ((piece, base), packed) in pieces.iter_mut().zip(base).zip(&newest.pieces) {
+                    if piece == base && *piece != HOLE {
+                        *piece = *packed;
+                    }
                 }
-                replaced = Some(tables.contents().set_aside(
-                    &entry,
-                    &theirs,
-                    &tables.entries().path(entry.id)?,
-                    self.tree.defaults,
-                )?);
+                next_version(newest.entry, pieces, state.entry.size).map(Outcome::Published)
             }
-            (merged.pieces, merged.size)
-        } else {
-            let mut pieces = upload.store(tables)?;
-            // Rule 67: what the program has not changed stays in the blocks into which it was packed meanwhile, because
-            // its old pieces expire.
-            let base = difference.base.iter().flatten();
-            for ((piece, base), packed) in pieces.iter_mut().zip(base).zip(&theirs) {
-                if piece == base && *piece != HOLE {
-                    *piece = *packed;
-                }
+            Choice::Merge => {
+                let Version { entry, pieces } = newest;
+                let merged = difference.merge(tables, upload, &pieces, entry.size)?;
+                let replaced = match choose_in_conflict(facts, merged.overlap) {
+                    Loser::Neither => None,
+                    Loser::Draft => return set_aside(None),
+                    Loser::Newest => {
+                        let path = tables.entries().path(entry.id)?;
+                        Some(tables.contents().set_aside(
+                            &entry,
+                            &pieces,
+                            &path,
+                            self.tree.defaults,
+                        )?)
+                    }
+                };
+                let is_foreign = facts.work == Work::InPlace && facts.newest != Newest::Own;
+                let version = next_version(entry, merged.pieces, merged.size)?;
+                Ok(Outcome::Merged { version, theirs: is_foreign.then_some(pieces), replaced })
             }
-            (pieces, own.size)
-        };
-        attempt.give_attributes(&mut entry);
-        entry.stamp = own.stamp;
-        tables.contents().set(&mut entry, &pieces, size)?;
-        Ok(Outcome::Published { version: Version { entry, pieces }, is_merged, replaced })
+            Choice::Yield => Ok(Outcome::Merged { version: newest, theirs: None, replaced: None }),
+            Choice::SetAsideAndGoOn => set_aside(Some(newest)),
+            Choice::SetAside => set_aside(None),
+        }
     }
 
     /// Stores the draft in `lost+found` (nothing-discarded).

@@ -202,8 +202,8 @@ impl Retention {
                     None => self.tree.read(|tables| tables.pieces().uses(id))? == Some(0),
                 };
                 if expires {
-                    self.tree.fetch_piece(id)?;
-                    open.draft.lock().make_local(&self.tree, index)?;
+                    let bytes = self.tree.fetch_piece(id)?;
+                    open.draft.lock().keep_piece(&self.tree, index, bytes)?;
                 }
             }
             drop(writer);

@@ -297,6 +297,11 @@ impl Files {
         *self.tree.size_limit.lock() = limit;
     }
 
+    /// Whether `lost+found` has a file.
+    pub fn has_set_aside(&self) -> Result<bool> {
+        Ok(self.tree.exists() && self.tree.read(|tables| tables.contents().has_set_aside())?)
+    }
+
     pub fn revision(&self) -> Revision {
         self.tree.revision()
     }

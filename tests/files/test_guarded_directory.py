@@ -7,6 +7,7 @@ import pytest
 from guarded import SHORT_LEASE, commits, tree_bytes
 
 from harness import LONG, wait_for
+from harness.guards import LONG_LEASE, Guard, wait_for_state
 from harness.tiers import slow
 
 
@@ -44,6 +45,42 @@ def test_a_new_name_counts_at_once_and_reaches_the_others_without_a_close(progra
     a("kept += [open(f'd/{n}', 'x') for n in range(20)]")
     wait_for(lambda: b("len(os.listdir('d'))") == 21, 5, "the names of the open files")
     assert b("sorted(os.listdir())") == ["d", "emptied", "empty", "synced"]
+
+
+def test_a_hard_link_does_not_lead_around_the_grant(directory, programs, guard_on, settle):
+    """one-instance, Rule 55: the file's first name lies outside the directory."""
+    a, b, _ = programs
+    outside = f"../{directory}-upload"
+    guard_on(a.node)
+    b(f"write('{outside}', 'old'); early = open('{outside}', 'ab', 0)")
+    a(f"os.link('{outside}', 'inside')")
+    settle()
+    for name in ("inside", outside):
+        for call in (f"write('{name}', '!', 'a')", f"os.chmod('{name}', 0)"):
+            assert b.errno(call) == "EROFS", call
+    assert b.errno("early.write(b'!'); early.close()") in ("EROFS", "EIO")
+    a("write('inside', ' new', 'a')")
+    settle()
+    assert b(f"read('{outside}')") == "old new"
+
+
+def test_no_file_belongs_to_two_applications(directory, programs, guard_on):
+    """Rule 55: no node could write such a file once they run on different machines."""
+    a, _, _ = programs
+    name = f"{directory}-other"
+    guard_on(a.node)
+    other = Guard(a.node, name, *LONG_LEASE, ports=(None, None), command=["sleep", "600"])
+    try:
+        other.start()
+        wait_for_state(a.node, name, "running")
+        a(f"os.mkdir('d'); write('f', ''); os.link('f', 'd/link'); write('../{name}/x', '')")
+        for call, source in [("os.link", "f"), ("os.rename", "f"), ("os.rename", "d")]:
+            assert a.errno(f"{call}('{source}', '../{name}/new')") == "EXDEV", (call, source)
+        assert a.errno(f"calls.exchange('../{name}/x', 'f')") == "EXDEV"
+        a(f"os.rename('f', 'd/f'); os.rename('d', '../{name}/d')")
+    finally:
+        other.stop()
+        a.node.by_socket(f"/applications/{name}", "DELETE")
 
 
 def test_a_new_name_survives_a_killed_daemon(cluster, goes_on, programs, guard_on):

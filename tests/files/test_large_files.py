@@ -468,3 +468,16 @@ def test_blocks_that_a_recovery_has_lost_return_and_reach_the_backup(tmp_path, p
             assert has_random(program, "g", MIB)
         wait_for(lambda: back_up(first, check=False).returncode == 0, 60, "a backup")
         assert len(stored(target)) == 2
+
+
+def test_a_writer_whose_version_has_expired_still_merges(programs, settle, set_aside):
+    """newest-wins: the two programs change different bytes of one piece, and much time passes in between."""
+    a, b, _ = programs
+    a("write('f', 'aa bb'); f = open('f', 'r+b', 0)")
+    b("with open('f', 'r+b') as f: f.seek(3); f.write(b'BB')")
+    # A block that is removed later expires no sooner than the old piece.
+    b(f"write('clock', os.urandom({MIB})); os.remove('clock')")
+    wait_for(lambda: not blocks_of(b.node), 60, "the expiry")
+    a("f.write(b'AA'); f.close()")
+    settle()
+    assert (b("read('f')"), set_aside(b, "f")) == ("AA BB", [])

@@ -3,6 +3,8 @@
 import re
 import time
 
+import pytest
+
 from harness import wait_for
 from harness.isolation import end_mount
 
@@ -79,6 +81,21 @@ def test_a_file_that_is_written_and_closed_quickly_appears_whole(
     name, meanwhile = before_writeback(lambda name: a(f"write('{name}', 'old')"), rewrite)
     settle()
     assert (meanwhile, b(f"read('{name}')")) == ("old", "first half, second half")
+
+
+@pytest.mark.parametrize("other", ["None", "open('queue', 'ab')", "open('queue', 'rb')"])
+def test_the_close_of_a_file_that_was_only_emptied_waits_for_a_quorum(
+    cluster, programs, settle, other
+):
+    """no-lost-ack: the machine is lost right after the close. The program may have the file open once more."""
+    a, b, _ = programs
+    a(f"write('queue', 'old'); other = {other}")
+    a(f"open('queue', 'w').close(); pause_process({a.node.pid})")
+    cluster.pause(a.node)
+    settle()
+    found = b("read('queue')")
+    cluster.resume(a.node)
+    assert found == ""
 
 
 def test_status_and_metrics_show_the_age_of_the_oldest_unpublished_write(cluster, programs):

@@ -7,6 +7,9 @@ use std::io::{self, Read};
 /// The first five lines of a descriptor's file fit into this.
 const HEAD_BYTES: usize = 256;
 
+/// `O_WRONLY` and `O_RDWR`.
+const WRITING_FLAGS: u32 = 0o3;
+
 /// A lock that has been granted, on a file system without a block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flock {
@@ -43,6 +46,7 @@ impl Flock {
 pub struct Descriptor {
     pub number: u32,
     pub inode: u64,
+    pub writes: bool,
     pub flock: Option<Flock>,
 }
 
@@ -74,7 +78,9 @@ impl Descriptor {
     fn parse(number: u32, head: &str) -> Option<Self> {
         let values = |name| head.lines().filter_map(move |line| line.strip_prefix::<&str>(name));
         let inode = values("ino:").next()?.trim().parse().ok()?;
-        Some(Self { number, inode, flock: values("lock:").find_map(Flock::parse) })
+        let flags = u32::from_str_radix(values("flags:").next()?.trim(), 8).ok()?;
+        let writes = flags & WRITING_FLAGS != 0;
+        Some(Self { number, inode, writes, flock: values("lock:").find_map(Flock::parse) })
     }
 }
 
@@ -100,7 +106,8 @@ mod tests {
     fn a_process_has_the_files_that_it_has_opened() {
         let file = tempfile::tempfile().unwrap();
         let number = file.as_raw_fd().cast_unsigned();
-        let opened = Descriptor { number, inode: file.metadata().unwrap().ino(), flock: None };
+        let opened =
+            Descriptor { number, inode: file.metadata().unwrap().ino(), writes: true, flock: None };
         assert!(Descriptor::all_of(std::process::id()).unwrap().contains(&opened));
         assert_eq!(Descriptor::all_of(0).unwrap(), []);
     }

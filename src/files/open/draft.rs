@@ -3,6 +3,7 @@
 //! Each change is in the spool before it is answered. The kernel repeats what a killed daemon had not answered.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use super::spool::{RANGES_MAX, Spool};
 use super::stage::Failure;
 use super::state::{Change, DraftState};
 use super::stored::{decode, encode};
+use super::unseen::Unseen;
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
 use crate::space::check_reserve;
@@ -29,6 +31,9 @@ pub const LOCAL: PieceId = -1;
 /// Drafts leave this much of the disk to the log and the databases.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
+/// How many pieces of its first version a draft keeps in memory.
+const BASE_COPIES_MAX: usize = 256;
+
 /// Where the drafts of a node are kept.
 pub struct DraftDirectory {
     path: PathBuf,
@@ -40,6 +45,9 @@ pub struct Draft {
     pub(crate) pieces: Vec<PieceId>,
     /// The pieces of the version that it began with. `None`: only the previous daemon knew them.
     pub(crate) base: Option<Vec<PieceId>>,
+    /// The content of those among them that expire, by their index. A merge compares the newest version with it.
+    pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
+    pub(crate) unseen: Unseen,
     pub(crate) sent: Sent,
     /// When it was first changed. It is also `None` if the change was made under the previous daemon.
     pub(crate) changed_at: Option<Instant>,
@@ -75,6 +83,8 @@ impl Draft {
             state,
             base: Some(pieces.clone()),
             pieces,
+            base_copies: BTreeMap::new(),
+            unseen: Unseen::default(),
             sent: Sent::default(),
             changed_at: None,
             split_append: None,
@@ -92,9 +102,10 @@ impl Draft {
     pub fn load_all(path: &Path, is_resumed: bool) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
         let (slots, records) = Slots::load(path, is_resumed)?;
         let directory = Arc::new(DraftDirectory { path: path.to_owned(), slots });
-        let load = |(instance, serial, format), state, pieces| Self {
+        let load = |(instance, serial, format), state: DraftState, pieces: Vec<_>| Self {
+            base: (state.change == Change::None && !pieces.contains(&LOCAL))
+                .then(|| pieces.clone()),
             state,
-            base: None,
             serial,
             ..Self::new(&directory, format, instance, Entry::default(), pieces)
         };
@@ -137,6 +148,10 @@ impl Draft {
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
+        for opener in new.state.users.openers.values_mut() {
+            opener.rewrites &= !opener.may_map;
+        }
+        new.unseen = std::mem::take(&mut self.unseen);
         new.state.last_append = self.state.last_append;
         new.state.stage = self.state.stage.rebased();
         new.note();
@@ -318,6 +333,14 @@ impl Draft {
         self.store_copies(&[(index, &bytes)])
     }
 
+    /// Like [`Self::make_local`], for a piece that is about to expire with these bytes.
+    pub fn keep_piece(&mut self, tree: &Tree, index: usize, bytes: Vec<u8>) -> Result<()> {
+        if self.state.has_writer() && self.base_copies.len() < BASE_COPIES_MAX {
+            self.base_copies.insert(index, bytes.into());
+        }
+        self.make_local(tree, index)
+    }
+
     /// Makes pieces local. Each comes with its index and its present content.
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
@@ -357,29 +380,44 @@ impl Draft {
     }
 
     pub fn write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
+        let range = offset..offset + bytes.len() as u64;
+        self.check_seen(tree, &range)?;
         self.put(tree, offset, bytes)?;
-        self.mark_written(offset..offset + bytes.len() as u64)?;
+        self.mark_written(range)?;
         self.changed(tree, Change::Rewritten)
     }
 
-    /// Takes pages of a mapping. `earlier`: the drafts from which the kernel may have read them.
+    /// Rule 140: fails if a merge has changed these bytes since the programs could read them. The holder of a lock has seen
+    /// the newest version.
+    fn check_seen(&self, tree: &Tree, range: &Range<u64>) -> Result<()> {
+        let read = |id| tree.read(|tables| tables.pieces().read(id));
+        if self.state.edits.guards.is_empty() && self.unseen.touches(range, read)? {
+            let why = "another node has changed these bytes since the program read them; open the file again, or use a lock";
+            return Err(FileError::refused(libc::EIO, why));
+        }
+        Ok(())
+    }
+
+    /// Takes pages of a mapping, and returns the first byte that they change. `earlier`: the drafts from which the kernel may
+    /// have read them.
     pub fn write_mapped(
         &mut self,
         tree: &Tree,
         offset: u64,
         pages: &[u8],
         earlier: &[Self],
-    ) -> Result<()> {
+    ) -> Result<Option<u64>> {
         let read = |draft: &Self| draft.read(tree, offset, pages.len() as u64);
         let mut bytes = read(self)?;
         let earlier = earlier.iter().map(read).collect::<Result<Vec<_>>>()?;
         let changes = take_changes(&mut bytes, pages, &earlier);
-        let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(()) };
-        self.put(tree, offset + first.start as u64, &bytes[first.start..last.end])?;
+        let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(None) };
+        let start = offset + first.start as u64;
+        self.put(tree, start, &bytes[first.start..last.end])?;
         for range in changes {
             self.mark_written(offset + range.start as u64..offset + range.end as u64)?;
         }
-        self.changed(tree, Change::Rewritten)
+        self.changed(tree, Change::Rewritten).map(|()| Some(start))
     }
 
     /// Returns where the bytes begin.
@@ -414,6 +452,11 @@ impl Draft {
 
     pub fn truncate(&mut self, tree: &Tree, size: u64, change: Change) -> Result<()> {
         let shrinks = size < self.state.entry.size;
+        if change == Change::Emptied {
+            self.unseen.clear();
+        } else if shrinks {
+            self.check_seen(tree, &(size..self.state.entry.size))?;
+        }
         if shrinks && !size.is_multiple_of(PIECE_BYTES) {
             self.edit_piece(tree, (size / PIECE_BYTES) as usize)?;
         }
@@ -426,6 +469,7 @@ impl Draft {
 
     /// Fills a range with zeros, up to the end of the file. Whole pieces become holes.
     pub fn punch_hole(&mut self, tree: &Tree, range: Range<u64>) -> Result<()> {
+        self.check_seen(tree, &range)?;
         let mut at = range.start;
         let end = range.end.min(self.state.entry.size);
         let zeros = vec![0; PIECE_BYTES as usize];

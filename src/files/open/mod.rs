@@ -8,6 +8,7 @@ mod spool;
 mod stage;
 mod state;
 mod stored;
+mod unseen;
 
 use parking_lot::Mutex;
 
@@ -16,7 +17,7 @@ use super::instance::Instance;
 pub use draft::{Draft, DraftDirectory, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
 pub use stage::{Failure, Stage};
-pub use state::{Change, DraftState, Opener, Origin};
+pub use state::{Change, DraftState, Opener, Origin, Sharing};
 
 /// The writer's lock of an [`OpenFile`]. A function that needs the content to stay as it is takes this.
 pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;

@@ -6,7 +6,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use super::stage::{Failure, Stage};
-use super::state::{Change, DraftState, Edits, Opener, Origin, Users};
+use super::state::{Change, DraftState, Edits, Opener, Origin, Sharing, Users};
 use crate::tables::Entry;
 
 /// All that version 0.1.0 wrote.
@@ -22,7 +22,7 @@ struct Head {
     last_append: u64,
 }
 
-/// Up to three bytes follow it, each with one flag.
+/// Up to three bytes follow it, each with one flag, and then a [`Sharing`], unless that is `Nothing`.
 #[derive(Serialize, Deserialize)]
 struct Tail {
     openers: BTreeMap<u64, Opener>,
@@ -40,8 +40,9 @@ impl Head {
 
     /// Version 0.1.0 kept no ranges, and published a draft as a whole.
     fn implied_tail(&self) -> Tail {
-        let opener =
-            |(handle, writes): (&u64, &bool)| (*handle, Opener { pid: 0, may_map: *writes });
+        let opener = |(handle, writes): (&u64, &bool)| {
+            (*handle, Opener { may_map: *writes, ..Opener::default() })
+        };
         let entry = &self.entry;
         Tail {
             openers: self.handles.iter().map(opener).collect(),
@@ -72,14 +73,18 @@ pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
         is_fenced: stage.is_fenced(),
         last_append,
     };
-    let Users { openers, path, untold } = users;
+    let Users { openers, path, untold, sharing } = users;
     let tail = Tail { openers, path, has_lost_writes: !untold.is_empty(), edits };
     let flags = [
         state.new_permissions.is_some(),
         stage.failure() == Some(Failure::NoRoom),
         state.origin == Origin::NewName,
     ];
-    postcard::to_allocvec(&(head, tail, flags)).map_err(io::Error::other)
+    let encoded = match sharing {
+        Sharing::Nothing => postcard::to_allocvec(&(head, tail, flags)),
+        _ => postcard::to_allocvec(&(head, tail, flags, sharing)),
+    };
+    encoded.map_err(io::Error::other)
 }
 
 pub fn decode(bytes: &[u8]) -> Option<DraftState> {
@@ -88,6 +93,8 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
         postcard::take_from_bytes(rest).unwrap_or_else(|_| (head.implied_tail(), &[]));
     let [has_new_permissions, has_found_no_room, has_new_name] =
         [0, 1, 2].map(|at| flags.get(at) == Some(&1));
+    let sharing =
+        flags.get(3..).and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default();
     let mut state = DraftState {
         stage: head.stage(if has_found_no_room { Failure::NoRoom } else { Failure::Other }),
         origin: if has_new_name { Origin::NewName } else { Origin::Tree },
@@ -97,7 +104,7 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
         change: head.change,
         handles: head.handles,
         last_append: head.last_append,
-        users: Users { openers, path, untold: BTreeSet::new() },
+        users: Users { openers, path, untold: BTreeSet::new(), sharing },
         edits,
     };
     if has_lost_writes {
@@ -152,5 +159,12 @@ mod tests {
             assert_eq!(encode(&state).unwrap(), released);
         }
         assert_eq!(decode(&head([1, 1, 0])).unwrap().stage, Stage::Nameless);
+    }
+
+    #[test]
+    fn the_next_daemon_knows_that_a_file_is_shared_memory() {
+        let mut state = DraftState::default();
+        state.users.sharing = Sharing::Memory;
+        assert_eq!(decode(&encode(&state).unwrap()).unwrap().users.sharing, Sharing::Memory);
     }
 }

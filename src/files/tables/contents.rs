@@ -145,6 +145,15 @@ impl<'a> Contents<'a> {
         Ok(String::from_utf8_lossy(&self.entries.path(entry.id)?).into_owned())
     }
 
+    /// Whether `lost+found` or a directory below it has a file.
+    pub fn has_set_aside(&self) -> Result<bool> {
+        let Some(aside) = self.entries.child(ROOT, ASIDE)? else { return Ok(false) };
+        let query = "WITH RECURSIVE below (id, mode) AS (
+                SELECT ?, 0 UNION ALL SELECT entries.id, entries.mode FROM below JOIN entries ON parent = below.id)
+            SELECT 1 FROM below WHERE mode & 61440 = 32768 LIMIT 1";
+        Ok(self.transaction.value::<i64>(query, [aside.id])?.is_some())
+    }
+
     /// Looks at the next `count` files after the id `after`. Returns the paths of those that use one of `blocks`, and
     /// the last id that it has looked at.
     pub fn paths_with_blocks(
@@ -173,7 +182,7 @@ impl<'a> Contents<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::fixtures::{FILE, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
 
     #[test]
     fn an_append_continues_the_last_piece_and_is_noted_for_its_node_and_draft() {
@@ -194,10 +203,13 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let version = Entry { permissions: FILE, size: 1, version: 0xab, ..Entry::default() };
         let piece = tables.pieces().store(&Piece::new(vec![1])).unwrap();
+        tables.entries().make_directories(b"lost+found/web", DIRECTORY).unwrap();
+        assert!(!tables.contents().has_set_aside().unwrap());
         for _ in 0..2 {
             let path = tables.contents().set_aside(&version, &[piece], b"web/f", FILE).unwrap();
             assert_eq!(path, "lost+found/web/00000000000000ab-f");
         }
         assert_eq!(tables.pieces().uses(piece).unwrap(), Some(1));
+        assert!(tables.contents().has_set_aside().unwrap());
     }
 }

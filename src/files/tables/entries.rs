@@ -166,6 +166,23 @@ impl<'a> Entries<'a> {
         Ok(self.lineage(id)?.into_iter().map(|(_, name)| name).collect::<Vec<_>>().join(&b'/'))
     }
 
+    /// The paths of all names of a file.
+    pub fn paths(&self, file: &Entry) -> Result<Vec<Vec<u8>>> {
+        let mut paths = vec![self.path(file.id)?];
+        if file.hard_links > 0 {
+            let query = "SELECT id FROM entries WHERE mode = 0 AND version = ?";
+            for row in self.transaction.rows(query, [file.id], |row| row.get(0))? {
+                paths.push(self.path(row)?);
+            }
+        }
+        Ok(paths)
+    }
+
+    /// The files that have several names.
+    pub fn linked_files(&self) -> Result<Vec<Entry>> {
+        self.select("id IN (SELECT version FROM entries WHERE mode = 0)", [])
+    }
+
     pub fn content(&self, id: FileId) -> Result<Vec<u8>> {
         self.transaction
             .value("SELECT content FROM entries WHERE id = ?", [id])?

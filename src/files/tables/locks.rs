@@ -147,6 +147,25 @@ impl<'a> LockRows<'a> {
         }))
     }
 
+    /// Whether a program on another node has a lock on a byte that the locker has locked too.
+    pub fn is_shared_with_another_node(&self, locker: Locker) -> Result<bool> {
+        let table = self.lock_table(locker)?;
+        let node = self.transaction.node();
+        Ok(table.locks().filter(|own| own.owner == (node, locker.owner)).any(|own| {
+            let mut others = table.locks().filter(|other| other.owner.0 != node);
+            others.any(|it| it.range.start <= own.range.end && own.range.start <= it.range.end)
+        }))
+    }
+
+    /// Whether the locker has a shared lock, and no exclusive one on this byte.
+    pub fn shares_without_owning(&self, locker: Locker, byte: u64) -> Result<bool> {
+        let table = self.lock_table(locker)?;
+        let owner = (self.transaction.node(), locker.owner);
+        let own = |kind| table.locks().filter(move |lock| lock.owner == owner && lock.kind == kind);
+        let has_byte = |lock: &FileLock| (lock.range.start..=lock.range.end).contains(&byte);
+        Ok(own(LockKind::Shared).next().is_some() && !own(LockKind::Exclusive).any(has_byte))
+    }
+
     /// The ranges of a file that have record locks, on any node.
     pub fn locked_ranges(&self, file: FileId) -> Result<Vec<ByteRange>> {
         let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;

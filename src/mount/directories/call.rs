@@ -130,7 +130,11 @@ impl Call<'_> {
     }
 
     pub fn opener(&self, flags: OpenFlags) -> Opener {
-        Opener { pid: process::of_thread(self.request.thread), may_map: flags.reads_and_writes() }
+        Opener {
+            pid: process::of_thread(self.request.thread),
+            may_map: flags.reads_and_writes(),
+            rewrites: flags.truncates(),
+        }
     }
 
     /// Makes the kernel look the name up again. It does that at most once for each `open` (`do_filp_open`).

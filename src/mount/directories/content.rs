@@ -99,7 +99,7 @@ impl Call<'_> {
             !writes && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
         let (handle, opener) = if is_unflushed {
             // Nothing changes beneath this reader, so it is not worth reading `/proc` for its process.
-            (self.new_unflushed_handle(), Opener { pid: self.request.thread, may_map: false })
+            (self.new_unflushed_handle(), Opener { pid: self.request.thread, ..Opener::default() })
         } else {
             (self.new_handle(), self.opener(flags))
         };

@@ -104,7 +104,11 @@ impl Call<'_> {
             || self.files.open_files.instance_of(entry, |other| self.is_database(other)),
             Ok,
         )?;
-        let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: true };
+        let opener = Opener {
+            pid: crate::process::of_thread(self.request.thread),
+            may_map: true,
+            rewrites: false,
+        };
         let handles = known.files.handles_of(FileKind::Database);
         handles
             .iter()

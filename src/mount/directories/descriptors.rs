@@ -119,7 +119,7 @@ impl Descriptors {
         let mut survey = Survey::default();
         for (pid, listed) in self.listed_for(thread, &mut survey).into_iter().rev() {
             match Descriptor::of(pid, listed.number) {
-                Ok(Descriptor { number, inode, flock }) if inode == listed.inode => {
+                Ok(Descriptor { number, inode, flock, .. }) if inode == listed.inode => {
                     let seen = |flock| Seen { flock, pid, descriptor: Some(number) };
                     survey.locks.extend(flock.map(seen));
                 }

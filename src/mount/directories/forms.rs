@@ -146,7 +146,8 @@ impl Call<'_> {
         let mode = main.permissions.mode;
         let (instance, _) =
             self.make(main.parent, OsStr::from_bytes(&name), mode, "".as_ref()).await?;
-        let opener = Opener { pid: crate::process::of_thread(self.request.thread), may_map: false };
+        let opener =
+            Opener { pid: crate::process::of_thread(self.request.thread), ..Opener::default() };
         let handles = known.files.handles_of(FileKind::Journal);
         for handle in &handles {
             self.files.content.open(instance, handle.0, true, opener)?;

@@ -196,6 +196,7 @@ impl OwnHealth {
             Some(files) => files.fetcher.count_blocks().map_err(NoCondition::failed)?,
             None => BlockStatus::default(),
         };
+        let has_set_aside = self.files.get().map_or(Ok(false), |files| files.has_set_aside());
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut warnings = self.applications.warnings();
         for (name, why) in not_added::read(&self.data_dir) {
@@ -211,6 +212,7 @@ impl OwnHealth {
             not_ready,
             blocks,
             unpublished_files: status.unpublished_files.len(),
+            has_set_aside: has_set_aside.map_err(NoCondition::failed)?,
             guards: self.applications.findings(),
             warnings,
             witness: status.witness,

@@ -109,6 +109,10 @@ fn files(status: &Status, conditions: &Conditions) -> Vec<Finding> {
         let level = if worst.lost_bytes > 0 { Failing } else { AtRisk };
         found.extend(worst.describe_unreadable().map(|why| (level, why)));
     }
+    if conditions.all().any(|one| one.has_set_aside) {
+        let text = "lost+found on the mount has writes that did not reach their files; save what you need, and remove them";
+        found.push((AtRisk, text.to_owned()));
+    }
     let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
         let condition = conditions.of(name).ok();

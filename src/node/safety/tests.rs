@@ -111,6 +111,7 @@ fn each_fault_makes_the_cluster_unsafe() {
     assert_eq!(worst(|c| c.member("n3").blocks.missing_bytes = 1), (AtRisk, Files));
     assert_eq!(worst(|c| c.member("n3").blocks.lost_bytes = 1), (Failing, Files));
     assert_eq!(worst(|c| c.member("n3").unpublished_files = 1), (AtRisk, Files));
+    assert_eq!(worst(|c| c.member("n3").has_set_aside = true), (AtRisk, Files));
     assert_eq!(worst(|c| c.silence("n2", NoCondition::NoAnswer)), (AtRisk, Applications));
     assert_eq!(
         worst(|c| c.status.applications[0].state = ApplicationState::Failed),
