@@ -317,6 +317,7 @@ def verify_steps() -> list[Step]:
         ),
         Step("demo", [demo], needs=("build",)),
         pytest_step("files", "tests/files", f"--ignore={IO_URING_TESTS[0]}", slots=2),
+        pytest_step("differential", "tests/differential"),
         pytest_step("nemesis", "tests/torture"),
         python_step("python", "-m", "integration and not slow", slots=2),
         browser,

@@ -140,6 +140,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
     series = ("series", f"--seeds={seed}-{seed + 1}", f"--seconds={300 * scale}")
     operator = ("operator_run", chosen, f"--rounds={scale}")
     half_faults = ("half_faults", chosen, f"--minutes={10 * scale}")
+    plans = f"{seed}..{seed + 3 * scale}"
     upgrade = suite(5, "tests/cluster/test_rolling_upgrade.py")
     programs = "tests/sqlite_programs"
     image = [sys.executable, "images/packaging/qcow2.py"]
@@ -163,6 +164,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "cluster": pytest(20, "tests/cluster", "--ignore=tests/cluster/test_rolling_upgrade.py"),
         "files": pytest(15, "tests/files"),
         "files-io-uring": over_io_uring(suite(25, "tests/files")),
+        "differential": suite(15, "tests/differential").after(LITEFS_PY_SEEDS=plans),
         "security": pytest(2, "tests/security"),
         "rounds": pytest(5, "tests/torture"),
         "litefs": suite(15, "tests/litefs").after(LITEFS_PY_ROUNDS="100"),
