@@ -198,7 +198,7 @@ pub enum Evidence {
 }
 
 impl Reach {
-    /// Rule 138: in WAL mode, an unproven handle gets neither the size nor the pages of the file, and cannot change it.
+    /// Rule 138: in WAL mode, an unproven handle does not get the size of the file, and cannot change it.
     pub fn after(evidence: Evidence) -> Self {
         match evidence {
             Evidence::BeginsToRead => Self::Unproven,

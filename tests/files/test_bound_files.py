@@ -34,11 +34,11 @@ def write_until_wal_mode(program):
     wait_for(lambda: program("open('app.db', 'rb').read()[18]") == 2, LONG, "WAL mode")
 
 
-def check_bound_file(container, other, place, *, has_threads=False):
+def check_bound_file(container, other, place, *, has_threads=False, mapped_bytes=0):
     bound = bind_alone(container, place)
     if has_threads:
         container("import threading; threading.Thread(target=threading.Event().wait).start()")
-    assert on(container, bound, COUNT) == [[5]]
+    assert on(container, bound, f"PRAGMA mmap_size = {mapped_bytes}", COUNT) == [[5]]
     assert on(container, bound, INSERT) == "SQLITE_IOERR"
     write_until_wal_mode(other)
     for _ in range(1 if has_threads else 3):
@@ -48,14 +48,14 @@ def check_bound_file(container, other, place, *, has_threads=False):
     assert not Path(f"{bound}-wal").exists()
 
 
-@pytest.mark.parametrize("has_threads", [False, True])
+@pytest.mark.parametrize("habits", [{}, {"has_threads": True}, {"mapped_bytes": 1 << 20}], ids=str)
 def test_a_bound_file_that_was_read_before_the_switch_to_wal_commits_nothing(
-    cluster, program_on, samples, tmp_path, has_threads
+    cluster, program_on, samples, tmp_path, habits
 ):
     node = cluster.followers()[0]
     container, other = program_on(node), program_on(node)
     other(f"shutil.copy('{samples}/rollback', 'app.db')")
-    check_bound_file(container, other, tmp_path, has_threads=has_threads)
+    check_bound_file(container, other, tmp_path, **habits)
     node.wait_for_log("Bind the directory")
 
 

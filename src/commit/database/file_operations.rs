@@ -52,15 +52,17 @@ fn exclusive_user_in(state: &StateMonitor, pid: u32) -> Option<Owner> {
     user.filter(|(_, of)| *of == pid).map(|(owner, _)| owner)
 }
 
-/// Rule 138. Such a connection also writes, if it finds a journal of its own to roll back (`hasHotJournal`, pager.c).
-fn refuse_unproven(database: &Database, handle: Handle) -> Result<(), Errno> {
+fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
     if !database.is_wal() {
-        return Ok(());
+        return None;
     }
     let state = database.state.lock();
-    let unproven = state.handles.unproven_reader(state.gate.locks(), handle);
-    drop(state);
-    let Some(pid) = unproven else { return Ok(()) };
+    state.handles.unproven_reader(state.gate.locks(), handle)
+}
+
+/// Rule 138. Such a connection also writes, if it finds a journal of its own to roll back (`hasHotJournal`, pager.c).
+fn refuse_unproven(database: &Database, process: Option<u32>) -> Result<(), Errno> {
+    let Some(pid) = process else { return Ok(()) };
     database.storage.log().refuse_foreign_index(pid);
     // After EIO, SQLite would report a malformed database (`unixRead`, `os_unix.c`).
     Err(Errno(libc::EPERM))
@@ -223,7 +225,8 @@ impl DatabaseFiles for Database {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
-            refuse_unproven(self, handle)?;
+            // A process that the mount can see is refused the size instead. A failed read of a mapping would kill it.
+            refuse_unproven(self, unproven_process(self, handle).filter(|pid| *pid == 0))?;
         } else if kind == FileKind::Wal {
             count_wal_read(self);
         }
@@ -250,7 +253,7 @@ impl DatabaseFiles for Database {
         let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
             FileKind::Wal => file_writes::wal_write(&me, handle, writer, offset, data, reply),
-            FileKind::Database => match refuse_unproven(self, handle) {
+            FileKind::Database => match refuse_unproven(self, unproven_process(self, handle)) {
                 Ok(()) => file_writes::database_write(&me, handle, offset, &data, reply),
                 Err(errno) => reply(Err(errno)),
             },
@@ -284,7 +287,8 @@ impl DatabaseFiles for Database {
         match kind {
             FileKind::Wal => reply(self.plain_writes().wal_truncate(len)),
             FileKind::Database => {
-                let proven = handle.map_or(Ok(()), |handle| refuse_unproven(self, handle));
+                let proven =
+                    refuse_unproven(self, handle.and_then(|it| unproven_process(self, it)));
                 reply(proven.and_then(|()| self.plain_writes().database_truncate(handle, len)));
             }
             FileKind::Journal => file_writes::journal_truncate(&me, len, reply),
