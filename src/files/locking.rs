@@ -154,10 +154,11 @@ impl FileLocks {
         request: LockRequest,
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
-        let LockRequest { locker, holder, thread, .. } = request;
+        let LockRequest { locker, holder, range, kind, thread, .. } = request;
         let is_new = self.leases.held().holder(locker).is_none();
-        if !is_new {
-            shared_memory::check_lock(&self.open_files, &self.notifier, &request).await?;
+        if !is_new && !request.waits {
+            let lock = (locker, range, kind);
+            shared_memory::check_lock(&self.open_files, &self.notifier, lock, thread).await?;
         }
         self.take(request, give_up).await?;
         let shown = async {

@@ -5,8 +5,8 @@
 //! second node sees an old copy of that memory. It would read an old state, and overwrite commits, even in the newest version
 //! of `data.mdb`. So the memory belongs to the node that had the lock first.
 //!
-//! A program that joins from another node cannot register as a reader,
-//! nothing that it stores there is published, and it cannot change the files beside it in place.
+//! A program that joins from another node cannot register as a reader, nothing that it stores there is published, and it
+//! cannot change the files beside it in place.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,13 +18,12 @@ use super::held_locks::HeldLocks;
 use super::holdings::Holder;
 use super::instance::inode_of;
 use super::kernel::Notifier;
-use super::locking::LockRequest;
 use super::open::{Draft, DraftState, OpenFile, Sharing};
 use super::open_files::OpenFiles;
 use super::process::{Lineage, has_mapped};
 use super::tables::Locker;
 use super::tree::Tree;
-use litefs_py_base::ports::LockKind;
+use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_logic::life_cycle::is_of_sqlite;
 
 /// How long a write waits to learn whether another file is mapped. The kernel may be waiting for that very write.
@@ -74,10 +73,10 @@ pub fn note_lock(
 pub async fn check_lock(
     open_files: &OpenFiles,
     notifier: &Notifier,
-    request: &LockRequest,
+    (locker, range, kind): (Locker, ByteRange, LockKind),
+    thread: u32,
 ) -> Result<()> {
-    let LockRequest { locker, range, kind, waits, thread, .. } = *request;
-    if kind != LockKind::Exclusive || waits || range.start != range.end || is_of_sqlite(range) {
+    if kind != LockKind::Exclusive || range.start != range.end || is_of_sqlite(range) {
         return Ok(());
     }
     for open in open_files.of_file(locker.file) {

@@ -6,7 +6,7 @@
 //! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal was abandoned
 //! ```
 
-use super::open_transaction::Withheld;
+use super::withheld::Withheld;
 use litefs_py_logic::cluster::Verdict;
 use litefs_py_store::Preview;
 

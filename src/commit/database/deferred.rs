@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle as Runtime;
 
-use super::open_transaction::{JournalAnswer, Withheld};
+use super::withheld::{JournalAnswer, Withheld};
 use crate::file_api::{Errno, Reply};
 use litefs_py_base::panics;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use super::commit_stage::CommitStage;
 use super::lifecycle::Database;
-use super::open_transaction::{JournalAnswer, JournalEnd, Withheld};
 use super::plain_writes::DatabaseWrite;
+use super::withheld::{JournalAnswer, JournalEnd, Withheld};
 use super::{exclusive_use, locking, write_checks};
 use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};

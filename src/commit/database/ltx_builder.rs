@@ -3,9 +3,9 @@
 //! A small one is built in memory and travels in the log entry. A large one is written page by page to a staged file,
 //! so that a transaction of 500 MB does not need 500 MB of memory.
 
-use super::open_transaction::Withheld;
 use super::staging::Target;
 use super::storage::{Storage, Wal};
+use super::withheld::Withheld;
 use crate::file_api::Errno;
 use crate::settings::Settings;
 use litefs_py_base::Position;

@@ -62,6 +62,7 @@ mod storage;
 mod syncs;
 mod unshown;
 mod wal_switch;
+mod withheld;
 mod write_checks;
 mod write_end;
 

@@ -2,8 +2,9 @@
 //! performed at once.
 
 use super::monitor::StateMonitor;
-use super::open_transaction::{Follow, JournalEnd};
+use super::open_transaction::Follow;
 use super::storage::Storage;
+use super::withheld::JournalEnd;
 use super::{exclusive_use, write_checks};
 use crate::file_api::{Errno, FileKind, Handle, Owner};
 use litefs_py_base::ports::LockFile;

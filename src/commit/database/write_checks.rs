@@ -3,9 +3,10 @@
 //! The caller holds the database's mutex. Nothing here answers a request or proposes a transaction.
 
 use super::exclusive_use;
-use super::open_transaction::{Follow, JournalEnd, OpenTransaction};
+use super::open_transaction::{Follow, OpenTransaction};
 use super::state::State;
 use super::storage::{Storage, Wal};
+use super::withheld::JournalEnd;
 use crate::file_api::{Errno, FileKind, Handle, Writer};
 use litefs_py_base::ports::LockFile;
 use litefs_py_logic::capture::{CaptureError, JournalCapture, JournalEvent, Refusal, WalEvent};

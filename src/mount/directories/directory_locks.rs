@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::call::Result;
 use super::descriptors::{Descriptors, Seen};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_base::procfs::{Descriptor, Flock};
@@ -88,7 +87,7 @@ impl DirectoryLocks {
     }
 
     /// Takes the locks of directories that the caller works under.
-    pub async fn claim(self: &Arc<Self>, request: &Request<'_>) -> Result<()> {
+    pub async fn claim(self: &Arc<Self>, request: &Request<'_>) -> Result<(), FileError> {
         let thread = request.thread;
         let waits = !matches!(&request.operation, Operation::SetLock(asked) if !asked.wait);
         let me = Arc::clone(self);
@@ -117,7 +116,7 @@ impl DirectoryLocks {
     }
 
     /// All locks that a thread works under. Blocks.
-    fn search(&self, thread: u32) -> Result<Vec<Seen>> {
+    fn search(&self, thread: u32) -> Result<Vec<Seen>, FileError> {
         let is_directory = |file| {
             let mode = self.files.attributes.mode(Instance { file, number: 0 });
             // When in doubt, the descriptor is watched.
@@ -160,7 +159,7 @@ impl DirectoryLocks {
         }
     }
 
-    async fn release_ended(&self, mut lockers: BTreeSet<Locker>) -> Result<()> {
+    async fn release_ended(&self, mut lockers: BTreeSet<Locker>) -> Result<(), FileError> {
         let began = Instant::now();
         lockers.retain(|locker| !self.is_where_it_was_seen(*locker));
         if lockers.is_empty() {
