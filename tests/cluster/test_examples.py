@@ -51,6 +51,7 @@ SHOWN = [
 ELSEWHERE = {
     "make demo": "the step demo of `make verify` runs it, and CI runs `make test`",
     "cargo build-for-tests && .venv/bin/python tests/released/record.py": "it writes down a release",
+    "LITEFS_PY_SEEDS=": "make torture PART=differential runs it with its own seeds",
     "make release": "make torture PART=release runs it",
     "sha256sum --check": "make torture PART=release checks the sums",
     "tar -C /usr/local": "make torture PART=release unpacks the archive",
