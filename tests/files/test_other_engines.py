@@ -166,7 +166,7 @@ def test_an_empty_database_hides_nothing_that_another_node_has_written(cluster, 
 
 
 # Each has the offset of a byte, and the bits that are wrong in it.
-DAMAGE = {"fewer pages": (31, 4), "a smaller page": (16, 0x18), "more pages": (30, 1)}
+DAMAGE = {"fewer pages": (31, 1), "a smaller page": (16, 0x18), "more pages": (30, 1)}
 
 
 @pytest.mark.parametrize("damage", [*DAMAGE, "bytes after the end"])
