@@ -83,6 +83,11 @@ impl OpenFlags {
         self.0 & libc::O_TRUNC.cast_unsigned() != 0
     }
 
+    /// `execve` has opened it (`__FMODE_EXEC` in `do_open_execat`, fs/exec.c).
+    pub fn executes(self) -> bool {
+        self.0 & 0x20 != 0
+    }
+
     pub fn appends(self) -> bool {
         self.0 & libc::O_APPEND.cast_unsigned() != 0
     }

@@ -240,3 +240,15 @@ def test_set_id_bits_end_as_on_a_local_disk(cluster, directory, program_in, tmp_
             modes.append(oct(os.stat(name).st_mode))
         modes"""
     assert program_in(cluster.leader().mount / directory)(changes) == program_in(tmp_path)(changes)
+
+
+def test_a_refused_open_does_not_empty_a_running_program(programs):
+    a = programs[0]
+    a(
+        "import subprocess; shutil.copy('/bin/sleep', 'sleep'); it = subprocess.Popen(['./sleep', '600'])"
+    )
+    try:
+        assert a.errno("os.open('sleep', os.O_RDONLY | os.O_TRUNC)") == "ETXTBSY"
+        assert a("os.path.getsize('sleep') == os.path.getsize('/bin/sleep')")
+    finally:
+        a("it.kill(); it.wait()")

@@ -41,6 +41,8 @@ pub(crate) struct Directories {
     pub(super) binding: tokio::sync::Mutex<()>,
     /// Inodes that were created for a database, and now refer to the ordinary file that it has become.
     pub(super) aliases: RwLock<HashMap<INodeNo, Instance>>,
+    /// The handles through which programs are running.
+    pub(super) executed: Mutex<HashMap<u64, Instance>>,
     /// The threads whose `open` was answered ESTALE.
     retrying: Mutex<VecDeque<u32>>,
     pub interrupts: Interrupts,
@@ -63,6 +65,7 @@ impl Directories {
             files,
             binding: tokio::sync::Mutex::default(),
             aliases: RwLock::default(),
+            executed: Mutex::default(),
             retrying: Mutex::default(),
             interrupts: Interrupts::default(),
         })

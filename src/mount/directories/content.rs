@@ -53,6 +53,7 @@ impl Call<'_> {
             }
             Operation::Release { handle, .. } => {
                 self.note_opened(instance);
+                self.directories.executed.lock().remove(&handle.0);
                 let released = files.content.release(instance, handle.0).await;
                 released.and(self.unlock_handle(handle).await)
             }
@@ -95,6 +96,11 @@ impl Call<'_> {
     ) -> Result<FileHandle> {
         let files = self.files;
         let writes = flags.writes() || flags.truncates();
+        // With `O_RDONLY`, the kernel would refuse `O_TRUNC` only after the file is empty (`handle_truncate`, fs/namei.c).
+        let executed = &self.directories.executed;
+        if writes && !flags.writes() && executed.lock().values().any(|it| *it == instance) {
+            return errno(libc::ETXTBSY);
+        }
         let is_unflushed =
             !writes && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
         let (handle, opener) = if is_unflushed {
@@ -123,6 +129,9 @@ impl Call<'_> {
             && let Err(error) = self.empty(instance).await
         {
             return files.content.release(instance, handle.0).await.and(Err(error));
+        }
+        if flags.executes() {
+            executed.lock().insert(handle.0, instance);
         }
         Ok(handle)
     }
