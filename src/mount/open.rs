@@ -83,8 +83,9 @@ impl Shared {
                     return Err(Errno::ESTALE);
                 }
                 let handle = self.open_file(&known, kind, write)?;
-                if part == Part::Database && !write {
-                    known.copies.note_open(process::of_thread(thread), handle, &*known.files);
+                if !write {
+                    let process = process::of_thread(thread);
+                    known.copies.note_open(process, (kind, handle), &*known.files);
                 }
                 Ok((handle, open_flags(part)))
             }

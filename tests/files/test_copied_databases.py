@@ -92,3 +92,19 @@ def test_no_program_moves_an_open_database_out_of_the_mount(
     a(move)
     assert rows_in(tmp_path / "moved.db") == 1
     assert a("os.listdir()") == []
+
+
+@pytest.mark.parametrize("suffixes", [["", "-wal"], ["-wal", ""], [""]], ids=str)
+def test_a_program_removes_a_database_that_it_has_copied_with_its_wal(
+    programs, program_on, tmp_path, suffixes
+):
+    """The connection was open during the copy, so the main file alone lacks its commit."""
+    a = programs[0]
+    holder = program_on(a.node)
+    sql(holder, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
+    holder(f"calls.connect('app.db', 'rw', {INSERT!r})")
+    for suffix in suffixes:
+        a(f"shutil.copy('app.db{suffix}', '{tmp_path}')")
+    holder("calls.disconnect('app.db')")
+    assert a.errno("os.unlink('app.db')") == (None if "-wal" in suffixes else "EBUSY")
+    assert rows_in(tmp_path / "app.db") == ("-wal" in suffixes)

@@ -10,18 +10,28 @@ use parking_lot::Mutex;
 
 use litefs_py_base::Position;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_commit::file_api::DatabaseFiles;
+use litefs_py_commit::file_api::{DatabaseFiles, FileKind};
 use litefs_py_fuse::FileHandle;
 
 /// Only so many processes are remembered for each database.
 const COPIES_MAX: usize = 64;
 
-/// The last time that a process opened the main file for reading, if it has not locked the database since.
+/// What a process has opened for reading at one position.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Copied {
+    Wal,
+    /// The main file, while a part of the database was only in the WAL of a connection.
+    PartOfMain,
+    /// A complete main file, or both files.
+    All,
+}
+
+/// The last time that a process opened these files for reading, if it has not locked the database since.
 pub(crate) struct Copy {
     process: u32,
     handle: FileHandle,
-    /// The position at that time, or `None` if a part of the database was only in the WAL of a connection.
-    position: Option<Position>,
+    copied: Copied,
+    position: Position,
     committed_ms: Option<i64>,
     closed_ms: Option<i64>,
 }
@@ -33,8 +43,8 @@ impl Copy {
         let last_ms = files.committed_ms();
         let is_later = last_ms.zip(self.closed_ms).is_some_and(|(last, closed)| last > closed);
         let has_same_commits = last_ms.is_some() && last_ms == self.committed_ms;
-        self.position
-            .is_none_or(|position| position != files.position() && !has_same_commits && !is_later)
+        self.copied != Copied::All
+            || (self.position != files.position() && !has_same_commits && !is_later)
     }
 }
 
@@ -42,13 +52,37 @@ impl Copy {
 pub(crate) struct Copies(Mutex<VecDeque<Copy>>);
 
 impl Copies {
-    pub(crate) fn note_open(&self, process: u32, handle: FileHandle, files: &dyn DatabaseFiles) {
-        let position = Some(files.position()).filter(|_| files.is_main_file_complete());
-        let copy =
-            Copy { process, handle, position, committed_ms: files.committed_ms(), closed_ms: None };
+    /// A process has opened one of the database's files for reading only.
+    pub(crate) fn note_open(
+        &self,
+        process: u32,
+        (kind, handle): (FileKind, FileHandle),
+        files: &dyn DatabaseFiles,
+    ) {
+        let opened = match kind {
+            FileKind::Database if files.is_main_file_complete() => Copied::All,
+            FileKind::Database => Copied::PartOfMain,
+            FileKind::Wal => Copied::Wal,
+            FileKind::Journal | FileKind::Shm => return,
+        };
+        let (position, committed_ms) = (files.position(), files.committed_ms());
         let mut copies = self.0.lock();
+        let earlier = copies.iter().find(|earlier| earlier.process == process);
+        let copied = match earlier {
+            Some(it) if it.position == position && it.copied != opened => Copied::All,
+            // The main file was copied before a later commit, which this WAL cannot make up for.
+            Some(it) if opened == Copied::Wal && it.copied != Copied::Wal => return,
+            _ => opened,
+        };
         copies.retain(|earlier| earlier.process != process);
-        copies.push_front(copy);
+        copies.push_front(Copy {
+            process,
+            handle,
+            copied,
+            position,
+            committed_ms,
+            closed_ms: None,
+        });
         copies.truncate(COPIES_MAX);
     }
 
@@ -58,10 +92,10 @@ impl Copies {
         }
     }
 
-    /// Returns the copy of this process, and forgets it.
+    /// Returns the copy of this process if it includes the main file, and forgets it.
     pub(crate) fn take(&self, process: u32) -> Option<Copy> {
         let mut copies = self.0.lock();
         let found = copies.iter().position(|copy| copy.process == process)?;
-        copies.remove(found)
+        copies.remove(found).filter(|copy| copy.copied != Copied::Wal)
     }
 }
