@@ -60,7 +60,7 @@ impl Heartbeat {
         Self {
             node,
             lease: settings.lease(),
-            fetches_images: settings.is_defined,
+            fetches_images: settings.mode.policy().fetches_images,
             report,
             renewal,
             survivor: watch::Sender::new(None),

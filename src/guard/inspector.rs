@@ -47,7 +47,7 @@ const REFUSAL_REPORT_TIME: Duration = Duration::from_mins(20);
 
 fn all_needs(settings: &Settings, payload: &Payload) -> Vec<needs::Need> {
     let mut all = payload.needs_of_files(settings);
-    needs::merge(&mut all, payload.observed.as_ref().map_or(&[], |observed| &observed.needs));
+    needs::merge(&mut all, payload.mode.observation().map_or(&[], |observed| &observed.needs));
     all
 }
 
@@ -74,7 +74,7 @@ pub async fn check_start(
 fn changed_copy(payload: &Payload) -> Option<String> {
     let directories: Vec<_> = payload.project()?.directories().collect();
     let [copy, own] = directories[..] else { return None };
-    let changed = editable::first_changed(&payload.observed.as_ref()?.frozen, own, copy)?;
+    let changed = editable::first_changed(&payload.mode.observation()?.frozen, own, copy)?;
     Some(format!(
         "{} has changed, but the containers read a copy; run litefs-py app update there, or replicate it",
         own.join(changed).display()
@@ -166,7 +166,9 @@ impl<'a> Inspector<'a> {
         }
         if !self.is_prepared {
             payload.take_usual_paths().await?;
-            if let Some(project) = payload.project().filter(|_| payload.observed.is_some()) {
+            if let Some(project) =
+                payload.project().filter(|_| payload.mode.policy().replaces_original)
+            {
                 project.check_usable().await?;
             }
             self.is_prepared = true;
@@ -176,7 +178,7 @@ impl<'a> Inspector<'a> {
         let payload = Arc::clone(payload);
         let compare = move || {
             let Some((own, last)) = payload.software() else { return Ok(None) };
-            let Some(observed) = &payload.observed else { return Ok(None) };
+            let Some(observed) = payload.mode.observation() else { return Ok(None) };
             if is_active {
                 return payload.record_software().map(|()| None);
             }
@@ -230,9 +232,9 @@ impl<'a> Inspector<'a> {
         let look = move || {
             let records = [images::RECORD_FILE, owners::RECORD_FILE, software::RECORD_FILE]
                 .map(|it| settings.data().join(it));
-            // The plan has said so if an observed application has nothing to replicate.
-            let has_no_data =
-                payload.observed.is_some() && payload.places.is_empty() && !payload.is_plain();
+            let has_no_data = payload.mode.policy().may_lack_data
+                && payload.places.is_empty()
+                && !payload.is_plain();
             let is_empty = is_due && !has_no_data && !has_files(&settings.data(), &records);
             (databases_outside(&payload.processes(), &settings.mount, &payload.accepted), is_empty)
         };

@@ -65,7 +65,7 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
     if !is_mounted(&settings.mount) {
         return Err(io::Error::other("the node's mount is gone"));
     }
-    if settings.is_defined {
+    if settings.mode.policy().has_copied_data {
         transfer::finish(&settings.data())?;
     }
     payload.prepare(&settings.data())

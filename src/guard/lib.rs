@@ -9,7 +9,7 @@
 //! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
 //! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. The [`inspector`] reports
 //! which [`needs`] the machine does not meet, and what a failover would lose. A [`definition`] describes an application for
-//! all machines, with its [`options`] and an [`observation`] of how it ran.
+//! all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard has one.
 //!
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
 //! the guard does (one-instance).
@@ -30,6 +30,7 @@ mod health;
 mod heartbeat;
 mod inspector;
 mod instance;
+mod mode;
 mod monitor;
 mod needs;
 mod node;
@@ -57,6 +58,7 @@ pub use address::address_bits;
 pub use error::GuardError;
 pub use health::STEADY_TIME;
 pub use instance::clean_up;
+pub use mode::Mode;
 pub use needs::Need;
 pub use node::Node;
 pub use observation::{Observed, list};

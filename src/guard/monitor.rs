@@ -65,7 +65,8 @@ impl Monitor<'_> {
     /// A container may close its ports long before it ends, which is no failure if somebody is stopping it.
     async fn check(&self, stage: Stage) -> Condition {
         let condition = self.observe(stage).await;
-        let project = self.payload.project().filter(|_| self.payload.observed.is_some());
+        let project =
+            self.payload.project().filter(|_| self.payload.mode.policy().replaces_original);
         match (condition, project) {
             (Condition::Down(why), Some(project))
                 if stage != Stage::Starting && project.is_stopping(self.started_ms).await =>
@@ -94,7 +95,7 @@ impl Monitor<'_> {
 
     /// How long systemd or Docker may work on the instance before its own time to become ready begins.
     fn transition_time(&self, stage: Stage) -> Duration {
-        let Some(observed) = &self.payload.observed else { return Duration::ZERO };
+        let Some(observed) = self.payload.mode.observation() else { return Duration::ZERO };
         let activation = Duration::from_secs(observed.activation_seconds);
         if stage == Stage::Returning { activation.max(STOP_TIME_MAX) } else { activation }
     }

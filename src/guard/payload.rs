@@ -15,6 +15,7 @@ use super::compose::habits::update_unit;
 use super::compose::{Docker, Layout, Model, Project, needs_of};
 use super::error::GuardError;
 use super::health::{Condition, Inquiry};
+use super::mode::Mode;
 use super::needs::Need;
 use super::observation::Observed;
 use super::owners;
@@ -45,8 +46,8 @@ pub struct Payload {
     pub places: Vec<Place>,
     /// The paths, as the application sees them, that the user has left on each machine.
     pub accepted: Vec<PathBuf>,
-    #[serde(default)]
-    pub observed: Option<Observed>,
+    #[serde(skip)]
+    pub mode: Mode,
     /// The installation that has the usual paths of an observed application.
     #[serde(default)]
     pub installation: Option<PathBuf>,
@@ -85,7 +86,7 @@ impl Payload {
             kind: Kind::Command(command),
             places: Vec::new(),
             accepted: Vec::new(),
-            observed: None,
+            mode: Mode::ByHand,
             installation: None,
             data: PathBuf::new(),
             plan: None,
@@ -96,12 +97,12 @@ impl Payload {
         let installed = settings
             .installation
             .as_ref()
-            .filter(|_| settings.observed.is_some() && !settings.shares_machine);
+            .filter(|_| settings.mode.policy().replaces_original && !settings.shares_machine);
         Self {
             kind,
             places,
             accepted: settings.choices.local.clone(),
-            observed: settings.observed.clone(),
+            mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
             data: settings.data(),
             plan: None,
@@ -123,10 +124,10 @@ impl Payload {
                 Kind::Command(command.clone())
             }
             Workload::Units { units, is_derived } => {
-                units.all().try_for_each(|unit| unit.check(settings.is_defined))?;
+                units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
                 if *is_derived {
                     places.extend(derive_places(units, choices, &settings.mount)?);
-                    if places.is_empty() && settings.observed.is_none() {
+                    if places.is_empty() && !settings.mode.policy().may_lack_data {
                         let why = "it does not say where it keeps its data; name that directory with --replicate";
                         return Err(units.main.failure(why.to_owned()));
                     }
@@ -190,13 +191,15 @@ impl Payload {
 
     /// The observation, if the owners of the application's files follow their names.
     pub fn with_owners(&self) -> Option<&Observed> {
-        self.observed.as_ref().filter(|it| !it.users.is_empty() && !self.places.is_empty())
+        self.mode.observation().filter(|it| !it.users.is_empty() && !self.places.is_empty())
     }
 
     /// The packages and the settings of a service on this machine, and those that ran last. Blocks.
     pub fn software(&self) -> Option<(Software, Software)> {
-        let observed =
-            self.observed.as_ref().filter(|_| self.units().is_some() && !self.places.is_empty())?;
+        let observed = self
+            .mode
+            .observation()
+            .filter(|_| self.units().is_some() && !self.places.is_empty())?;
         let replicated = self.places.iter().filter_map(|place| place.original.clone());
         let ignored: Vec<_> = replicated.chain(self.accepted.iter().cloned()).collect();
         Some((Software::of_machine(observed, &ignored), Software::recorded(&self.data)))
@@ -233,7 +236,7 @@ impl Payload {
         fs::write(directory.join(LOG_UNITS_FILE), log_units.join("\n"))?;
         match &self.kind {
             Kind::Command(_) => Ok(()),
-            Kind::Units(units) => units.install(&settings.name, settings.is_defined),
+            Kind::Units(units) => units.install(&settings.name, settings.mode.policy().drop_in),
             Kind::Compose(project) => project.install(),
         }
     }
@@ -272,7 +275,7 @@ impl Payload {
         self.create_directory(data)?;
         let inner = self.plan.iter().flat_map(|plan| &plan.1.moved).map(|one| &one.place);
         self.places.iter().chain(inner).try_for_each(|place| place.create(data))?;
-        // The files of a definition of version 0.3 have no record, even at its first start after an update.
+        // The files of a definition without an observation have no record, even at its first start after an update.
         let has_record = self.with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
         if let Some(units) = self.units().filter(|_| !has_record) {
             for (place, path) in
@@ -353,7 +356,7 @@ impl Payload {
     /// A service that is stopped during its start may hang, so it gets its unit's time only if it `was_ready`.
     pub fn stop_timeout(&self, settings: &Settings, was_ready: bool) -> Duration {
         let of_units =
-            self.observed.as_ref().filter(|_| was_ready).map_or(0, |it| it.deactivation_seconds);
+            self.mode.observation().filter(|_| was_ready).map_or(0, |it| it.deactivation_seconds);
         let own = self.project().map_or(Duration::from_secs(of_units), |it| it.stop_timeout);
         settings.stop_timeout.max(own)
     }
@@ -362,11 +365,11 @@ impl Payload {
     pub async fn condition(&self, inquiry: Inquiry) -> Condition {
         match &self.kind {
             Kind::Command(_) => Condition::Up,
-            Kind::Compose(project) => project.condition(self.observed.as_ref(), inquiry).await,
+            Kind::Compose(project) => project.condition(self.mode.observation(), inquiry).await,
             Kind::Units(units) => {
                 let units = units.clone();
-                let observed = self.observed.clone();
-                match blocking::run(move || units.condition(observed.as_ref(), inquiry)).await {
+                let mode = self.mode.clone();
+                match blocking::run(move || units.condition(mode.observation(), inquiry)).await {
                     Ok(condition) => condition,
                     Err(error) => Condition::Unknown(error.to_string()),
                 }

@@ -15,7 +15,7 @@ async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
 /// Also fails if the application would lose data that it has on this machine. `app add` has copied that of a defined one.
 pub async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
     let payload = Payload::resolve(settings).await?;
-    if settings.is_defined {
+    if settings.mode.policy().has_copied_data {
         return Ok(payload);
     }
     if let Some(project) = payload.project()

@@ -78,7 +78,7 @@ pub async fn run(
 ) -> Result<(), GuardError> {
     let resolved = match resolve(&settings, &*node).await {
         Err(error)
-            if !settings.is_defined
+            if settings.mode.policy().exits_on_error
                 && !matches!(error, GuardError::Obstacle(_) | GuardError::MissingImage(_)) =>
         {
             return Err(error);

@@ -10,7 +10,7 @@ use super::address::AddressSpec;
 use super::compose::{Invocation, images};
 use super::error::GuardError;
 use super::health::Health;
-use super::observation::Observed;
+use super::mode::Mode;
 use super::places::Choices;
 use super::systemd::Units;
 use super::tree::remove_all;
@@ -52,10 +52,7 @@ pub struct Settings {
     pub version: Option<String>,
     pub workload: Workload,
     pub choices: Choices,
-    /// The application has a definition, so nobody starts this guard by hand and reads its errors.
-    pub is_defined: bool,
-    /// What `app add` has seen of it. A definition of version 0.3 has nothing.
-    pub observed: Option<Observed>,
+    pub mode: Mode,
     /// It is set for the guard of a definition.
     pub installation: Option<Installed>,
     /// The applications after which it starts, on the same machine.
@@ -77,10 +74,9 @@ impl Settings {
         self.mount.join(&self.options.directory)
     }
 
-    /// The application's directory, if the images that have run are recorded there. Version 0.3 did not do that for a
-    /// definition, so those of such a definition may be older than the record.
+    /// The application's directory, if the images that have run are recorded there.
     pub(super) fn data_with_images(&self) -> Option<PathBuf> {
-        (!self.is_defined || self.observed.is_some()).then(|| self.data())
+        self.mode.policy().records_images.then(|| self.data())
     }
 
     /// Lets older images than the last ones run. The application has to be stopped.
@@ -93,7 +89,8 @@ impl Settings {
 
     /// The applications that have to run on the same machine.
     pub fn ties(&self) -> BTreeSet<String> {
-        self.with.iter().chain(self.observed.iter().flat_map(|it| &it.ties)).cloned().collect()
+        let shared = self.mode.observation().into_iter().flat_map(|it| &it.ties);
+        self.with.iter().chain(shared).cloned().collect()
     }
 
     pub fn lease(&self) -> Duration {

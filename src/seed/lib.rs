@@ -16,6 +16,7 @@ pub mod description;
 mod error;
 pub mod exchange;
 mod files;
+mod format;
 mod iso;
 pub mod machine;
 pub mod media;

@@ -1,4 +1,4 @@
-//! What a seed contains, and its format.
+//! What a seed contains.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::application::Application;
 use crate::error::{SeedError, damaged, failed};
 use crate::files::SEED_BYTES_MAX;
+use crate::format;
 use crate::project::Content;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{self, Config};
@@ -18,16 +19,12 @@ use litefs_py_base::{date, durable, text};
 use litefs_py_guard::address_bits;
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 
-/// Format 2 has a witness. A seed without one keeps format 1, which earlier versions read.
-pub const FORMAT: u32 = 2;
-
 /// Where the files that the backup's settings name are put.
 pub const SECRETS_DIRECTORY: &str = "/etc/litefs-py";
 
 /// It has secrets, so it does not implement `Debug`.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Seed {
-    pub(crate) format: u32,
     pub cluster: String,
     /// Seconds since 1970.
     pub expires_seconds: u64,
@@ -119,8 +116,7 @@ impl Seed {
     }
 
     pub fn encode(&self) -> Result<String, SeedError> {
-        let text = serde_json::to_string_pretty(self).map_err(damaged)? + "\n";
-        if text.len() as u64 > SEED_BYTES_MAX { Err(SeedError::TooLarge) } else { Ok(text) }
+        format::encode(self)
     }
 
     /// Reads no more than the limit, and accepts the encodings that editors save.
@@ -134,11 +130,7 @@ impl Seed {
     }
 
     pub fn decode(text: &str) -> Result<Self, SeedError> {
-        let value: serde_json::Value = serde_json::from_str(text).map_err(damaged)?;
-        if value["format"].as_u64().is_some_and(|format| format > FORMAT.into()) {
-            return Err(SeedError::LaterVersion);
-        }
-        serde_json::from_value(value).map_err(damaged)
+        format::decode(text)
     }
 
     pub fn has_expired(&self) -> bool {

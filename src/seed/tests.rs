@@ -282,24 +282,23 @@ fn only_real_doubts_are_warned_of() {
 }
 
 #[test]
-fn only_a_seed_with_a_witness_has_format_2() {
+fn a_seed_keeps_its_witness() {
     let token = format!("lfsw1.{}.{}", "a".repeat(64), "b".repeat(32));
     let witness = |address: &str, token: &str| {
         with(&format!("witness:\n  address: {address}\n  token: {token}"))
     };
     let seed = Seed::decode(&witness("pi.lan:4322", &token).unwrap().encode().unwrap()).unwrap();
-    assert_eq!((seed.format, seed.witness.map(|it| it.token)), (2, Some(token.clone())));
-    assert_eq!(with("").unwrap().format, 1);
+    assert_eq!(seed.witness.map(|it| it.token), Some(token.clone()));
     assert!(witness("http://pi.lan", &token).err().unwrap().starts_with("line 7,"));
     assert!(witness("pi.lan", &token[..80]).err().unwrap().starts_with("line 8,"));
 }
 
 /// Every release must read the seeds of all earlier ones. The fixture's key belongs to no cluster, and has expired.
 #[test]
-fn the_format_of_version_1_is_unchanged() {
+fn a_seed_of_format_1_loses_nothing() {
     let stored = include_str!("../../tests/fixtures/seed-v1/litefs-py.seed");
     let seed = Seed::decode(stored).unwrap();
-    assert_eq!(seed.encode().unwrap(), stored);
+    assert_eq!(seed.encode().unwrap(), stored.replace(r#""format": 1"#, r#""format": 2"#));
     assert!(seed.has_expired() && seed.tls().is_ok() && seed.settings().is_ok());
     assert!(matches!(Seed::decode(&stored[..stored.len() / 2]), Err(SeedError::Damaged(_))));
     assert!(matches!(Seed::decode(r#"{"format": 3}"#), Err(SeedError::LaterVersion)));
@@ -311,7 +310,7 @@ fn the_format_of_version_2_is_unchanged() {
     let seed = Seed::decode(stored).unwrap();
     assert_eq!(seed.encode().unwrap(), stored);
     assert!(seed.tls().is_ok() && seed.settings().is_ok());
-    assert_eq!((seed.format, seed.applications.len()), (2, 2));
+    assert_eq!(seed.applications.len(), 2);
     assert_eq!(seed.witness.unwrap().address, "10.0.0.3:4322");
 }
 

@@ -255,7 +255,7 @@ impl<'a> Cluster<'a> {
             failed_at = failed_at.or(one
                 .filter(|it| it.failure.is_some() || it.state == ApplicationState::Stopped)
                 .map(|_| Instant::now()));
-            definition.observed.is_none()
+            definition.is_plain()
                 || is_replaced()
                 || !one.is_some_and(|one| is_on_trial(status, one))
                 || failed_at.is_some_and(|at| at.elapsed() > FAILURE_HEAD_START)

@@ -69,8 +69,10 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         .collect();
         handback = Some((planned, definition));
     }
-    let has_taken_paths =
-        cluster.store().read(&id).is_ok_and(|it| it.observed.is_some() && !it.places.is_empty());
+    let has_taken_paths = cluster
+        .store()
+        .read(&id)
+        .is_ok_and(|it| it.mode().policy().replaces_original && !it.places.is_empty());
     if has_taken_paths
         && handback.as_ref().is_none_or(|(planned, _)| planned.replaced().next().is_none())
     {

@@ -7,7 +7,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use crate::{Failure, dev};
 use litefs_py_base::config::Config;
 use litefs_py_guard::definition::Definition;
-use litefs_py_guard::{Options, Settings};
+use litefs_py_guard::{Mode, Options, Settings};
 
 /// The options of `litefs-py run`, with those hidden that a definition cannot have.
 #[derive(Debug, Clone)]
@@ -55,7 +55,7 @@ pub fn of_options(
         None => (options.clone(), command.iter().map(OsString::from).collect()),
     };
     let settings = options.settings(name, &command, config)?;
-    Ok(Settings { is_defined: true, shares_machine: dev.is_some(), ..settings })
+    Ok(Settings { mode: Mode::Defined, shares_machine: dev.is_some(), ..settings })
 }
 
 /// The settings of the guards of a stored definition.
@@ -65,7 +65,7 @@ pub fn of_definition(
     config: &Config,
 ) -> Result<Settings, Failure> {
     let mut settings = of_options(name, &definition.options, &definition.command, config)?;
-    settings.observed.clone_from(&definition.observed);
+    settings.mode = definition.mode();
     settings.choices.files = definition.observed.iter().flat_map(|it| it.files.clone()).collect();
     Ok(settings)
 }

@@ -83,7 +83,7 @@ pub fn await_start(
 ) -> Result<Result<(), StartFailure>, Failure> {
     let version = approval.revision.to_string();
     let activation =
-        Duration::from_secs(settings.observed.as_ref().map_or(0, |it| it.activation_seconds));
+        Duration::from_secs(settings.mode.observation().map_or(0, |it| it.activation_seconds));
     let mut proof = Proof::default();
     let mut hindered_since = None;
     let mut verdict = None;

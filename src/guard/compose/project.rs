@@ -111,7 +111,7 @@ impl Project {
             service.labels = [(GUARDED_LABEL.to_owned(), Text::new(&settings.name))].into();
             service.volumes.push(permit.clone());
             service.hostname =
-                settings.observed.as_ref().and_then(|it| it.hostnames.get(name).cloned());
+                settings.mode.observation().and_then(|it| it.hostnames.get(name).cloned());
         }
     }
 
@@ -122,8 +122,11 @@ impl Project {
     ) -> Result<(), GuardError> {
         let unguarded = self.unguarded().await?;
         let copy = self.directories().next().unwrap_or(Path::new("/"));
-        let usual =
-            self.directories().last().filter(|_| settings.observed.is_some()).unwrap_or(copy);
+        let usual = self
+            .directories()
+            .last()
+            .filter(|_| settings.mode.policy().replaces_original)
+            .unwrap_or(copy);
         for moved in &mut layout.moved {
             let place = &mut moved.place;
             match &moved.origin {

@@ -20,6 +20,7 @@ use crate::compose::shows;
 use crate::error::{GuardError, failed};
 use crate::gaps::is_database;
 use crate::health::first_in_use;
+use crate::mode::Mode;
 use crate::needs::{self, Need};
 use crate::observation::FileId;
 use crate::owners;
@@ -108,7 +109,7 @@ impl Adoption {
         let earlier = last.and_then(|last| last.observed.as_ref());
         settings.choices.files.extend(earlier.iter().flat_map(|it| it.files.clone()));
         let mut seen = Observation::begin(&mut settings, earlier, is_new).await?;
-        settings.observed = Some(seen.observed.clone());
+        settings.mode = Mode::Adopted(Box::new(seen.observed.clone()));
         let payload = Payload::resolve(&settings).await?;
         seen.complete(&settings, &payload).await?;
         let original =
@@ -397,10 +398,7 @@ impl Adoption {
             observed.deactivation_seconds =
                 seconds(options.stop_timeout, "TimeoutStopUSec", DEACTIVATION_TIME_MAX);
         }
-        // Without this, machines of version 0.3 can run it too.
-        let is_needed =
-            !self.is_plain() || !options.with.is_empty() || options.apart || options.write_behind;
-        definition.observed = is_needed.then_some(observed);
+        definition.observed = Some(observed);
     }
 
     /// What the application of a definition that has been [described](Self::describe) takes on each machine.

@@ -177,7 +177,8 @@ impl Handback {
             let entry = Volume { source: Some(Text::of_path(&source)), ..entry.clone() };
             volumes.services.entry(name.clone()).or_default().volumes.push(entry);
         }
-        for (name, hostname) in self.settings.observed.iter().flat_map(|it| &it.hostnames) {
+        for (name, hostname) in self.settings.mode.observation().iter().flat_map(|it| &it.hostnames)
+        {
             volumes.services.entry(name.clone()).or_default().hostname = Some(hostname.clone());
         }
         self.write_compose_files(project, &installed, volumes)

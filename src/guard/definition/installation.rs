@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use super::project_copy::PinnedImage;
-use super::{Definition, Store, editable};
+use super::{Definition, Store, editable, format};
 use crate::compose::{PROJECT_DIRECTORY, Project};
 use crate::error::{GuardError, failed};
 use crate::paths::guard_directory;
@@ -93,7 +93,7 @@ impl Installation {
         }
     }
 
-    /// Gives this machine the user's own directory of the project, if it lacks that. Version 0.3 left it on one machine.
+    /// Gives this machine the user's own directory of the project, if it lacks that.
     pub fn offer_project(&self) -> Result<(), GuardError> {
         let Some(project) =
             self.definition()?.project.filter(|project| !project.directory().exists())
@@ -117,7 +117,7 @@ impl Installation {
         store.unpack(project, &new)?;
         let is_replicated =
             definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
-        if definition.observed.is_some() && !is_replicated {
+        if definition.mode().policy().replaces_original && !is_replicated {
             // The guard runs its own copy, so the application does not depend on this.
             let refreshed = editable::refresh(project.directory(), &copy, &new, &self.conflicts());
             let conflicts = refreshed.unwrap_or_else(|error| {
@@ -159,7 +159,7 @@ impl Installation {
 
     pub fn definition(&self) -> Result<Definition, GuardError> {
         let path = self.directory.join(DEFINITION_FILE);
-        fs::read(&path).and_then(|bytes| Definition::decode(&bytes)).map_err(failed("read", &path))
+        fs::read(&path).and_then(|bytes| format::decode(&bytes)).map_err(failed("read", &path))
     }
 
     /// Makes this machine have the approved definition, or none. A guard of another one is stopped.
@@ -168,7 +168,9 @@ impl Installation {
         if is_absent || self.approval().as_ref() == Some(approval) {
             return Ok(());
         }
-        let new = approval.definition.as_ref().map(|id| store.read(id)).transpose()?;
+        let stored =
+            approval.definition.as_ref().map(|id| store.read_with_bytes(id)).transpose()?;
+        let (new, bytes) = stored.unzip();
         let unit_file = Path::new(UNITS).join(self.unit());
         if self.has_service && unit_file.exists() {
             systemctl(&["stop", "--", &self.unit()])
@@ -178,10 +180,10 @@ impl Installation {
             Self::uninstall(&old, new.as_ref())
                 .map_err(GuardError::system("remove the application"))?;
         }
-        if new.as_ref().is_none_or(|new| new.observed.is_none()) {
+        if new.as_ref().is_none_or(|new| !new.mode().policy().replaces_original) {
             usual_paths::give_back(&self.directory, true)?;
         }
-        let Some(new) = new else {
+        let Some((new, bytes)) = new.zip(bytes) else {
             if self.has_service {
                 // It is missing if no guard has run since the boot.
                 let _ = fs::remove_file(unit_file);
@@ -200,7 +202,7 @@ impl Installation {
             .map_err(&cannot_write)?;
         write(APPROVAL_FILE, Ok(Vec::new())).map_err(&cannot_write)?;
         self.install_project(&new, store)?;
-        write(DEFINITION_FILE, new.encode()).map_err(&cannot_write)?;
+        write(DEFINITION_FILE, Ok(bytes)).map_err(&cannot_write)?;
         write(APPROVAL_FILE, serde_json::to_vec(approval)).map_err(cannot_write)
     }
 
@@ -282,7 +284,7 @@ impl Installation {
                 };
                 tool::output(&mut command).map_err(failed("fetch the image", name.as_ref()))?;
             }
-            if definition.observed.is_some() && !has(name) {
+            if definition.mode().policy().replaces_original && !has(name) {
                 // The user's own commands go by this name. It fails for one with a digest, which needs no tag.
                 let _ = docker(&["tag", reference, name]);
             }

@@ -12,6 +12,7 @@
 mod adoption;
 mod capture;
 mod claims;
+mod content;
 pub(crate) mod editable;
 mod format;
 mod handback;
@@ -28,7 +29,7 @@ pub use crate::tool::shell_word;
 pub use adoption::{Adoption, Content, Wishes};
 pub use capture::{Capture, provide_images};
 pub use claims::Claims;
-pub use format::Definition;
+pub use content::Definition;
 pub use handback::Handback;
 pub use installation::{Installation, SERVICE};
 pub use mirror::Progress;

@@ -14,7 +14,7 @@ use crate::payload::Payload;
 use crate::places::{Place, belongs_to_the_machine};
 use crate::settings::{Settings, Workload};
 use crate::systemd::software::{packages_of, settings_files};
-use crate::systemd::{Evidence, Units};
+use crate::systemd::{DropIn, Evidence, Units};
 use litefs_py_base::hex;
 
 /// The package of such a program says nothing about the format of an application's data.
@@ -54,7 +54,7 @@ impl Observation {
         match &mut settings.workload {
             Workload::Command(_) => {}
             Workload::Units { units, is_derived } => {
-                units.all().try_for_each(|unit| unit.check(true))?;
+                units.all().try_for_each(|unit| unit.check(DropIn::Lasting))?;
                 *units =
                     units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
                 seen.pids = units.processes();

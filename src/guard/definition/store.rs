@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use sha2::{Digest, Sha256};
 
-use super::{Definition, ProjectCopy};
+use super::{Definition, ProjectCopy, format};
 use crate::error::{GuardError, failed};
 use crate::tool;
 use crate::tree::remove_tree;
@@ -128,8 +128,7 @@ impl Store {
 
     /// Fails for a definition that is too large.
     pub fn encode(&self, definition: &Definition) -> Result<Vec<u8>, GuardError> {
-        let bytes = definition
-            .encode()
+        let bytes = format::encode(definition)
             .map_err(|error| failed("write to", &self.directory)(error.into()))?;
         check_size(bytes.len() as u64)?;
         Ok(bytes)
@@ -140,13 +139,20 @@ impl Store {
     }
 
     pub fn read(&self, id: &str) -> Result<Definition, GuardError> {
-        // Version 0.3.0 stored definitions of any size.
+        Ok(self.read_with_bytes(id)?.0)
+    }
+
+    /// Also returns the definition as it is stored, which is what root has approved.
+    pub(super) fn read_with_bytes(&self, id: &str) -> Result<(Definition, Vec<u8>), GuardError> {
+        // Otherwise one that is too large would count as changed.
         if let Ok(metadata) = self.directory.join(id).metadata() {
             check_size(metadata.len())?;
         }
         let mut bytes = Vec::new();
         self.get(id, DEFINITION_BYTES_MAX, &mut bytes)?;
-        Definition::decode(&bytes).map_err(failed("read", &self.directory.join(id)))
+        let definition =
+            format::decode(&bytes).map_err(failed("read", &self.directory.join(id)))?;
+        Ok((definition, bytes))
     }
 
     fn files(&self) -> Vec<(SystemTime, String)> {

@@ -9,6 +9,7 @@ use super::Options;
 use crate::compose::Invocation;
 use crate::error::GuardError;
 use crate::health::{Health, HealthUrl, Probe};
+use crate::mode::Mode;
 use crate::paths::{is_mounted, resolve};
 use crate::places::{Choices, normalize};
 use crate::settings::{Settings, Workload};
@@ -229,8 +230,7 @@ impl Options {
                 files: [].into(),
             },
             with: self.with.clone(),
-            is_defined: false,
-            observed: None,
+            mode: Mode::ByHand,
             installation: None,
             shares_machine: false,
             listen,

@@ -14,5 +14,5 @@ mod units;
 
 pub use directories::{create_tmpfiles, derive_places};
 pub use evidence::Evidence;
-pub use unit::{Unit, is_permitted, quoted, systemctl, word, write_unit_file};
+pub use unit::{DropIn, Unit, is_permitted, quoted, systemctl, word, write_unit_file};
 pub use units::Units;

@@ -36,6 +36,22 @@ const BOOT_TARGETS: [&str; 11] = [
     "litefs-py.target",
 ];
 
+/// How long the drop-in of a unit stays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DropIn {
+    UntilReboot,
+    Lasting,
+}
+
+impl DropIn {
+    fn directory(self) -> &'static str {
+        match self {
+            Self::UntilReboot => DROP_INS,
+            Self::Lasting => LASTING_DROP_INS,
+        }
+    }
+}
+
 /// The name of a unit, with its suffix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unit(pub String);
@@ -88,8 +104,8 @@ impl Unit {
         Path::new(PERMITS).join(&self.0)
     }
 
-    fn drop_in(&self, directory: &str) -> PathBuf {
-        Path::new(directory).join(format!("{}.d", self.0)).join(DROP_IN)
+    fn drop_in(&self, kind: DropIn) -> PathBuf {
+        Path::new(kind.directory()).join(format!("{}.d", self.0)).join(DROP_IN)
     }
 
     /// The name without its instance and its suffix.
@@ -124,19 +140,19 @@ impl Unit {
     }
 
     /// Fails if the unit does not exist. Unless it gets a lasting drop-in, it must not start at boot, before any guard.
-    pub fn check(&self, is_lasting: bool) -> Result<(), GuardError> {
+    pub fn check(&self, drop_in: DropIn) -> Result<(), GuardError> {
         let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
         if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
             return Err(self.failure("it is missing or masked; install it on this machine".into()));
         }
-        if is_lasting && access(LASTING_DROP_INS, Access::WRITE_OK).is_err() {
+        if drop_in == DropIn::Lasting && access(LASTING_DROP_INS, Access::WRITE_OK).is_err() {
             let why =
                 format!("{LASTING_DROP_INS} is read-only; on NixOS, use services.litefs-py.apps");
             return Err(self.failure(why));
         }
         match self.starter(&mut Vec::new()).map_err(unreachable)? {
             // The module for NixOS installs a lasting drop-in by itself.
-            Some(starter) if !is_lasting && !self.drop_in(LASTING_DROP_INS).exists() => {
+            Some(starter) if drop_in == DropIn::UntilReboot && !self.has_drop_in() => {
                 Err(self.failure(format!("it starts at boot; run systemctl disable {}", starter.0)))
             }
             _ => Ok(()),
@@ -176,8 +192,8 @@ impl Unit {
             .collect())
     }
 
-    /// It takes effect at the next reload of systemd. A lasting drop-in survives a reboot.
-    pub fn install_drop_in(&self, application: &str, is_lasting: bool) -> io::Result<()> {
+    /// It takes effect at the next reload of systemd.
+    pub fn install_drop_in(&self, application: &str, drop_in: DropIn) -> io::Result<()> {
         let program = own_program()?;
         let permit = self.permit_path();
         // systemd checks no condition of [Unit] before an automatic restart. The plus sign lifts the service's
@@ -186,10 +202,9 @@ impl Unit {
             let program = quoted(&program);
             let permit = quoted(&permit);
             // Whoever installs a lasting drop-in also removes it.
-            let option = if is_lasting {
-                format!(" --application={application}")
-            } else {
-                format!(" --until-forgotten={application}")
+            let option = match drop_in {
+                DropIn::Lasting => format!(" --application={application}"),
+                DropIn::UntilReboot => format!(" --until-forgotten={application}"),
             };
             format!(
                 "[Unit]\nAfter=litefs-py.service\n\n[Service]\nExecCondition=+{program} run-permit {permit}{option}\n"
@@ -200,7 +215,7 @@ impl Unit {
         if !self.show("RootDirectory,RootImage")?.0.values().all(String::is_empty) {
             text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", word(&program));
         }
-        let path = self.drop_in(if is_lasting { LASTING_DROP_INS } else { DROP_INS });
+        let path = self.drop_in(drop_in);
         fs::create_dir_all(PERMITS)?;
         path.parent().iter().try_for_each(fs::create_dir_all)?;
         write_unit_file(&path, &text)
@@ -220,11 +235,11 @@ impl Unit {
     }
 
     pub(super) fn has_drop_in(&self) -> bool {
-        self.drop_in(LASTING_DROP_INS).exists()
+        self.drop_in(DropIn::Lasting).exists()
     }
 
     pub fn remove_drop_in(&self) {
-        for path in [DROP_INS, LASTING_DROP_INS].map(|directory| self.drop_in(directory)) {
+        for path in [DropIn::UntilReboot, DropIn::Lasting].map(|kind| self.drop_in(kind)) {
             // At least one is missing, and the directory may have the user's own drop-ins.
             let _ = fs::remove_file(&path);
             let _ = path.parent().map(fs::remove_dir);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::properties::Properties;
-use super::unit::{DROP_IN, Unit, systemctl, write_unit_file};
+use super::unit::{DROP_IN, DropIn, Unit, systemctl, write_unit_file};
 use crate::health::{Condition, Inquiry, Stage};
 use crate::observation::{Observed, listening_ports};
 use crate::owners::renumber;
@@ -73,8 +73,8 @@ impl Units {
         systemctl(&[verb, &["--"], &names].concat()).map(drop)
     }
 
-    pub fn install(&self, application: &str, is_lasting: bool) -> io::Result<()> {
-        self.all().try_for_each(|unit| unit.install_drop_in(application, is_lasting))?;
+    pub fn install(&self, application: &str, drop_in: DropIn) -> io::Result<()> {
+        self.all().try_for_each(|unit| unit.install_drop_in(application, drop_in))?;
         self.all().try_for_each(|unit| unit.load(DROP_IN))
     }
 

@@ -18,7 +18,7 @@ use serde_saphyr::Spanned;
 use crate::application::Application;
 use crate::error::failed;
 use crate::project::{Content, PROJECTS_BYTES_MAX};
-use crate::seed::{FORMAT, Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
+use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
 use application::Described;
 use litefs_py_backup::Target;
 use litefs_py_base::clock::unix_seconds;
@@ -196,7 +196,6 @@ impl Reader {
         let expires_seconds = unix_seconds() + validity.as_secs();
         let identity = self.accept(None, SharedIdentity::create(validity));
         Some(Seed {
-            format: if witness.is_some() { FORMAT } else { 1 },
             cluster,
             expires_seconds,
             identity: identity?,

@@ -1,0 +1,84 @@
+//! What a definition contains.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::claims::Claims;
+use super::project_copy::ProjectCopy;
+use crate::compose::config::Config;
+use crate::mode::Mode;
+use crate::observation::Observed;
+use crate::options::Options;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Definition {
+    /// The node on whose machine it was made.
+    pub node: String,
+    /// The options as the user gave them, with absolute paths.
+    pub given: Options,
+    /// The options of the guards. All that was derived on one machine is spelled out in them.
+    pub options: Options,
+    pub command: Vec<String>,
+    /// The replicated directories, relative to the application's directory.
+    pub places: Vec<PathBuf>,
+    pub project: Option<ProjectCopy>,
+    /// What was seen of the application when the definition was made. See [`Self::mode`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed: Option<Observed>,
+}
+
+impl Definition {
+    pub fn new(node: &str, given: Options, command: Vec<String>) -> Self {
+        let options = given.clone();
+        Self {
+            node: node.to_owned(),
+            given,
+            options,
+            command,
+            places: Vec::new(),
+            project: None,
+            observed: None,
+        }
+    }
+
+    /// The mode of its guards.
+    pub fn mode(&self) -> Mode {
+        self.observed.clone().map_or(Mode::Defined, |observed| Mode::Adopted(Box::new(observed)))
+    }
+
+    /// Whether it is a command without directories of its own.
+    pub fn is_plain(&self) -> bool {
+        !self.command.is_empty() && self.places.is_empty()
+    }
+
+    /// Whether only the machines on which the two were made differ.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        *self == Self { node: self.node.clone(), ..other.clone() }
+    }
+
+    /// Whether it runs other programs or images, which may change the format of the data.
+    pub fn has_other_software_than(&self, earlier: &Self) -> bool {
+        let images = |it: &Self| {
+            it.project
+                .iter()
+                .flat_map(|project| &project.images)
+                .map(|image| image.reference.clone())
+                .collect::<Vec<_>>()
+        };
+        self.command.first() != earlier.command.first() || images(self) != images(earlier)
+    }
+
+    pub fn claims(&self) -> Claims {
+        let Some(project) = &self.project else { return self.claims_with(None) };
+        match project.config() {
+            Ok(config) => self.claims_with(Some((&config, project.directory()))),
+            Err(_) => self.claims_with(None),
+        }
+    }
+
+    /// `project` is the definition's own, or the one that it is about to get, with the user's directory.
+    pub(super) fn claims_with(&self, project: Option<(&Config, &Path)>) -> Claims {
+        Claims::of(&self.options, self.observed.as_ref(), &self.places, project)
+    }
+}

@@ -1,0 +1,73 @@
+//! How an application has come to its guard, and all that the guard does differently for that.
+
+use super::observation::Observed;
+use super::systemd::DropIn;
+
+#[derive(Debug, Clone, Default)]
+pub enum Mode {
+    /// Somebody has started the guard with `litefs-py run`.
+    #[default]
+    ByHand,
+    /// The application has a definition without an observation. Root has approved its hash, so it cannot be given one.
+    Defined,
+    /// `app add` or `app update` has looked at the application, and every instance is held to what it has seen.
+    Adopted(Box<Observed>),
+}
+
+/// What follows from a [`Mode`].
+#[derive(Debug, Clone, Copy)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a column of the table in `Mode::policy`"
+)]
+pub struct Policy {
+    /// Somebody reads the guard's errors, so it exits on one that waiting does not cure.
+    pub exits_on_error: bool,
+    /// `app add` has copied the machine's files to the mount. Otherwise the guard checks that the user has.
+    pub has_copied_data: bool,
+    /// `app serve` fetches the images that the machine lacks.
+    pub fetches_images: bool,
+    /// The images that have run are recorded in the application's directory, and older ones are refused.
+    pub records_images: bool,
+    /// The application stands in for the user's own: it has the usual paths, the project's directory and the names of
+    /// its images, and the user's commands for systemd and Docker keep working.
+    pub replaces_original: bool,
+    /// A plan has told the user if nothing is replicated, so that is no mistake.
+    pub may_lack_data: bool,
+    pub drop_in: DropIn,
+}
+
+impl Mode {
+    pub fn policy(&self) -> Policy {
+        let defined = Policy {
+            exits_on_error: false,
+            has_copied_data: true,
+            fetches_images: true,
+            records_images: false,
+            replaces_original: false,
+            may_lack_data: false,
+            drop_in: DropIn::Lasting,
+        };
+        match self {
+            Self::ByHand => Policy {
+                exits_on_error: true,
+                has_copied_data: false,
+                fetches_images: false,
+                records_images: true,
+                drop_in: DropIn::UntilReboot,
+                ..defined
+            },
+            Self::Defined => defined,
+            Self::Adopted(_) => Policy {
+                records_images: true,
+                replaces_original: true,
+                may_lack_data: true,
+                ..defined
+            },
+        }
+    }
+
+    pub fn observation(&self) -> Option<&Observed> {
+        if let Self::Adopted(observed) = self { Some(observed) } else { None }
+    }
+}
