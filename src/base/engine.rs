@@ -15,6 +15,7 @@ pub use super::report::database::*;
 use super::report::history::LeaderChange;
 use super::report::members::{MemberRefusal, MemberRequest, Told};
 pub use super::report::metrics::*;
+pub use super::report::problem::*;
 pub use super::report::safety::*;
 pub use super::report::status::*;
 use super::report::transfer::Transfers;

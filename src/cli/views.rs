@@ -60,7 +60,7 @@ pub fn cluster(status: &Status) -> String {
     }
     let _ = writeln!(text, "\nsafety: {}", status.safety.level.words());
     for problem in &status.safety.problems {
-        let _ = writeln!(text, "  {}", problem.text);
+        let _ = writeln!(text, "  {}\n    next: {}", problem.text, problem.next_step);
     }
     text
 }

@@ -186,7 +186,7 @@ def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witne
         n2.become_member(n1)
         wait_until_vote_is_free([n1, n2])
         with backing_up([n1, n2], Target.in_directory(tmp_path / "backup")):
-            warning = "so the backup would stop without n1; set the clocks (NTP)"
+            warning = "so the backup would stop without n1\n    next: set the clocks (NTP)"
             wait_for(
                 lambda: warning in n2.ask_cli("status", check=False).stdout, LONG, "the warning"
             )

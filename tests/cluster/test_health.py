@@ -19,7 +19,7 @@ def safety(node):
 
 
 def problems(node):
-    return "\n".join(one["text"] for one in safety(node)["problems"])
+    return "\n".join("{text}; {next_step}".format(**one) for one in safety(node)["problems"])
 
 
 def wait_for_problem(node, text):

@@ -28,7 +28,8 @@ def wait_until_it_may_go(asked, node):
 
 
 def problems(node):
-    return "\n".join(one["text"] for one in node.ask("/cluster")[1]["safety"]["problems"])
+    found = node.ask("/cluster")[1]["safety"]["problems"]
+    return "\n".join("{text}; {next_step}".format(**one) for one in found)
 
 
 def write_large_file(node, name):

@@ -13,6 +13,7 @@ pub mod members;
 pub(crate) mod metrics;
 pub mod nodes;
 pub mod position_text;
+pub(crate) mod problem;
 pub mod restore;
 pub(crate) mod safety;
 mod size;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::problem::{ProblemKind, SafetyProblem};
 use crate::DatabaseName;
 
 /// Whether the data and the applications would survive the loss of any one machine, and are backed up.
@@ -43,27 +44,6 @@ impl SafetyLevel {
     }
 }
 
-/// What a problem concerns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum SafetyArea {
-    Quorum,
-    Files,
-    Applications,
-    Backup,
-}
-
-/// One reason why the cluster is not safe.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct SafetyProblem {
-    pub area: SafetyArea,
-    pub level: SafetyLevel,
-    pub text: String,
-    /// The name of the application that it concerns.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub application: Option<String>,
-}
-
 /// Two nodes have different data, or the files of one node differ from its own log. That does not heal by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DataDifference {
@@ -83,32 +63,42 @@ impl DataDifference {
         databases.truncate(DATABASES_MAX);
         Self { nodes, databases, halted: None }
     }
+
+    pub fn problem(&self) -> SafetyProblem {
+        let nodes = self.nodes.join(" and ");
+        let differ = if self.nodes.len() == 1 {
+            format!("{nodes} has other data than its log says")
+        } else {
+            format!("{nodes} have different data")
+        };
+        let problem = |text| SafetyProblem::new(ProblemKind::DataDiffers, &nodes, text);
+        if let Some(node) = &self.halted {
+            let text =
+                format!("{differ}, and {node} has halted to keep its committed transactions");
+            return problem(text).with_next_step("its log says how to continue");
+        }
+        let names = self.databases.iter();
+        let names: Vec<_> = names
+            .map(|name| if name.is_tree() { "the ordinary files" } else { name.as_str() })
+            .collect();
+        let problem = problem(if names.is_empty() {
+            differ
+        } else {
+            format!("{differ} in {}", names.join(", "))
+        });
+        if self.nodes.len() > 1 {
+            return problem;
+        }
+        problem.with_next_step(
+            "save its copy (litefs-py export --stale), and if other nodes have the rest, stop it, empty its data \
+             directory and start it again",
+        )
+    }
 }
 
 impl std::fmt::Display for DataDifference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.nodes[..] {
-            [node] => write!(f, "{node} has other data than its log says")?,
-            nodes => write!(f, "{} have different data", nodes.join(" and "))?,
-        }
-        if let Some(node) = &self.halted {
-            return write!(
-                f,
-                ", and {node} has halted to keep its committed transactions; its log says how to continue"
-            );
-        }
-        for (at, database) in self.databases.iter().enumerate() {
-            let is_tree = *database == DatabaseName::of_tree();
-            let name = if is_tree { "the ordinary files" } else { database.as_str() };
-            write!(f, "{}{name}", if at == 0 { " in " } else { ", " })?;
-        }
-        f.write_str(if self.nodes.len() == 1 {
-            "; save its copy (litefs-py export --stale), and if other nodes have the rest, stop it, empty its data \
-             directory and start it again"
-        } else {
-            "; save both copies (litefs-py export --stale), then stop each node that differs from the leader, empty \
-             its data directory and start it again"
-        })
+        self.problem().fmt(f)
     }
 }
 

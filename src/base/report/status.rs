@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationStatus;
 use super::backup::BackupStatus;
-use super::safety::{DataDifference, Safety};
+use super::problem::{ProblemKind, SafetyProblem};
+use super::safety::{DataDifference, Safety, SafetyLevel};
 use super::size;
 use crate::{DatabaseName, NodeId};
 
@@ -149,20 +150,7 @@ impl BlockStatus {
     pub const FILES_MAX: usize = 10;
 
     /// Says which files cannot be read and what to do, if any block is lost or unreachable.
-    pub fn describe_unreadable(&self) -> Option<String> {
-        let (bytes, why, advice) = match (self.lost_bytes, self.unreachable_bytes) {
-            (0, 0) => return None,
-            (0, bytes) => (
-                bytes,
-                "are neither on a node that answers nor in a backup that does",
-                "start what is down, or give up a dead node's copy with litefs-py member remove",
-            ),
-            (bytes, _) => (
-                bytes,
-                "are lost",
-                "replace or remove those files, or let a former member that has them join again",
-            ),
-        };
+    pub fn unreadable(&self) -> Option<SafetyProblem> {
         let files = match self.unreadable_files.len() {
             0 => " (the log names the files)".to_owned(),
             Self::FILES_MAX.. => {
@@ -170,7 +158,19 @@ impl BlockStatus {
             }
             _ => format!(": {}", self.unreadable_files.join(", ")),
         };
-        Some(format!("{} in large files {why}{files}; {advice}", size(bytes)))
+        let problem = |bytes, why| {
+            let text = format!("{} in large files {why}{files}", size(bytes));
+            SafetyProblem::new(ProblemKind::FilesUnreadable, "", text)
+        };
+        match (self.lost_bytes, self.unreachable_bytes) {
+            (0, 0) => None,
+            (0, bytes) => {
+                Some(problem(bytes, "are neither on a node that answers nor in a backup that does"))
+            }
+            (bytes, _) => Some(problem(bytes, "are lost").with_level(SafetyLevel::Failing).with_next_step(
+                "replace or remove those files, or let a former member that has them join again",
+            )),
+        }
     }
 }
 

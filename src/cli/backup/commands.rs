@@ -115,7 +115,9 @@ fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {
 
 /// The backup goes on without blocks that nobody provides, but a script must not take it for complete.
 fn check_complete(status: &Status) -> Result<(), Failure> {
-    let Some(why) = status.blocks.describe_unreadable() else { return Ok(()) };
+    let Some(why) = status.blocks.unreadable().map(|problem| problem.to_string()) else {
+        return Ok(());
+    };
     let lacking = size(status.blocks.lost_bytes + status.blocks.unreachable_bytes);
     Err(Failure::new(Exit::Data, format!("the backup lacks {lacking}, because {why}")))
 }

@@ -17,6 +17,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
     ApplicationError, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
 };
+use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Applications, Fenced, Guard, Report};
@@ -137,23 +138,36 @@ impl Guards {
         self.by_name.lock().get(name)?.last.port
     }
 
-    /// Each sentence begins with the name of its application and a colon.
-    pub fn warnings(&self) -> Vec<String> {
+    /// Each text begins with the name of its application and a colon.
+    pub fn problems(&self) -> Vec<SafetyProblem> {
         let guards = self.by_name.lock();
         let node = &self.name;
         let mut found = Vec::new();
         for (name, LocalGuard { heard, last, .. }) in &*guards {
-            if heard.elapsed() < WARNING_AGE_MAX {
-                let gap = |why| format!("{name}: it is not protected on {node}: {why}");
-                let obstacle = |why| format!("{name}: {node} is no standby: {why}");
-                found.extend(last.gaps.iter().map(gap).chain(last.obstacle.iter().map(obstacle)));
-                let trouble = last.findings.iter().flat_map(|findings| &findings.trouble);
-                found.extend(
-                    trouble.map(|why| format!("{name}: it is not fully working on {node}: {why}")),
+            if heard.elapsed() >= WARNING_AGE_MAX {
+                continue;
+            }
+            let mut add = |kind, what: String| {
+                found.push(SafetyProblem::new(kind, name, format!("{name}: {what}")));
+            };
+            for why in &last.gaps {
+                add(
+                    ProblemKind::ApplicationUnprotected,
+                    format!("it is not protected on {node}: {why}"),
+                );
+            }
+            if let Some(why) = &last.obstacle {
+                add(ProblemKind::NoStandby, format!("{node} is no standby: {why}"));
+            }
+            if let Some(why) = last.findings.as_ref().and_then(|findings| findings.trouble.as_ref())
+            {
+                add(
+                    ProblemKind::ApplicationUnhealthy,
+                    format!("it is not fully working on {node}: {why}"),
                 );
             }
         }
-        found.sort();
+        found.sort_by(|one, other| one.text.cmp(&other.text));
         found
     }
 

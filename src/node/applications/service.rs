@@ -24,7 +24,7 @@ use litefs_py_base::applications::{
     GuardAnswer, GuardFindings, GuardReport, LogRequest,
 };
 use litefs_py_base::approvals::Approvals;
-use litefs_py_base::engine::BoxedFuture;
+use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal};
@@ -106,9 +106,9 @@ impl ApplicationService {
             .collect()
     }
 
-    /// What the guards on this machine warn of, as sentences.
-    pub fn warnings(&self) -> Vec<String> {
-        self.guards.get().map(Guards::warnings).unwrap_or_default()
+    /// What the guards on this machine warn of.
+    pub fn problems(&self) -> Vec<SafetyProblem> {
+        self.guards.get().map(Guards::problems).unwrap_or_default()
     }
 
     /// What the guards on this machine have found out, by the names of their applications.

@@ -19,7 +19,7 @@ use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
 use crate::shared_state::ClusterSettings;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::shared_digests;
-use litefs_py_base::engine::{BlockStatus, Disk, Engine};
+use litefs_py_base::engine::{BlockStatus, Disk, Engine, ProblemKind, SafetyProblem};
 use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
 use litefs_py_base::{DatabaseName, NodeId};
@@ -198,10 +198,11 @@ impl OwnHealth {
         };
         let has_set_aside = self.files.get().map_or(Ok(false), |files| files.has_set_aside());
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
-        let mut warnings = self.applications.warnings();
+        let mut problems = self.applications.problems();
         for (name, why) in not_added::read(&self.data_dir) {
             if status.applications.iter().all(|known| known.name != name) {
-                warnings.push(format!("{name}: {} has not added it: {why}", status.name));
+                let text = format!("{name}: {} has not added it: {why}", status.name);
+                problems.push(SafetyProblem::new(ProblemKind::ApplicationNotAdded, &name, text));
             }
         }
         let claim = UpgradeClaim::read(&self.data_dir).map_err(NoCondition::failed)?;
@@ -214,7 +215,8 @@ impl OwnHealth {
             unpublished_files: status.unpublished_files.len(),
             has_set_aside: has_set_aside.map_err(NoCondition::failed)?,
             guards: self.applications.findings(),
-            warnings,
+            problems,
+            warnings: Vec::new(),
             witness: status.witness,
             upgrade: claim.map(|claim| claim.stage),
             unreachable: unreachable.map(|member| member.name).collect(),

@@ -6,14 +6,13 @@ use super::condition::{Condition, Conditions, NoCondition};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Safe, Unknown};
+use litefs_py_base::engine::SafetyLevel::{Safe, Unknown};
 use litefs_py_base::engine::{
-    BackupStatus, BlockStatus, DiskCondition, MemberRole, Safety, SafetyArea, SafetyProblem, Status,
+    BackupStatus, BlockStatus, DataDifference, DiskCondition, MemberRole, ProblemKind as Kind,
+    Safety, SafetyProblem as Problem, Status,
 };
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
-
-type Finding = (SafetyLevel, String);
 
 /// Completes a status that has only this node's own blocks, and no verdict.
 pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
@@ -32,19 +31,8 @@ pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
 }
 
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
-    let problems_of = |area, findings: Vec<Finding>| {
-        findings.into_iter().map(move |(level, text)| SafetyProblem {
-            area,
-            level,
-            text,
-            application: None,
-        })
-    };
-    let mut problems: Vec<_> = problems_of(SafetyArea::Quorum, quorum(status, conditions))
-        .chain(problems_of(SafetyArea::Files, files(status, conditions)))
-        .chain(applications(status, conditions))
-        .chain(problems_of(SafetyArea::Backup, backup(status, conditions)))
-        .collect();
+    let areas = [quorum, files, applications, backup];
+    let mut problems: Vec<_> = areas.iter().flat_map(|area| area(status, conditions)).collect();
     problems.sort_by_key(|problem| Reverse(problem.level));
     Safety { level: problems.first().map_or(Safe, |worst| worst.level), problems }
 }
@@ -69,84 +57,81 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
     all
 }
 
-fn quorum(status: &Status, conditions: &Conditions) -> Vec<Finding> {
-    let differences = status.data_differences.iter();
-    let mut found: Vec<_> = differences.map(|one| (Failing, one.to_string())).collect();
+fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+    let mut found: Vec<_> = status.data_differences.iter().map(DataDifference::problem).collect();
     found.extend(witness::assess(status, conditions));
     if status.leader.is_none() || !status.quorum.ok {
-        found.push((Failing, format!("{} reaches no leader with a quorum", status.name)));
+        let text = format!("{} reaches no leader with a quorum", status.name);
+        found.push(Problem::new(Kind::NoQuorum, "", text));
     }
     let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
     let witnesses = usize::from(witness::votes(status));
     let voter_count = voters.clone().count() + witnesses;
     if voter_count < 3 {
         let text = "with fewer than three voters, the loss of one machine stops all writes";
-        found.push((AtRisk, text.to_owned()));
+        found.push(Problem::new(Kind::FewVoters, "", text));
     }
     let working =
         voters.filter(|one| !conditions.disk(&one.name).is_some_and(DiskCondition::is_stalled));
     if voter_count > 0 && working.count() + witnesses < QuorumSet::size(voter_count) {
-        found.push((Failing, "the voters whose disks work are no quorum".to_owned()));
+        let problem = Problem::new(Kind::NoQuorum, "", "the voters whose disks work are no quorum");
+        found.push(problem.with_next_step("repair the disks of the members that are unfit"));
     }
     for member in &status.members {
-        found.extend(conditions.describe_unfit(&member.name).map(|why| (AtRisk, why)));
+        let name = &member.name;
+        let unfit = conditions.describe_unfit(name);
+        found.extend(unfit.map(|why| Problem::new(Kind::MemberUnfit, name, why)));
         let others = status.members.iter().filter(|other| other.id > member.id && other.reachable);
-        let cuts = others.filter_map(|other| conditions.describe_cut(&member.name, &other.name));
-        found.extend(cuts.filter(|_| member.reachable).map(|why| (AtRisk, why)));
-        let level = match conditions.of(&member.name) {
-            Ok(_) | Err(NoCondition::Unreachable) => AtRisk,
-            Err(_) => Unknown,
-        };
-        found.extend(conditions.ready(&member.name).err().map(|why| (level, why)));
+        for other in others.filter(|_| member.reachable).map(|other| &other.name) {
+            let cut = conditions.describe_cut(name, other);
+            found.extend(
+                cut.map(|why| Problem::new(Kind::MembersCut, &format!("{name} and {other}"), why)),
+            );
+        }
+        found.extend(conditions.ready(name).err().map(|why| match conditions.of(name) {
+            Ok(_) => Problem::new(Kind::MemberNotReady, name, why),
+            Err(NoCondition::Unreachable) => Problem::new(Kind::MemberLost, name, why),
+            Err(_) => Problem::new(Kind::MemberNotReady, name, why).with_level(Unknown),
+        }));
     }
     found
 }
 
-fn files(status: &Status, conditions: &Conditions) -> Vec<Finding> {
-    let mut found = Vec::new();
+fn files(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let counts = conditions.all().map(|one| &one.blocks);
-    if let Some(worst) = counts.max_by_key(|one| (one.lost_bytes, one.unreachable_bytes)) {
-        let level = if worst.lost_bytes > 0 { Failing } else { AtRisk };
-        found.extend(worst.describe_unreadable().map(|why| (level, why)));
-    }
+    let worst = counts.max_by_key(|one| (one.lost_bytes, one.unreachable_bytes));
+    let mut found = Vec::from_iter(worst.and_then(BlockStatus::unreadable));
     if conditions.all().any(|one| one.has_set_aside) {
-        let text = "lost+found on the mount has writes that did not reach their files; save what you need, and remove them";
-        found.push((AtRisk, text.to_owned()));
+        let text = "lost+found on the mount has writes that did not reach their files";
+        found.push(Problem::new(Kind::LostAndFound, "", text));
     }
     let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
         let condition = conditions.of(name).ok();
         if let Some(one) = condition.filter(|one| one.blocks.missing_bytes > 0) {
-            found.push((AtRisk, one.describe_missing(name)));
+            found.push(Problem::new(Kind::FilesMissing, name, one.describe_missing(name)));
         } else if has_blocks && conditions.ready(name).is_err() {
-            found.push((Unknown, format!("{name} may lack large files")));
+            let text = format!("{name} may lack large files");
+            found.push(Problem::new(Kind::FilesMissing, name, text).with_level(Unknown));
         }
-        found.extend(condition.and_then(|one| Some((AtRisk, one.describe_unpublished(name)?))));
+        let unpublished = condition.and_then(|one| one.describe_unpublished(name));
+        found.extend(unpublished.map(|why| Problem::new(Kind::FilesUnpublished, name, why)));
     }
     found
 }
 
-fn applications(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
-    let problem = |name: Option<&str>, (level, text): Finding| SafetyProblem {
-        area: SafetyArea::Applications,
-        level,
-        text,
-        application: name.map(str::to_owned),
-    };
-    let mut problems = Vec::new();
+fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+    let mut found = Vec::new();
     for one in &status.applications {
-        let findings =
-            application(one, status, conditions).into_iter().chain(separation(one, status));
-        problems.extend(findings.map(|finding| problem(Some(&one.name), finding)));
+        found.extend(application(one, status, conditions));
+        found.extend(separation(one, status));
     }
-    for warning in conditions.all().flat_map(Condition::parse_warnings) {
-        problems.push(problem(warning.application, (AtRisk, warning.text.to_owned())));
-    }
-    problems
+    found.extend(conditions.all().flat_map(Condition::all_problems));
+    found
 }
 
 /// Rule 121: a standby is of no use to a group unless it can run all of it.
-fn separation(application: &ApplicationStatus, status: &Status) -> Option<Finding> {
+fn separation(application: &ApplicationStatus, status: &Status) -> Option<Problem> {
     let name = &application.name;
     let ties = application.ties();
     let is_partner = |other: &&ApplicationStatus| {
@@ -164,7 +149,7 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Findin
         } else {
             format!("{name}: no standby can run both it and {}", partner.name)
         };
-        Some((AtRisk, why))
+        Some(Problem::new(Kind::NoStandby, name, why))
     })
 }
 
@@ -172,60 +157,65 @@ fn application(
     application: &ApplicationStatus,
     status: &Status,
     conditions: &Conditions,
-) -> Option<Finding> {
+) -> Option<Problem> {
     let ApplicationStatus { name, state, standbys, .. } = application;
     let drained = status.drained.iter().find(|node| application.guards.contains(node));
+    let problem = |kind, what: &str| Problem::new(kind, name, format!("{name} {what}"));
     Some(match state {
         ApplicationState::Stopped => return None,
         ApplicationState::Failed => match drained {
-            Some(node) => (
-                Failing,
-                format!("{name} keeps failing; litefs-py app undrain {node} lets that machine try"),
-            ),
-            None => (Failing, format!("{name} has failed on every machine")),
+            Some(node) => problem(Kind::ApplicationFailed, "keeps failing")
+                .with_next_step(format!("litefs-py app undrain {node} lets that machine try")),
+            None => problem(Kind::ApplicationFailed, "has failed on every machine"),
         },
-        ApplicationState::Waiting => (Failing, format!("{name} is not running on any machine")),
+        ApplicationState::Waiting => {
+            problem(Kind::ApplicationDown, "is not running on any machine")
+        }
         ApplicationState::Starting | ApplicationState::Stopping => {
-            (Failing, format!("{name} is {}, and serves no clients", state.word()))
+            problem(Kind::ApplicationDown, &format!("is {}, and serves no clients", state.word()))
         }
         ApplicationState::Running if standbys.iter().any(|on| conditions.fit(on).is_ok()) => {
             return None;
         }
-        ApplicationState::Running => (AtRisk, format!("{name} has no standby that is ready")),
+        ApplicationState::Running => problem(Kind::NoStandby, "has no standby that is ready"),
     })
 }
 
-fn backup(status: &Status, conditions: &Conditions) -> Vec<Finding> {
+fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     let mut found: Vec<_> = status.backups.iter().filter_map(target).collect();
     if status.backups.is_empty() {
-        found.push((AtRisk, "there is no backup, so deleted data cannot be restored".to_owned()));
+        let text = "there is no backup, so deleted data cannot be restored";
+        found.push(Problem::new(Kind::NoBackup, "", text));
     } else {
         let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
         for name in voters.map(|one| &one.name) {
-            found.extend(clocks::obstacle(status, conditions, name).map(|why| (AtRisk, why)));
+            found.extend(clocks::obstacle(status, conditions, name));
             // The state of each target tells what keeps the leader from it.
             let follower =
                 conditions.of(name).ok().filter(|_| status.leader.as_ref() != Some(name));
             let obstacle = follower.and_then(|one| one.describe_backup_obstacle(name));
-            found.extend(obstacle.map(|why| (AtRisk, why)));
+            found.extend(obstacle.map(|why| Problem::new(Kind::BackupUnusable, name, why)));
         }
     }
     let differences = status.config_differences.iter().filter(|one| one.key.starts_with("backup"));
-    found.extend(differences.map(|one| (AtRisk, one.to_string())));
+    found.extend(
+        differences.map(|one| Problem::new(Kind::BackupSettingsDiffer, &one.key, one.to_string())),
+    );
     found
 }
 
-fn target(target: &BackupStatus) -> Option<Finding> {
-    let (level, why) = if let Some(why) = &target.failure {
-        (AtRisk, why.clone())
+fn target(target: &BackupStatus) -> Option<Problem> {
+    let url = &target.url;
+    let problem = |kind, why: &str| Problem::new(kind, url, format!("{url}: {why}"));
+    Some(if let Some(why) = &target.failure {
+        problem(Kind::BackupFailing, why)
     } else if let Some(why) = &target.drill_failure {
-        (AtRisk, format!("the last test restore failed: {why}"))
+        problem(Kind::TestRestoreFailed, &format!("the last test restore failed: {why}"))
     } else if target.behind_ms > BACKUP_BEHIND_MAX_MS {
-        (AtRisk, format!("the backup is {} s behind", target.behind_ms / 1000))
+        problem(Kind::BackupFailing, &format!("the backup is {} s behind", target.behind_ms / 1000))
     } else if target.stored_ms.is_none() {
-        (Unknown, "nothing is known to be in the backup yet".to_owned())
+        problem(Kind::BackupFailing, "nothing is known to be in the backup yet").with_level(Unknown)
     } else {
         return None;
-    };
-    Some((level, format!("{}: {why}", target.url)))
+    })
 }

@@ -5,10 +5,10 @@ use super::condition::Conditions;
 use super::witness;
 use litefs_py_backup::agreed_offset_ms;
 use litefs_py_base::QuorumSet;
-use litefs_py_base::engine::{MemberRole, Status};
+use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status};
 
 /// Why the backup would stop without this member. With too few known clocks, it is the quorum that is in doubt.
-pub fn obstacle(status: &Status, conditions: &Conditions, without: &str) -> Option<String> {
+pub fn obstacle(status: &Status, conditions: &Conditions, without: &str) -> Option<SafetyProblem> {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let mut clocks: Vec<_> = voters
         .map(|voter| (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|it| it.clock)))
@@ -29,8 +29,9 @@ pub fn obstacle(status: &Status, conditions: &Conditions, without: &str) -> Opti
         return None;
     }
     let (_, last) = others.last()?;
-    Some(format!(
-        "the clock of {first} is {} s behind that of {last}, so the backup would stop without {without}; set the clocks (NTP)",
+    let text = format!(
+        "the clock of {first} is {} s behind that of {last}, so the backup would stop without {without}",
         others_ms.last()?.saturating_add(500) / 1000
-    ))
+    );
+    Some(SafetyProblem::new(ProblemKind::ClocksDiffer, "", text))
 }

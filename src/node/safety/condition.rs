@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::applications::GuardFindings;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{
-    BlockStatus, DataDifference, DiskCondition, UpgradeStage, WitnessStatus,
+    BlockStatus, DataDifference, DiskCondition, ProblemKind, SafetyProblem, UpgradeStage,
+    WitnessStatus,
 };
 use litefs_py_base::report::size;
 use litefs_py_mesh::CallError;
@@ -27,8 +28,11 @@ pub struct Condition {
     /// What the guards on its machine have found out, by the names of their applications.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub guards: BTreeMap<String, GuardFindings>,
-    /// What its machine warns of. Each sentence begins with the name of an application and a colon.
+    /// The problems of applications that only its machine can see.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<SafetyProblem>,
+    /// The same from a member of the release before. Each sentence begins with the name of an application and a colon.
+    #[serde(default, skip_serializing)]
     pub warnings: Vec<String>,
     /// Its machine has claimed the turn to be upgraded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -46,20 +50,13 @@ pub struct Condition {
     pub backup_obstacle: Option<String>,
 }
 
-/// What a machine warns of.
-pub struct Warning<'a> {
-    pub application: Option<&'a str>,
-    /// The whole sentence, which includes the application's name.
-    pub text: &'a str,
-}
-
 impl Condition {
-    /// Released versions send each warning as one sentence, so this takes the application's name from its beginning.
-    pub fn parse_warnings(&self) -> impl Iterator<Item = Warning<'_>> {
-        self.warnings.iter().map(|text| {
-            let application = text.split_once(": ").map(|(name, _)| name);
-            Warning { application, text }
-        })
+    pub fn all_problems(&self) -> impl Iterator<Item = SafetyProblem> {
+        let warnings = self.warnings.iter().map(|text| {
+            let application = text.split(": ").next().unwrap_or_default();
+            SafetyProblem::new(ProblemKind::Other, application, text)
+        });
+        self.problems.iter().cloned().chain(warnings)
     }
 
     pub fn describe_missing(&self, name: &str) -> String {

@@ -77,7 +77,9 @@ fn backup_obstacles(
     if status.backups.is_empty() && !differs {
         return Vec::new();
     }
-    let mut reasons = Vec::from_iter(clocks::obstacle(status, conditions, name));
+    let mut reasons = Vec::from_iter(
+        clocks::obstacle(status, conditions, name).map(|problem| problem.to_string()),
+    );
     let can_back_up = conditions.of(name).is_ok_and(|own| own.backup_obstacle.is_none());
     // Any voter may become the next leader.
     if status.leader.as_deref() == Some(name) && can_back_up {

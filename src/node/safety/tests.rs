@@ -183,7 +183,7 @@ fn the_advice_about_an_application_names_a_drained_machine() {
     assert!(reasons[0].contains("app undrain n2"), "{reasons:?}");
     cluster.status.applications[0].state = ApplicationState::Failed;
     let problems = assess(&cluster.status, &cluster.conditions).problems;
-    assert!(problems[0].text.contains("app undrain n2"), "{problems:?}");
+    assert!(problems[0].next_step.contains("app undrain n2"), "{problems:?}");
 }
 
 #[test]
@@ -218,6 +218,10 @@ impl Cluster {
 
     fn witness_of(&mut self, name: &str) -> &mut WitnessStatus {
         self.member(name).witness.as_mut().unwrap()
+    }
+
+    fn next_step(&self) -> String {
+        assess(&self.status, &self.conditions).problems.remove(0).next_step
     }
 
     /// The level, the first problem, and whether data has one copy.
@@ -283,7 +287,8 @@ fn a_node_that_has_lost_its_partner_and_the_witness_names_the_way_out() {
     cluster.witness_of("n1").reachable = false;
     cluster.status.leader = None;
     let (level, text, _) = cluster.verdict();
-    assert!(level == Failing && text.ends_with("alone with litefs-py recover"), "{text}");
+    assert!(level == Failing && text.contains("cannot be replaced"), "{text}");
+    assert!(cluster.next_step().ends_with("alone with litefs-py recover"));
 }
 
 #[test]
@@ -293,7 +298,8 @@ fn a_stale_node_says_what_the_operator_can_do() {
     cluster.silence("n2", NoCondition::Unreachable);
     cluster.status.leader = None;
     let (level, text, has_one_copy) = cluster.verdict();
-    assert!(level == Failing && text.ends_with("litefs-py recover") && has_one_copy, "{text}");
+    assert!(level == Failing && text.starts_with("n2 holds") && has_one_copy, "{text}");
+    assert!(cluster.next_step().ends_with("litefs-py recover"));
 }
 
 #[test]

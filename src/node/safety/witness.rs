@@ -1,8 +1,8 @@
 //! What a witness means for the cluster's safety, and for the stop of a node.
 
 use super::condition::{Condition, Conditions};
-use litefs_py_base::engine::SafetyLevel::{self, AtRisk, Failing, Unknown};
-use litefs_py_base::engine::{MemberRole, Status, WitnessStatus};
+use litefs_py_base::engine::SafetyLevel::{Failing, Unknown};
+use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status, WitnessStatus};
 
 pub fn votes(status: &Status) -> bool {
     status.witness.as_ref().is_some_and(|witness| witness.votes)
@@ -47,49 +47,53 @@ pub fn count_copies(status: &mut Status, conditions: &Conditions) {
     }
 }
 
-pub fn assess(status: &Status, conditions: &Conditions) -> Vec<(SafetyLevel, String)> {
+pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
     if !votes(status) {
         return Vec::new();
     }
-    let mut found = Vec::new();
+    let in_use = |text: String| SafetyProblem::new(ProblemKind::WitnessInUse, "", text);
+    let unusable = |text: String| SafetyProblem::new(ProblemKind::WitnessUnusable, "", text);
     let has_quorum = status.leader.is_some() && status.quorum.ok;
-    match (lone_node(status, conditions), holder(status, conditions)) {
-        (Some(holder), _) if !has_quorum && holder != status.name => found.push((
-            Failing,
-            format!(
-                "{holder} holds the witness's vote, and may have the only copy of newer data; bring it back, or accept the \
-                 loss with litefs-py recover"
-            ),
-        )),
-        (Some(holder), _) => found.push((
-            AtRisk,
-            format!("{holder} works alone with the witness's vote, so new data has one copy"),
-        )),
-        (None, Some(holder)) => found.push((
-            AtRisk,
-            format!("{holder} has not returned the witness's vote yet, so its loss would stop all writes"),
-        )),
+    let loan = match (lone_node(status, conditions), holder(status, conditions)) {
+        (Some(holder), _) if !has_quorum && holder != status.name => Some(
+            in_use(format!(
+                "{holder} holds the witness's vote, and may have the only copy of newer data"
+            ))
+            .with_level(Failing)
+            .with_next_step("bring it back, or accept the loss with litefs-py recover"),
+        ),
+        (Some(holder), _) => Some(in_use(format!(
+            "{holder} works alone with the witness's vote, so new data has one copy"
+        ))),
+        (None, Some(holder)) => Some(in_use(format!(
+            "{holder} has not returned the witness's vote yet, so its loss would stop all writes"
+        ))),
         (None, None) if !has_quorum && status.witness.as_ref().is_some_and(|it| !it.reachable) => {
-            found.push((
-                Failing,
-                "the witness cannot be replaced without a quorum; bring it or the other node back, or continue alone \
-                 with litefs-py recover"
-                    .to_owned(),
-            ));
+            Some(
+                unusable("the witness cannot be replaced without a quorum".to_owned())
+                    .with_level(Failing)
+                    .with_next_step(
+                        "bring it or the other node back, or continue alone with litefs-py recover",
+                    ),
+            )
         }
         (None, None) if status.witness.as_ref().is_some_and(|it| it.has_one_copy) => {
-            found.push((AtRisk, "some large files have one copy".to_owned()));
+            Some(in_use("some large files have one copy".to_owned()))
         }
-        (None, None) => {}
-    }
+        (None, None) => None,
+    };
+    let mut found = Vec::from_iter(loan);
     for (name, witness) in views(status, conditions) {
         found.extend(match witness.filter(|witness| witness.votes) {
-            Some(witness) => describe_problem(name, witness).map(|text| (AtRisk, text)),
-            None => Some((Unknown, format!("{name} has not reported that the witness votes"))),
+            Some(witness) => describe_problem(name, witness).map(unusable),
+            None => Some(
+                unusable(format!("{name} has not reported that the witness votes"))
+                    .with_level(Unknown),
+            ),
         });
     }
     let warning = views(status, conditions).find_map(|(_, witness)| witness?.warning.clone());
-    found.extend(warning.map(|text| (AtRisk, text)));
+    found.extend(warning.map(unusable));
     found
 }
 

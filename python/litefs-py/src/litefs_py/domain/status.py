@@ -235,6 +235,9 @@ class SafetyProblem:
     level: Literal["unknown", "at_risk", "failing"]
     text: str
     application: str | None = None
+    kind: str = "other"
+    subject: str = ""
+    next_step: str = ""
 
 
 @dataclass(frozen=True)

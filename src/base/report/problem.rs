@@ -1,0 +1,300 @@
+//! The problems that keep a cluster from being safe: their kinds, what each means, and what to do about it.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::safety::SafetyLevel::{self, AtRisk, Failing};
+
+/// What a problem concerns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SafetyArea {
+    Quorum,
+    Files,
+    Applications,
+    Backup,
+}
+
+/// One reason why the cluster is not safe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SafetyProblem {
+    pub area: SafetyArea,
+    pub level: SafetyLevel,
+    pub text: String,
+    /// The name of the application that it concerns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub application: Option<String>,
+    #[serde(default)]
+    pub kind: ProblemKind,
+    /// The member, application, target or setting that has the problem. It is empty for the whole cluster. The kind and
+    /// the subject stay the same while a problem lasts, and its text may change.
+    #[serde(default)]
+    pub subject: String,
+    /// What the operator can do about it.
+    #[serde(default)]
+    pub next_step: String,
+}
+
+impl SafetyProblem {
+    /// A problem with the level and the next step of its kind. The subject of an application's problem is its name.
+    pub fn new(kind: ProblemKind, subject: &str, text: impl Into<String>) -> Self {
+        let Description { area, level, next_step, .. } = kind.describe();
+        Self {
+            area,
+            level,
+            text: text.into(),
+            application: (area == SafetyArea::Applications).then(|| subject.to_owned()),
+            kind,
+            subject: subject.to_owned(),
+            next_step: next_step.replace("SUBJECT", subject),
+        }
+    }
+
+    #[must_use]
+    pub fn with_level(self, level: SafetyLevel) -> Self {
+        Self { level, ..self }
+    }
+
+    #[must_use]
+    pub fn with_next_step(self, next_step: impl Into<String>) -> Self {
+        Self { next_step: next_step.into(), ..self }
+    }
+}
+
+/// The text and the next step, in one line.
+impl std::fmt::Display for SafetyProblem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}; {}", self.text, self.next_step)
+    }
+}
+
+/// The kind of a problem. Later versions may add kinds.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemKind {
+    NoQuorum,
+    FewVoters,
+    MemberLost,
+    MemberNotReady,
+    MemberUnfit,
+    MembersCut,
+    DataDiffers,
+    WitnessInUse,
+    WitnessUnusable,
+    FilesUnreadable,
+    FilesMissing,
+    FilesUnpublished,
+    LostAndFound,
+    ApplicationDown,
+    ApplicationFailed,
+    ApplicationUnhealthy,
+    ApplicationUnprotected,
+    ApplicationNotAdded,
+    NoStandby,
+    NoBackup,
+    BackupFailing,
+    TestRestoreFailed,
+    BackupUnusable,
+    BackupSettingsDiffer,
+    ClocksDiffer,
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// What all problems of one kind have in common.
+#[derive(Debug, Clone, Copy)]
+pub struct Description {
+    pub area: SafetyArea,
+    /// The usual level.
+    pub level: SafetyLevel,
+    /// What the problem means for the owner, as a sentence.
+    pub meaning: &'static str,
+    /// The usual next step. `SUBJECT` stands for the problem's subject.
+    next_step: &'static str,
+}
+
+impl ProblemKind {
+    /// Whether the planned stop of a member can cause it.
+    pub fn can_follow_a_stop(self) -> bool {
+        matches!(
+            self,
+            Self::NoQuorum
+                | Self::MemberNotReady
+                | Self::MembersCut
+                | Self::WitnessInUse
+                | Self::WitnessUnusable
+                | Self::FilesUnreadable
+                | Self::FilesMissing
+                | Self::ApplicationDown
+                | Self::NoStandby
+        )
+    }
+
+    #[expect(clippy::too_many_lines, reason = "it is a table")]
+    pub fn describe(self) -> Description {
+        use SafetyArea::{Applications, Backup, Files, Quorum};
+        let (area, level, meaning, next_step) = match self {
+            Self::NoQuorum => (
+                Quorum,
+                Failing,
+                "Writes wait there, and applications do not run.",
+                "start the members that are down, or repair the network; if most are lost for good, run litefs-py recover",
+            ),
+            Self::FewVoters => (
+                Quorum,
+                AtRisk,
+                "Everything works, but nothing fails over.",
+                "add a machine with litefs-py token create and join, or a witness with litefs-py member add-witness",
+            ),
+            Self::MemberLost => (
+                Quorum,
+                AtRisk,
+                "The cluster has one copy and one vote fewer, so another failure may stop it.",
+                "start that machine and its node; if it is lost for good, replace it, or run litefs-py member remove SUBJECT",
+            ),
+            Self::MemberNotReady => (
+                Quorum,
+                AtRisk,
+                "The cluster cannot rely on that member if another one fails.",
+                "wait if it is catching up; otherwise run litefs-py doctor on SUBJECT, and read the log there",
+            ),
+            Self::MemberUnfit => (
+                Quorum,
+                AtRisk,
+                "An unfit member cannot take over the work of another.",
+                "make room on its disk, or repair it; litefs-py doctor on SUBJECT says more",
+            ),
+            Self::MembersCut => (
+                Quorum,
+                AtRisk,
+                "These two members could not form a quorum if another one fails.",
+                "repair the network or the firewall between them; litefs-py doctor tests the connections",
+            ),
+            Self::DataDiffers => (
+                Quorum,
+                Failing,
+                "What a program reads depends on its node, and that does not heal by itself.",
+                "save both copies (litefs-py export --stale), then stop each node that differs from the leader, empty its \
+                 data directory and start it again",
+            ),
+            Self::WitnessInUse => (
+                Quorum,
+                AtRisk,
+                "Only one of the two nodes has all data, and the other cannot take over.",
+                "start the other node, and let it catch up",
+            ),
+            Self::WitnessUnusable => (
+                Quorum,
+                AtRisk,
+                "The loss of one node may stop all writes.",
+                "start the witness, and read its log; litefs-py member add-witness adds another",
+            ),
+            Self::FilesUnreadable => (
+                Files,
+                AtRisk,
+                "Programs cannot read those files.",
+                "start what is down, or give up a dead node's copy with litefs-py member remove",
+            ),
+            Self::FilesMissing => (
+                Files,
+                AtRisk,
+                "Some large files have fewer copies than they should.",
+                "wait while SUBJECT fetches them; if it does not, see that it runs and has room on its disk",
+            ),
+            Self::FilesUnpublished => (
+                Files,
+                AtRisk,
+                "Those changes would be lost with that machine.",
+                "run litefs-py status on SUBJECT, which names the files, and read in the log there why they were refused",
+            ),
+            Self::LostAndFound => (
+                Files,
+                AtRisk,
+                "Some files lack what a program has written to them.",
+                "save what you need from lost+found, and remove its files",
+            ),
+            Self::ApplicationDown => (
+                Applications,
+                Failing,
+                "Its clients get no answer.",
+                "read litefs-py app logs SUBJECT; litefs-py app list says why no machine runs it",
+            ),
+            Self::ApplicationFailed => (
+                Applications,
+                Failing,
+                "Its clients get no answer. The cluster goes on trying.",
+                "read litefs-py app logs SUBJECT, and remove the cause",
+            ),
+            Self::ApplicationUnhealthy => (
+                Applications,
+                AtRisk,
+                "It runs, but some of its clients may get errors.",
+                "read litefs-py app logs SUBJECT",
+            ),
+            Self::ApplicationUnprotected => (
+                Applications,
+                AtRisk,
+                "A failover could lose data, or leave a part of the application behind.",
+                "change the application's options with litefs-py app update SUBJECT, or remove the cause on that machine",
+            ),
+            Self::ApplicationNotAdded => (
+                Applications,
+                AtRisk,
+                "An application of the seed does not run.",
+                "remove the cause on that machine, which then tries again, or run litefs-py app add SUBJECT",
+            ),
+            Self::NoStandby => (
+                Applications,
+                AtRisk,
+                "The application may stay down if its machine fails.",
+                "start another machine that can run it; litefs-py app list says what each one lacks",
+            ),
+            Self::NoBackup => (
+                Backup,
+                AtRisk,
+                "A mistake or the loss of all machines cannot be undone.",
+                "set a target with litefs-py config set backup.targets URL",
+            ),
+            Self::BackupFailing => (
+                Backup,
+                AtRisk,
+                "The newest changes are on the members, but not in that backup.",
+                "see that the target can be reached and has room; litefs-py backup now tries again, and says what fails",
+            ),
+            Self::TestRestoreFailed => (
+                Backup,
+                AtRisk,
+                "A real restore from that backup may fail too.",
+                "run litefs-py backup drill, which names what is damaged, and check the target's disk",
+            ),
+            Self::BackupUnusable => (
+                Backup,
+                AtRisk,
+                "The backup would stop if that member became the leader.",
+                "give SUBJECT the same target, key and credentials as the leader; litefs-py doctor checks them there",
+            ),
+            Self::BackupSettingsDiffer => (
+                Backup,
+                AtRisk,
+                "The backup may change or stop when another member leads.",
+                "give all nodes one value with litefs-py config set SUBJECT VALUE",
+            ),
+            Self::ClocksDiffer => (
+                Backup,
+                AtRisk,
+                "The backup needs a quorum of clocks that agree.",
+                "set the clocks (NTP)",
+            ),
+            Self::Other => (
+                Applications,
+                AtRisk,
+                "A member that runs another release reports this.",
+                "run litefs-py status on that member",
+            ),
+        };
+        Description { area, level, meaning, next_step }
+    }
+}
