@@ -11,9 +11,10 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::consensus::rpc::Request;
+use super::consensus::rpc::{AnnounceCall, AnnounceRecordsCall};
 use super::database::Shared;
 use litefs_py_base::NodeId;
+use litefs_py_mesh::Call;
 
 /// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
@@ -86,12 +87,12 @@ impl Announcements {
             return None;
         }
         let request = match change {
-            Announced::Transaction(txid) => Request::Announce { txid, keys },
+            Announced::Transaction(txid) => AnnounceCall::write_request(&(txid, keys)),
             Announced::Records { directory, number, .. } => {
-                Request::AnnounceRecords { directory, number, keys }
+                AnnounceRecordsCall::write_request(&(directory, number, keys))
             }
         };
-        let request = request.encode().ok()?;
+        let request = request.ok()?;
         let tell = |node: NodeId| {
             let me = Arc::clone(self);
             let group = Arc::clone(&shared.group);

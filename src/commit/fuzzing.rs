@@ -2,18 +2,39 @@
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
-use crate::consensus::rpc::{Answer, Request};
+use std::fmt::Debug;
+
+use crate::consensus::rpc::{
+    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, LockAnswer, LockCall,
+    ProposeCall, RecallCall, StageCall, UnlockCall, UsageCall, WaitedForCall, WriterCall,
+};
 use litefs_py_base::{Boot, DatabaseName, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Command, Ticket};
+use litefs_py_mesh::Call;
 
 pub fn rpc(bytes: &[u8]) {
-    if let Ok(request) = Request::decode(bytes) {
-        let again = request.encode().map(|bytes| Request::decode(&bytes));
-        assert_eq!(again, Ok(Ok(request)));
+    round_trip::<ProposeCall>(bytes);
+    round_trip::<LockCall>(bytes);
+    round_trip::<UnlockCall>(bytes);
+    round_trip::<RecallCall>(bytes);
+    round_trip::<HeldCall>(bytes);
+    round_trip::<StageCall>(bytes);
+    round_trip::<WriterCall>(bytes);
+    round_trip::<WaitedForCall>(bytes);
+    round_trip::<UsageCall>(bytes);
+    round_trip::<AnnounceCall>(bytes);
+    round_trip::<CommitTimeCall>(bytes);
+    round_trip::<AnnounceRecordsCall>(bytes);
+}
+
+fn round_trip<C: Call<Request: PartialEq + Debug, Answer: PartialEq + Debug>>(bytes: &[u8]) {
+    if let Ok(request) = C::read_request(bytes) {
+        let again = C::write_request(&request).ok().and_then(|bytes| C::read_request(&bytes).ok());
+        assert_eq!(again, Some(request));
     }
-    if let Ok(answer) = Answer::decode(bytes) {
-        let again = answer.encode().map(|bytes| Answer::decode(&bytes));
-        assert_eq!(again, Ok(Ok(answer)));
+    if let Ok(answer) = C::read_answer(bytes) {
+        let again = C::write_answer(&answer).ok().and_then(|bytes| C::read_answer(&bytes).ok());
+        assert_eq!(again, Some(answer));
     }
 }
 
@@ -21,13 +42,12 @@ pub fn rpcs() -> Vec<Vec<u8>> {
     let id = TransactionId { node: NodeId(1), boot: Boot(2), sequence: 3 };
     let ticket = Ticket { boot: Boot(2), number: 9 };
     let Ok(database) = DatabaseName::new("app.db") else { return Vec::new() };
-    let requests = [
-        Request::Propose { term: 4, command: Command::Abandon { id } },
-        Request::Lock { term: 3, database: database.clone(), ticket },
-        Request::Held { term: u64::MAX },
+    let messages = [
+        ProposeCall::write_request(&(4, Command::Abandon { id })).ok(),
+        LockCall::write_request(&Hold { term: 3, database: database.clone(), ticket }).ok(),
+        HeldCall::write_request(&u64::MAX).ok(),
+        LockCall::write_answer(&LockAnswer::Granted { index: 77 }).ok(),
+        HeldCall::write_answer(&vec![(database, ticket)]).ok(),
     ];
-    let answers =
-        [Answer::Granted { index: 77 }, Answer::Held { databases: vec![(database, ticket)] }];
-    let requests = requests.iter().flat_map(Request::encode);
-    requests.chain(answers.iter().flat_map(Answer::encode)).map(Vec::from).collect()
+    messages.into_iter().flatten().map(Vec::from).collect()
 }

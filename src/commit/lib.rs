@@ -62,7 +62,7 @@ mod visibility;
 pub use announcements::Announced;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
-pub use consensus::rpc::WriteCall;
+pub use consensus::rpc::WRITE_METHOD;
 pub use consensus::wait_limit::CALLER_POLL_INTERVAL;
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;

@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use super::consensus::rpc::{Answer, Request, Usage};
+use super::consensus::rpc::{CommitTimeCall, KnowsBlocksCall, KnowsRecordsCall, Usage, UsageCall};
 use super::database::{Database, Shared};
 use super::settings::CALL_TIMEOUT;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_mesh::Call;
+
+type Answers<T> = Vec<(NodeId, Option<T>)>;
 
 /// Each question goes to all members that this node reaches, at the same time.
 #[derive(Clone, Copy)]
@@ -22,14 +25,17 @@ impl<'a> MemberSurvey<'a> {
     }
 
     /// Asks all reachable nodes. The answer of a node whose version does not know the request is `None`.
-    fn ask_others(self, request: Request) -> Result<Vec<(NodeId, Option<Answer>)>, TransferError> {
+    fn ask_others<C: Call<Request: Send>>(
+        self,
+        request: C::Request,
+    ) -> Result<Answers<C::Answer>, TransferError> {
         let group = Arc::clone(&self.shared.group);
         self.shared.wait_for(async move {
             let group = &group;
             let request = &request;
             let ask = |node| async move {
-                match group.call(node, request.encode().ok()?, CALL_TIMEOUT).await {
-                    Ok(answer) => Some((node, Some(Answer::decode(&answer).ok()?))),
+                match C::call(&**group, node, request, CALL_TIMEOUT).await {
+                    Ok(answer) => Some((node, Some(answer))),
                     Err(why) => why.is_unknown_request().then_some((node, None)),
                 }
             };
@@ -42,13 +48,7 @@ impl<'a> MemberSurvey<'a> {
         self,
         name: &DatabaseName,
     ) -> Result<Vec<(NodeId, Option<Usage>)>, TransferError> {
-        let answers = self.ask_others(Request::Usage { database: name.clone() })?;
-        let usage = |(node, answer)| match answer {
-            Some(Answer::Usage(usage)) => Some((node, Some(usage))),
-            Some(_) => None,
-            None => Some((node, None)),
-        };
-        Ok(answers.into_iter().filter_map(usage).collect())
+        self.ask_others::<UsageCall>(name.clone())
     }
 
     /// The name of a member that runs a version without files, as far as the members answer.
@@ -59,19 +59,18 @@ impl<'a> MemberSurvey<'a> {
 
     /// The names of the members that run a version without blocks, and of those that do not answer.
     pub fn members_without_blocks(self) -> Result<(Vec<String>, Vec<String>), TransferError> {
-        self.members_without(Request::KnowsBlocks)
+        self.members_without::<KnowsBlocksCall>()
     }
 
     /// Like [`Self::members_without_blocks`], for records.
     pub fn members_without_records(self) -> Result<(Vec<String>, Vec<String>), TransferError> {
-        self.members_without(Request::KnowsRecords)
+        self.members_without::<KnowsRecordsCall>()
     }
 
-    fn members_without(
+    fn members_without<C: Call<Request = ()>>(
         self,
-        request: Request,
     ) -> Result<(Vec<String>, Vec<String>), TransferError> {
-        let answers = self.ask_others(request)?;
+        let answers = self.ask_others::<C>(())?;
         let mut silent = self.shared.group.others();
         silent.retain(|node| answers.iter().all(|(answered, _)| answered != node));
         let earlier = answers.iter().filter(|(_, answer)| answer.is_none());
@@ -97,9 +96,9 @@ impl<'a> MemberSurvey<'a> {
     pub fn ask_commit_time(self, database: &Database) -> Result<bool, TransferError> {
         let first_index =
             database.state().incarnation().map_or(u64::MAX, |incarnation| incarnation.0);
-        let answers = self.ask_others(Request::CommitTime { database: database.name.clone() })?;
+        let answers = self.ask_others::<CommitTimeCall>(database.name.clone())?;
         for (_, answer) in &answers {
-            if let Some(Answer::CommitTime(Some(time))) = answer
+            if let Some(Some(time)) = answer
                 && time.index >= first_index
             {
                 database.storage().last_commit().set(*time);

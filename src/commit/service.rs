@@ -6,34 +6,25 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::JoinError;
 use tokio::time::timeout;
 
 use super::announcements::Announced;
 use super::consensus::arbiter::{Arbiter, Holder};
 use super::consensus::group::{GroupError, SharedGroup};
-use super::consensus::rpc::{Answer, Program, Request, RpcError};
+use super::consensus::rpc::{
+    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, KnowsBlocksCall,
+    KnowsRecordsCall, KnowsResizeCall, LockCall, Program, Progress, ProposeCall, RecallCall,
+    StageCall, UnlockCall, UsageCall, WRITE_METHOD, WaitedForCall, Writer, WriterCall,
+};
 use super::database::local_holder;
 use super::databases::AllDatabases;
 use super::settings::LOCK_CALL_TIME;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::{Command, Payload};
+use litefs_py_mesh::{Call, HandlerError, Versioned};
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
 pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;
-
-/// Why a request of another node failed. That node gets the text.
-#[derive(Debug, thiserror::Error)]
-pub enum ServiceError {
-    #[error(transparent)]
-    Encoding(#[from] RpcError),
-    #[error(transparent)]
-    Group(#[from] GroupError),
-    #[error(transparent)]
-    Task(#[from] JoinError),
-    #[error("the fetch of the staged file ended without a result")]
-    FetchEnded,
-}
 
 pub struct Service {
     pub group: SharedGroup,
@@ -48,57 +39,69 @@ impl Service {
     ///
     /// # Errors
     /// The request cannot be decoded or carried out.
-    pub async fn call(&self, from: NodeId, request: &[u8]) -> Result<Bytes, ServiceError> {
-        let request = Request::decode(request)?;
-        let answer = match request {
-            Request::Propose { term, command } => self.propose(from, term, command).await?,
-            Request::Lock { term, database, ticket } => {
-                self.arbiter.request(term, database, from, ticket).await
+    pub async fn call(&self, from: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        match Versioned::tag(request) {
+            ProposeCall::TAG => {
+                let (term, command) = ProposeCall::read_request(request)?;
+                self.propose(from, term, command).await.map_err(HandlerError::failed)?;
+                ProposeCall::write_answer(&())
             }
-            Request::Unlock { term, database, ticket } => {
+            LockCall::TAG => {
+                let Hold { term, database, ticket } = LockCall::read_request(request)?;
+                LockCall::write_answer(&self.arbiter.request(term, database, from, ticket).await)
+            }
+            UnlockCall::TAG => {
+                let Hold { term, database, ticket } = UnlockCall::read_request(request)?;
                 self.arbiter.release(term, &database, from, ticket);
-                Answer::Ok
+                UnlockCall::write_answer(&())
             }
-            Request::Recall { term, database, ticket } => {
-                self.on_blocking(move |databases| {
-                    databases.catalog().recall(term, &database, ticket);
-                })
-                .await;
-                Answer::Ok
+            RecallCall::TAG => {
+                let Hold { term, database, ticket } = RecallCall::read_request(request)?;
+                self.on_blocking(move |all| all.catalog().recall(term, &database, ticket)).await?;
+                RecallCall::write_answer(&())
             }
-            Request::Stage { sha256, len } => self.stage(from, sha256, len).await?,
-            Request::Writer { database } => Answer::Writer {
-                node: self.arbiter.holder(&database),
-                program: self.local_writer(&database),
-            },
-            Request::WaitedFor { term, database, leader } => {
-                if self.arbiter.was_waited_for(term, &database, leader) {
-                    Answer::Ok
-                } else {
-                    Answer::Waiting
-                }
+            HeldCall::TAG => {
+                let term = HeldCall::read_request(request)?;
+                HeldCall::write_answer(&self.databases.catalog().held(term))
             }
-            Request::KnowsResize | Request::KnowsBlocks | Request::KnowsRecords => Answer::Ok,
-            Request::Usage { database } => {
-                let databases = Arc::clone(&self.databases);
-                let usage = tokio::task::spawn_blocking(move || {
-                    databases.ordinary_files().usage_here(&database)
-                })
-                .await;
-                Answer::Usage(usage?)
+            StageCall::TAG => {
+                let (sha256, len) = StageCall::read_request(request)?;
+                StageCall::write_answer(&self.stage(from, sha256, len).await?)
             }
-            Request::Announce { txid, keys } => self.hear(Announced::Transaction(txid), keys).await,
-            Request::AnnounceRecords { directory, number, keys } => {
-                self.hear(Announced::Records { node: from, directory, number }, keys).await
+            WriterCall::TAG => {
+                let database = WriterCall::read_request(request)?;
+                let node = self.arbiter.holder(&database);
+                WriterCall::write_answer(&Writer { node, program: self.local_writer(&database) })
             }
-            Request::CommitTime { database } => Answer::CommitTime(
-                self.databases.find(&database).and_then(|found| found.commit_time()),
-            ),
-            Request::Held { term } => {
-                Answer::Held { databases: self.databases.catalog().held(term) }
+            WaitedForCall::TAG => {
+                let (term, database, leader) = WaitedForCall::read_request(request)?;
+                let leads = self.arbiter.was_waited_for(term, &database, leader);
+                WaitedForCall::write_answer(&if leads { Progress::Done } else { Progress::Waiting })
             }
-        };
-        Ok(answer.encode()?)
+            KnowsResizeCall::TAG => KnowsResizeCall::write_answer(&()),
+            KnowsBlocksCall::TAG => KnowsBlocksCall::write_answer(&()),
+            KnowsRecordsCall::TAG => KnowsRecordsCall::write_answer(&()),
+            UsageCall::TAG => {
+                let database = UsageCall::read_request(request)?;
+                let usage = self.on_blocking(move |all| all.ordinary_files().usage_here(&database));
+                UsageCall::write_answer(&usage.await?)
+            }
+            AnnounceCall::TAG => {
+                let (txid, keys) = AnnounceCall::read_request(request)?;
+                self.hear(Announced::Transaction(txid), keys).await;
+                AnnounceCall::write_answer(&())
+            }
+            AnnounceRecordsCall::TAG => {
+                let (directory, number, keys) = AnnounceRecordsCall::read_request(request)?;
+                self.hear(Announced::Records { node: from, directory, number }, keys).await;
+                AnnounceRecordsCall::write_answer(&())
+            }
+            CommitTimeCall::TAG => {
+                let found = self.databases.find(&CommitTimeCall::read_request(request)?);
+                CommitTimeCall::write_answer(&found.and_then(|found| found.commit_time()))
+            }
+            _ => Err(HandlerError::UnknownTag(WRITE_METHOD)),
+        }
     }
 
     /// The program on this node that holds the write lock of a database.
@@ -108,7 +111,7 @@ impl Service {
     }
 
     /// Answers when the kernel no longer has the names that are about to change.
-    async fn hear(&self, change: Announced, keys: Vec<u64>) -> Answer {
+    async fn hear(&self, change: Announced, keys: Vec<u64>) {
         let databases = &self.databases;
         let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
@@ -119,7 +122,6 @@ impl Service {
         if let Some(left) = databases.shared().cache_time_left() {
             tokio::time::sleep(left).await;
         }
-        Answer::Ok
     }
 
     /// Fetches a staged file in the background. If that takes long, the caller gets `Waiting` and asks again.
@@ -128,7 +130,7 @@ impl Service {
         from: NodeId,
         sha256: [u8; 32],
         len: u64,
-    ) -> Result<Answer, ServiceError> {
+    ) -> Result<Progress, HandlerError> {
         let mut fetched = {
             let mut fetching = self.fetching.lock();
             let under_way = fetching.entry(sha256).or_insert_with(|| {
@@ -145,29 +147,30 @@ impl Service {
             under_way.clone()
         };
         match timeout(LOCK_CALL_TIME, fetched.wait_for(Option::is_some)).await {
-            Ok(Ok(done)) => Ok(done.clone().unwrap_or(Ok(())).map(|()| Answer::Ok)?),
-            Ok(Err(_ended)) => Err(ServiceError::FetchEnded),
-            Err(_under_way) => Ok(Answer::Waiting),
+            Ok(Ok(done)) => {
+                done.clone().transpose().map(|_| Progress::Done).map_err(HandlerError::failed)
+            }
+            Ok(Err(_ended)) => {
+                Err(HandlerError::failed("the fetch of the staged file ended without a result"))
+            }
+            Err(_under_way) => Ok(Progress::Waiting),
         }
     }
 
-    async fn propose(
-        &self,
-        from: NodeId,
-        term: u64,
-        command: Command,
-    ) -> Result<Answer, ServiceError> {
+    async fn propose(&self, from: NodeId, term: u64, command: Command) -> Result<(), GroupError> {
         if let Some(commit) = command.commit()
             && let Payload::Staged { sha256, len } = &commit.payload
         {
             self.group.fetch_staged(from, *sha256, *len).await?;
         }
-        self.arbiter.propose(term, command).await?;
-        Ok(Answer::Ok)
+        self.arbiter.propose(term, command).await
     }
 
-    async fn on_blocking(&self, work: impl FnOnce(&AllDatabases) + Send + 'static) {
+    async fn on_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&AllDatabases) -> T + Send + 'static,
+    ) -> Result<T, HandlerError> {
         let databases = Arc::clone(&self.databases);
-        let _done = tokio::task::spawn_blocking(move || work(&databases)).await;
+        tokio::task::spawn_blocking(move || work(&databases)).await.map_err(HandlerError::failed)
     }
 }

@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use crate::consensus::group::{Group, GroupError, Leadership};
-use crate::consensus::rpc::{Answer, RpcError};
+use crate::consensus::rpc::{ProposeCall, UNREADABLE};
 use crate::database::{Database, Shared};
 use crate::databases::AllDatabases;
 use crate::file_api::{DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
@@ -24,6 +24,7 @@ use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClo
 use litefs_py_logic::cluster::{Command, State};
 use litefs_py_logic::sqlite::journal::JournalHeader;
 use litefs_py_logic::sqlite::locks::{PENDING, RESERVED, SHARED_FIRST, SHARED_SIZE};
+use litefs_py_mesh::Call;
 use litefs_py_raft::IncomingDatabase;
 use litefs_py_store::{OwnConnection, OwnPages, OwnTransaction, Store};
 
@@ -109,9 +110,9 @@ impl Group for TestGroup {
     ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         self.calls.send_modify(|calls| calls.push(request));
         let answer = if to == EARLIER_VERSION {
-            Err(GroupError::call(RpcError::Body("unknown variant".to_owned())))
+            Err(GroupError::call(UNREADABLE))
         } else {
-            Ok(Answer::Ok.encode().unwrap())
+            Ok(ProposeCall::write_answer(&()).unwrap())
         };
         async { answer }.boxed()
     }

@@ -1,4 +1,4 @@
-//! Answers the requests of other nodes ([`Request`]).
+//! Answers the calls of other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::task::JoinError;
 
 use super::client::ClientError;
 use super::data::litefs_checksum_at;
-use super::error::LeaseError;
-use super::messages::{LitefsCall, RemoteError, Request};
+use super::messages::{
+    ChangeCall, Check, CheckCall, CompareCall, HandOverCall, Handover, HelloCall, LITEFS_METHOD,
+    RemoteError, RenewCall, StatusCall,
+};
 use super::node::Litefs;
 use super::positions::{Comparison, Positions, compare};
 use super::timing;
 use litefs_py_base::{NodeId, Position};
 use litefs_py_logic::cluster::LeaseChange;
-use litefs_py_mesh::{HandlerError, RpcHandler};
+use litefs_py_mesh::{Call, HandlerError, Json, RpcHandler};
 
 /// How long LiteFS may take to report its status for another node. After that, its files are read instead.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -34,10 +34,6 @@ enum AnswerError {
     #[error("this node is not primary")]
     NotPrimary,
     #[error(transparent)]
-    Encoding(#[from] HandlerError),
-    #[error(transparent)]
-    Lease(#[from] LeaseError),
-    #[error(transparent)]
     Client(#[from] ClientError),
     #[error(transparent)]
     Task(#[from] JoinError),
@@ -45,35 +41,40 @@ enum AnswerError {
 
 impl Litefs {
     /// Answers another node.
-    async fn answer(
-        self: &Arc<Self>,
-        from: NodeId,
-        request: Request,
-    ) -> Result<Bytes, AnswerError> {
-        match request {
-            Request::Hello => json(&()),
-            Request::Change(change) => {
+    async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        match Json::tag(request) {
+            HelloCall::TAG => HelloCall::write_answer(&()),
+            ChangeCall::TAG => {
+                let change = ChangeCall::read_request(request)?;
                 if let LeaseChange::Acquire { node, .. } | LeaseChange::End { node, .. } = &change
                     && *node != from
                 {
-                    return Err(AnswerError::OtherNode);
+                    return Err(HandlerError::failed(AnswerError::OtherNode));
                 }
-                json(&self.propose_here(change).await?)
+                let outcome = self.propose_here(change).await;
+                ChangeCall::write_answer(&outcome.map_err(HandlerError::failed)?)
             }
-            Request::Renew { session } => {
-                let within = timing::answer(self.settings.ttl);
-                json(&self.renew_here(&session, within).await?)
+            RenewCall::TAG => {
+                let session = RenewCall::read_request(request)?.session;
+                let holds = self.renew_here(&session, timing::answer(self.settings.ttl)).await;
+                RenewCall::write_answer(&holds.map_err(HandlerError::failed)?)
             }
-            Request::Standing => json(&self.current_status(STATUS_TIMEOUT).await),
-            Request::Compare(positions) => json(&self.compare(positions).await?),
-            Request::Check { database, within_ms } => {
-                json(&self.check_here(&database, Duration::from_millis(within_ms)).await)
+            StatusCall::TAG => StatusCall::write_answer(&self.current_status(STATUS_TIMEOUT).await),
+            CompareCall::TAG => {
+                let compared = self.compare(CompareCall::read_request(request)?).await;
+                CompareCall::write_answer(&compared.map_err(HandlerError::failed)?)
             }
-            Request::HandOver { to, asked, within_ms } => {
-                let within = Duration::from_millis(within_ms);
-                let done = self.hand_over(to, Some(asked), within).await;
-                json(&done.map_err(|error| RemoteError(error.to_string())))
+            CheckCall::TAG => {
+                let Check { database, within_ms } = CheckCall::read_request(request)?;
+                let copy = self.check_here(&database, Duration::from_millis(within_ms)).await;
+                CheckCall::write_answer(&copy)
             }
+            HandOverCall::TAG => {
+                let Handover { to, asked, within_ms } = HandOverCall::read_request(request)?;
+                let done = self.hand_over(to, Some(asked), Duration::from_millis(within_ms)).await;
+                HandOverCall::write_answer(&done.map_err(|error| RemoteError(error.to_string())))
+            }
+            _ => Err(HandlerError::UnknownTag(LITEFS_METHOD)),
         }
     }
 
@@ -101,10 +102,6 @@ impl Litefs {
     }
 }
 
-fn json<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, AnswerError> {
-    Ok(LitefsCall::write_answer(value)?)
-}
-
 impl RpcHandler for Litefs {
     fn call(
         &self,
@@ -114,8 +111,7 @@ impl RpcHandler for Litefs {
     ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         Box::pin(async move {
             let this = self.this().ok_or_else(|| HandlerError::failed("the node is stopping"))?;
-            let request = <LitefsCall>::read_request(&request)?;
-            this.answer(from, request).await.map_err(HandlerError::failed)
+            this.answer(from, &request).await
         })
     }
 }

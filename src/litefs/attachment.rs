@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep};
 
 use super::data::set_litefs_aside;
 use super::error::SetAsideError;
-use super::messages::Request;
+use super::messages::CompareCall;
 use super::node::Litefs;
 use super::positions::{Comparison, Positions};
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::cluster::Holder;
-use litefs_py_mesh::CallError;
+use litefs_py_mesh::{Call, CallError};
 
 /// The interval between checks while no log entry arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -153,9 +153,8 @@ impl Litefs {
         if ours.positions.is_empty() {
             return Ok(Positions::new());
         }
-        let compare = Request::Compare(ours.positions.clone());
         let compared: BTreeMap<String, Comparison> =
-            self.ask(holder.node, &compare, COMPARE_TIMEOUT).await?;
+            CompareCall::call(&self.mesh, holder.node, &ours.positions, COMPARE_TIMEOUT).await?;
         let primary = self.name_of(holder.node);
         // If LiteFS was attached to this primary before, nobody else has written since.
         let same = last == Some(holder.tenure);

@@ -10,13 +10,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 use super::client::ClientError;
-use super::messages::Request;
+use super::messages::{Check, CheckCall, StatusCall};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions};
 use litefs_py_base::engine::{Copy, Unavailable};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Incarnation, NodeId};
-use litefs_py_mesh::PeerEventKind;
+use litefs_py_mesh::{Call, PeerEventKind};
 use litefs_py_store::{SqliteFile, SqliteFileError};
 
 /// How long LiteFS may take to begin an export.
@@ -59,7 +59,7 @@ impl Litefs {
         let status: LitefsStatus = if node == self.me {
             self.client.status(within).await.map_err(|error| Unavailable(error.to_string()))?
         } else {
-            let answer = self.ask(node, &Request::Standing, within).await;
+            let answer = StatusCall::call(&self.mesh, node, &(), within).await;
             answer.map_err(|error| Unavailable(error.to_string()))?
         };
         Ok(status.positions)
@@ -76,8 +76,8 @@ impl Litefs {
                 Copy::Unread { why: "the node cannot be reached".to_owned() }
             } else {
                 let within_ms = u64::try_from(within.as_millis() / 2).unwrap_or(u64::MAX);
-                let request = Request::Check { database: database.to_owned(), within_ms };
-                let answer = self.ask(*node, &request, within).await;
+                let request = Check { database: database.to_owned(), within_ms };
+                let answer = CheckCall::call(&self.mesh, *node, &request, within).await;
                 answer.unwrap_or_else(|error| Copy::Unread { why: error.to_string() })
             };
             (*node, copy)

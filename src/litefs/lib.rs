@@ -67,7 +67,7 @@ mod yml;
 
 pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};
 pub use lifecycle::LitefsError;
-pub use messages::LitefsCall;
+pub use messages::LITEFS_METHOD;
 pub use node::{Litefs, Parts};
 pub use positions::{Positions, holds_all_of};
 pub use process::application::Application;

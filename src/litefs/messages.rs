@@ -1,58 +1,59 @@
-//! The messages that nodes send each other about LiteFS: one method of the mesh, JSON both ways.
+//! The calls that nodes make about LiteFS. [`super::answers`] has their handler.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::node::Litefs;
-use super::positions::Positions;
+use super::positions::{Comparison, LitefsStatus, Positions};
 use litefs_py_base::NodeId;
-use litefs_py_logic::cluster::LeaseChange;
-use litefs_py_mesh::{CallError, Endpoint, Json};
+use litefs_py_base::engine::Copy;
+use litefs_py_logic::cluster::{LeaseChange, Refused};
+use litefs_py_mesh::{Call, calls};
 
-/// The one call of this crate. The type of the answer, `T`, depends on the request.
-pub type LitefsCall<T = ()> = Endpoint<90, Json<Request>, Json<T>>;
+/// The number that all calls of this crate share.
+pub const LITEFS_METHOD: u8 = HelloCall::NUMBER;
 
-/// A request. `answers` says what each of them returns.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Request {
-    /// Checks whether the node supports leases.
-    Hello,
-    /// Asks the leader to change the lease.
-    Change(LeaseChange),
-    /// Asks the leader to confirm a session.
-    Renew { session: String },
-    /// Asks for the status of the node's LiteFS.
-    Standing,
-    /// Asks the primary to compare these positions with its own.
-    Compare(Positions),
-    /// Asks the node to read and check its copy of a database.
-    Check { database: String, within_ms: u64 },
-    /// Asks the primary to hand the lease over. `asked` says who requested the switchover.
-    HandOver { to: Option<NodeId>, asked: String, within_ms: u64 },
+calls! {
+    /// Is LiteFS your engine?
+    pub HelloCall = 90: Json<()> as "Hello" => Json<()>;
+    /// To the leader: change the lease.
+    pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), Refused>>;
+    /// To the leader: does this session still hold the lease?
+    pub RenewCall = 90: Json<Renewal> as "Renew" => Json<bool>;
+    /// What is the status of your LiteFS?
+    pub StatusCall = 90: Json<()> as "Standing" => Json<LitefsStatus>;
+    /// To the primary: compare these positions with your own.
+    pub CompareCall = 90: Json<Positions> as "Compare" => Json<BTreeMap<String, Comparison>>;
+    /// Read and check your copy of a database.
+    pub CheckCall = 90: Json<Check> as "Check" => Json<Copy>;
+    /// To the primary: hand the lease over, and answer with the new primary.
+    pub HandOverCall = 90: Json<Handover> as "HandOver" => Json<Result<NodeId, RemoteError>>;
 }
 
-/// The error in the answer to [`Request::HandOver`]. It is sent as plain text.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Renewal {
+    pub session: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Check {
+    pub database: String,
+    pub within_ms: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Handover {
+    pub to: Option<NodeId>,
+    /// Who requested the switchover.
+    pub asked: String,
+    pub within_ms: u64,
+}
+
+/// The error in the answer to a [`HandOverCall`]. It is sent as plain text.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(transparent)]
 #[error("{0}")]
 pub struct RemoteError(pub String);
-
-impl Litefs {
-    /// Sends a request to another node.
-    ///
-    /// # Errors
-    /// The node cannot be reached, did not answer in time, or refused.
-    pub(super) async fn ask<T: Serialize + DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: &Request,
-        within: Duration,
-    ) -> Result<T, CallError> {
-        LitefsCall::call(&self.mesh, node, request, within).await
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -60,11 +61,19 @@ mod tests {
 
     #[test]
     fn the_wire_format_is_that_of_earlier_versions() {
-        <LitefsCall>::assert_wire(90, br#""Hello""#, b"null");
-        LitefsCall::<Result<NodeId, RemoteError>>::assert_wire(
-            90,
-            br#"{"HandOver":{"to":2,"asked":"a","within_ms":5}}"#,
-            br#"{"Err":"no"}"#,
+        HelloCall::assert_wire(90, br#""Hello""#, b"null");
+        let change = br#"{"Change":{"Identify":{"cluster_id":"c"}}}"#;
+        ChangeCall::assert_wire(90, change, br#"{"Err":"LeaseHeld"}"#);
+        RenewCall::assert_wire(90, br#"{"Renew":{"session":"s"}}"#, b"true");
+        let status = concat!(
+            r#"{"running":true,"primary":false,"attached_to":"a","litefs_id":"1","#,
+            r#""cluster_id":"c","positions":{},"tenure":2}"#
         );
+        StatusCall::assert_wire(90, br#""Standing""#, status.as_bytes());
+        CompareCall::assert_wire(90, br#"{"Compare":{}}"#, br#"{"a.db":"Follows"}"#);
+        let check = br#"{"Check":{"database":"a.db","within_ms":5}}"#;
+        CheckCall::assert_wire(90, check, br#"{"state":"missing"}"#);
+        let handover = br#"{"HandOver":{"to":2,"asked":"a","within_ms":5}}"#;
+        HandOverCall::assert_wire(90, handover, br#"{"Err":"no"}"#);
     }
 }

@@ -15,13 +15,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::HandoverError;
-use super::messages::{RemoteError, Request};
+use super::messages::{HandOverCall, Handover, RemoteError, StatusCall};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::{NodeId, Position};
 use litefs_py_logic::cluster::LeaseChange;
-use litefs_py_mesh::PeerEventKind;
+use litefs_py_mesh::{Call, PeerEventKind};
 
 /// The longest time for which writers are blocked.
 const WRITES_BLOCKED_MAX: Duration = Duration::from_secs(10);
@@ -53,10 +53,10 @@ impl Litefs {
             return done.map_err(|error| SwitchoverError::Unavailable(error.to_string()));
         }
         let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-        let request = Request::HandOver { to, asked, within_ms };
-        let answer = self.ask(holder, &request, within + REQUEST_TIMEOUT).await;
-        let done: Result<NodeId, RemoteError> =
-            answer.map_err(|error| SwitchoverError::Unavailable(error.to_string()))?;
+        let request = Handover { to, asked, within_ms };
+        let answer =
+            HandOverCall::call(&self.mesh, holder, &request, within + REQUEST_TIMEOUT).await;
+        let done = answer.map_err(|error| SwitchoverError::Unavailable(error.to_string()))?;
         done.map_err(|RemoteError(why)| SwitchoverError::Unavailable(why))
     }
 
@@ -177,7 +177,7 @@ impl Litefs {
     ) -> Result<(), HandoverError> {
         loop {
             let theirs: LitefsStatus =
-                self.ask(target, &Request::Standing, REQUEST_TIMEOUT).await?;
+                StatusCall::call(&self.mesh, target, &(), REQUEST_TIMEOUT).await?;
             // A LiteFS that answers slowly does not say to whom it is attached.
             let gone =
                 !theirs.running || theirs.attached_to.is_some_and(|to| to != self.settings.name);

@@ -16,7 +16,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
 use litefs_py_logic::cluster::{Change, Node, Part, TokenState};
-use litefs_py_mesh::{JoinToken, secret_sha256};
+use litefs_py_mesh::{Call, JoinToken, secret_sha256};
 
 /// The delay before a retry while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -11,7 +11,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::clock::{unix_ms, unix_seconds};
 use litefs_py_base::members::MemberRefusal;
 use litefs_py_logic::cluster::{Change, Part, Refused, State, TokenState};
-use litefs_py_mesh::{Admission, CLOCK_OFF, JoinAnswer, JoinRequest, secret_sha256};
+use litefs_py_mesh::{Admission, CLOCK_OFF, Call, JoinAnswer, JoinRequest, secret_sha256};
 
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -12,7 +12,7 @@ use super::membership::Membership;
 use super::witness;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::check_member;
-use litefs_py_mesh::HandlerError;
+use litefs_py_mesh::{Call, HandlerError};
 
 impl Membership {
     /// The numbers of the calls that [`Membership::answer`] answers.

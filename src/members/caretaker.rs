@@ -22,7 +22,7 @@ use litefs_py_base::members::{MemberRefusal, MemberRequest};
 use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::Part;
-use litefs_py_mesh::{Identity, LogMembers, Rejection, request_certificate};
+use litefs_py_mesh::{Call, Identity, LogMembers, Rejection, request_certificate};
 use litefs_py_store::off_worker;
 
 /// The interval of the maintenance. Anything more urgent has an event of its own (docs/internals/decisions/few-wake-ups.md).

@@ -17,7 +17,7 @@ use super::roster::Roster;
 use super::tasks::Tasks;
 use litefs_py_base::config::Config;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
-use litefs_py_commit::WriteCall;
+use litefs_py_commit::WRITE_METHOD;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
 use litefs_py_logic::cluster::Command;
 use litefs_py_mesh::{Mesh, PeerEventKind};
@@ -253,7 +253,7 @@ impl Group for NodeGroup {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
-            self.mesh.call(to, WriteCall::NUMBER, request, timeout).await.map_err(GroupError::call)
+            self.mesh.call(to, WRITE_METHOD, request, timeout).await.map_err(GroupError::call)
         })
     }
 

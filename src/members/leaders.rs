@@ -22,7 +22,7 @@ use super::tasks::Tasks;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::history::{Cause, LeaderChange};
-use litefs_py_mesh::{Mesh, PeerEventKind};
+use litefs_py_mesh::{Call, Mesh, PeerEventKind};
 use litefs_py_raft::{RaftError, RaftNode};
 
 /// How long another node may take to answer: only log messages and the history wait for it.

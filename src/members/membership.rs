@@ -24,7 +24,7 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::{Authority, Change, Refused, Root};
-use litefs_py_mesh::{Ca, CallError, Mesh};
+use litefs_py_mesh::{Ca, Call, CallError, Mesh};
 use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 
 /// How long another node, or this node's own log, may take to answer.

@@ -11,7 +11,9 @@ use super::group::NodeGroup;
 use super::roster::{Known, Roster};
 use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_commit::peers::Group;
-use litefs_py_mesh::{CallError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport};
+use litefs_py_mesh::{
+    CallError, CodecError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport,
+};
 use litefs_py_raft::RaftNode;
 
 #[derive(Clone)]
@@ -91,7 +93,7 @@ impl Transport for Peers {
         self.mesh.send(to, method, request, timeout)
     }
 
-    fn codec_error(node: NodeId, error: &dyn std::error::Error) -> CallError {
+    fn codec_error(node: NodeId, error: CodecError) -> CallError {
         Mesh::codec_error(node, error)
     }
 }

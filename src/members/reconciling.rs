@@ -11,6 +11,7 @@ use super::steps::{self, Step, Voters};
 use litefs_py_base::NodeId;
 use litefs_py_base::members::{MemberRefusal, WaitingChange};
 use litefs_py_logic::cluster::{Change, Node, Part};
+use litefs_py_mesh::Call;
 use litefs_py_raft::{self as raft, RaftError};
 
 /// How long one change of Raft's membership may take.

@@ -8,7 +8,7 @@ use super::endpoints::MembersCall;
 use super::membership::{ANSWER_TIMEOUT, Membership};
 use super::roster::Known;
 use litefs_py_logic::cluster::{Root, Rotation};
-use litefs_py_mesh::Stranger;
+use litefs_py_mesh::{Call, Stranger};
 
 /// The log reports it if no member has confirmed a new one for this long.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);

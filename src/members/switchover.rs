@@ -10,7 +10,7 @@ use super::membership::Membership;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::history::Cause;
-use litefs_py_mesh::{CallError, HandlerError};
+use litefs_py_mesh::{Call, CallError, HandlerError};
 use litefs_py_raft::RaftError;
 
 /// How long a leader that was elected in place of the chosen node may take to hand over to it.

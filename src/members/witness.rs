@@ -12,7 +12,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::config::{EngineKind, check_address};
 use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_logic::cluster::{Change, Registration};
-use litefs_py_mesh::CallError;
+use litefs_py_mesh::{Call, CallError};
 use litefs_py_witness::{Client, PORT_DEFAULT, Question, Token, Witness, WitnessError};
 
 /// This is longer than a member waits for the witness.

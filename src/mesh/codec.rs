@@ -1,98 +1,135 @@
-//! The encodings of the requests and answers of an [`Endpoint`](super::Endpoint).
+//! The encodings of the requests and answers of a [`Call`](super::Call).
 
 use std::convert::Infallible;
-use std::error::Error;
-use std::marker::PhantomData;
-use std::str::Utf8Error;
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+/// The first byte of a [`Versioned`] message.
+const VERSION: u8 = 1;
+
+#[derive(Debug, thiserror::Error)]
+pub enum CodecError {
+    #[error("the message is empty")]
+    Empty,
+    #[error("the message is of version {0}, and this program knows version {VERSION}")]
+    Version(u8),
+    #[error("the message is of another kind")]
+    Kind,
+    #[error("the message has {0} bytes too many")]
+    Surplus(usize),
+    #[error("the message cannot be read: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("the message cannot be read: {0}")]
+    Postcard(#[from] postcard::Error),
+}
+
 /// Turns a value into bytes, and back.
-pub trait Codec {
-    type Value;
-    type Error: Error + Send + Sync + 'static;
+pub trait Codec<T> {
+    /// Tells apart the calls that share a number. It is written as serde writes the variant of an enum.
+    type Tag;
 
-    fn encode(value: &Self::Value) -> Result<Bytes, Self::Error>;
-    fn decode(bytes: &[u8]) -> Result<Self::Value, Self::Error>;
+    fn encode(tag: Option<Self::Tag>, value: &T) -> Result<Bytes, CodecError>;
+    fn decode(tag: Option<Self::Tag>, bytes: &[u8]) -> Result<T, CodecError>;
 }
 
-pub struct Json<T>(PhantomData<T>);
+/// JSON. With a tag, it is `{"Tag":value}`, or `"Tag"` for `()`.
+pub struct Json;
 
-impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
-    type Value = T;
-    type Error = serde_json::Error;
-
-    fn encode(value: &T) -> Result<Bytes, Self::Error> {
-        serde_json::to_vec(value).map(Bytes::from)
-    }
-
-    fn decode(bytes: &[u8]) -> Result<T, Self::Error> {
-        serde_json::from_slice(bytes)
+impl Json {
+    pub fn tag(bytes: &[u8]) -> Option<&str> {
+        str::from_utf8(bytes.split(|byte| *byte == b'"').nth(1)?).ok()
     }
 }
 
-/// Bytes after the value are ignored.
-pub struct Postcard<T>(PhantomData<T>);
+impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
+    type Tag = &'static str;
 
-impl<T: Serialize + DeserializeOwned> Codec for Postcard<T> {
-    type Value = T;
-    type Error = postcard::Error;
-
-    fn encode(value: &T) -> Result<Bytes, Self::Error> {
-        postcard::to_allocvec(value).map(Bytes::from)
+    fn encode(tag: Option<&str>, value: &T) -> Result<Bytes, CodecError> {
+        let value = serde_json::to_string(value)?;
+        Ok(Bytes::from(match tag {
+            None => value,
+            Some(tag) if value == "null" => format!("\"{tag}\""),
+            Some(tag) => format!("{{\"{tag}\":{value}}}"),
+        }))
     }
 
-    fn decode(bytes: &[u8]) -> Result<T, Self::Error> {
-        postcard::from_bytes(bytes)
-    }
-}
-
-/// Plain UTF-8.
-pub struct Text;
-
-impl Codec for Text {
-    type Value = String;
-    type Error = Utf8Error;
-
-    fn encode(value: &String) -> Result<Bytes, Self::Error> {
-        Ok(value.clone().into())
-    }
-
-    fn decode(bytes: &[u8]) -> Result<String, Self::Error> {
-        std::str::from_utf8(bytes).map(str::to_owned)
+    fn decode(tag: Option<&str>, bytes: &[u8]) -> Result<T, CodecError> {
+        let value = match tag {
+            None => Some(bytes),
+            Some(tag) if bytes == format!("\"{tag}\"").as_bytes() => Some(&b"null"[..]),
+            Some(tag) => bytes
+                .strip_prefix(format!("{{\"{tag}\":").as_bytes())
+                .and_then(|rest| rest.strip_suffix(b"}")),
+        };
+        Ok(serde_json::from_slice(value.ok_or(CodecError::Kind)?)?)
     }
 }
 
-/// The bytes as they are.
+/// postcard, in which `()` has no bytes. Bytes after the value are ignored.
+pub struct Postcard;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
+    type Tag = Infallible;
+
+    fn encode(_: Option<Infallible>, value: &T) -> Result<Bytes, CodecError> {
+        Ok(postcard::to_allocvec(value)?.into())
+    }
+
+    fn decode(_: Option<Infallible>, bytes: &[u8]) -> Result<T, CodecError> {
+        Ok(postcard::from_bytes(bytes)?)
+    }
+}
+
+/// A version byte, the tag if there is one, and postcard.
+pub struct Versioned;
+
+impl Versioned {
+    pub fn tag(bytes: &[u8]) -> Option<u8> {
+        bytes.get(1).copied()
+    }
+
+    pub fn write(tag: Option<u8>, value: &impl Serialize) -> Result<Bytes, CodecError> {
+        let head: Vec<u8> = [VERSION].into_iter().chain(tag).collect();
+        Ok(postcard::to_extend(value, head)?.into())
+    }
+
+    pub fn read<T: DeserializeOwned>(tag: Option<u8>, bytes: &[u8]) -> Result<T, CodecError> {
+        let body = match bytes.split_first().ok_or(CodecError::Empty)? {
+            (&VERSION, rest) => rest.strip_prefix(tag.as_slice()).ok_or(CodecError::Kind)?,
+            (&version, _) => return Err(CodecError::Version(version)),
+        };
+        match postcard::take_from_bytes(body)? {
+            (value, []) => Ok(value),
+            (_, surplus) => Err(CodecError::Surplus(surplus.len())),
+        }
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Versioned {
+    type Tag = u8;
+
+    fn encode(tag: Option<u8>, value: &T) -> Result<Bytes, CodecError> {
+        Self::write(tag, value)
+    }
+
+    fn decode(tag: Option<u8>, bytes: &[u8]) -> Result<T, CodecError> {
+        Self::read(tag, bytes)
+    }
+}
+
+/// The bytes of a text, a vector or an array, as they are.
 pub struct Raw;
 
-impl Codec for Raw {
-    type Value = Vec<u8>;
-    type Error = Infallible;
+impl<T: AsRef<[u8]> + TryFrom<Vec<u8>>> Codec<T> for Raw {
+    type Tag = Infallible;
 
-    fn encode(value: &Vec<u8>) -> Result<Bytes, Self::Error> {
-        Ok(value.clone().into())
+    fn encode(_: Option<Infallible>, value: &T) -> Result<Bytes, CodecError> {
+        Ok(Bytes::copy_from_slice(value.as_ref()))
     }
 
-    fn decode(bytes: &[u8]) -> Result<Vec<u8>, Self::Error> {
-        Ok(bytes.to_vec())
-    }
-}
-
-/// No bytes are sent, and any that arrive are ignored.
-pub struct Empty;
-
-impl Codec for Empty {
-    type Value = ();
-    type Error = Infallible;
-
-    fn encode((): &()) -> Result<Bytes, Self::Error> {
-        Ok(Bytes::new())
-    }
-
-    fn decode(_: &[u8]) -> Result<(), Self::Error> {
-        Ok(())
+    fn decode(_: Option<Infallible>, bytes: &[u8]) -> Result<T, CodecError> {
+        T::try_from(bytes.to_vec()).map_err(|_| CodecError::Kind)
     }
 }

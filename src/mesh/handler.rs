@@ -17,6 +17,10 @@ pub enum HandlerError {
     #[error("there is no method {0}")]
     UnknownMethod(u8),
 
+    /// The number is known, but none of its calls has the request's tag.
+    #[error("method {0} has no such request")]
+    UnknownTag(u8),
+
     /// The error of the crate that handled the call.
     #[error(transparent)]
     Failed(Box<dyn Error + Send + Sync>),

@@ -1,6 +1,6 @@
 //! The connections between the nodes: mutual TLS over one port.
 //!
-//! [`Endpoint::call`] sends a request and waits for the answer. [`Mesh::connect`] opens a stream of
+//! [`Call::call`] sends a request and waits for the answer. [`Mesh::connect`] opens a stream of
 //! frames. [`Mesh::peer_events`] tells when the process of another node has died.
 //!
 //! What it promises:
@@ -23,10 +23,10 @@
 //!    (`greeting.rs`), which earlier ones ignore.
 //! 4. Frames in both directions: a length (4 bytes, big-endian), then that many bytes.
 
+mod call;
 mod calls;
 mod codec;
 mod connection;
-mod endpoint;
 mod error;
 mod framing;
 #[cfg(feature = "fuzzing")]
@@ -51,9 +51,9 @@ mod tests;
 mod tls;
 mod unverified;
 
+pub use call::{Call, Tag, Transport};
 pub use calls::unknown_method::unknown_method;
-pub use codec::{Codec, Empty, Json, Postcard, Raw, Text};
-pub use endpoint::{Endpoint, Transport};
+pub use codec::{Codec, CodecError, Json, Postcard, Raw, Versioned};
 pub use error::{CallError, MeshError, Rejection};
 pub use framing::frame::{Connection, FrameError, FrameReceiver, FrameSender};
 pub use framing::log_throttle::LogThrottle;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::applications::{ApplicationsCall, LogCall};
-use super::backup::BackupCall;
+use super::applications::{APPLICATIONS_METHOD, LogCall};
+use super::backup::BACKUP_METHOD;
 use super::events::EventsCall;
 use super::health::{
     ConditionCall, HealthCall, PositionsCall, ReportCall, StandingCall, own_report,
@@ -18,11 +18,11 @@ use super::services::Services;
 use super::shared_state::{ApprovalsCall, CursorsCall};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationError;
-use litefs_py_commit::{Service, WriteCall};
-use litefs_py_litefs::{Litefs, LitefsCall};
+use litefs_py_commit::{Service, WRITE_METHOD};
+use litefs_py_litefs::{LITEFS_METHOD, Litefs};
 use litefs_py_members::Membership;
 use litefs_py_mesh::{
-    HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
+    Call, HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
     unknown_method,
 };
 use litefs_py_raft::RaftHandlers;
@@ -31,12 +31,12 @@ use litefs_py_raft::RaftHandlers;
 const METHODS: [u8; 13] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
-    <BackupCall>::NUMBER,
+    BACKUP_METHOD,
     EventsCall::NUMBER,
     CursorsCall::NUMBER,
     ReportCall::NUMBER,
     StandingCall::NUMBER,
-    ApplicationsCall::NUMBER,
+    APPLICATIONS_METHOD,
     ConditionCall::NUMBER,
     ApprovalsCall::NUMBER,
     LogCall::NUMBER,
@@ -61,10 +61,8 @@ impl RpcHandler for Calls {
         request: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
         match method {
-            WriteCall::NUMBER => Box::pin(async move {
-                self.writes.call(from, &request).await.map_err(HandlerError::failed)
-            }),
-            <LitefsCall>::NUMBER => {
+            WRITE_METHOD => Box::pin(async move { self.writes.call(from, &request).await }),
+            LITEFS_METHOD => {
                 if let Some(litefs) = &self.litefs {
                     return litefs.call(from, method, request);
                 }
@@ -100,9 +98,9 @@ async fn answer(
             let wanted = PageCall::read_request(request)?;
             PageCall::write_answer(&services.scrubber.read_page(wanted).await?)
         }
-        <BackupCall>::NUMBER => services.backups.answer(<BackupCall>::read_request(request)?).await,
+        BACKUP_METHOD => services.backups.answer(request).await,
         EventsCall::NUMBER => {
-            let id = EventsCall::read_request(request)?;
+            let id = u64::from_be_bytes(EventsCall::read_request(request)?);
             EventsCall::write_answer(&services.events.own_records_after(id))
         }
         CursorsCall::NUMBER => {
@@ -118,10 +116,7 @@ async fn answer(
             services.exchange.hear_message(from, &theirs).await;
             StandingCall::write_answer(&own.message())
         }
-        ApplicationsCall::NUMBER => {
-            let request = ApplicationsCall::read_request(request)?;
-            ApplicationsCall::write_answer(&services.applications.answer(&request).await)
-        }
+        APPLICATIONS_METHOD => services.applications.answer(request).await,
         ApprovalsCall::NUMBER => {
             let theirs = ApprovalsCall::read_request(request)?;
             let ours = services.shared.approvals.store(theirs).await;
@@ -174,10 +169,8 @@ mod tests {
 
     /// The test of Raft's own calls pins them to numbers below 64.
     #[test]
-    fn no_two_endpoints_share_a_number() {
-        let mut all =
-            [&METHODS[..], &Membership::METHODS, &[WriteCall::NUMBER, <LitefsCall>::NUMBER]]
-                .concat();
+    fn no_two_handlers_share_a_number() {
+        let mut all = [&METHODS[..], &Membership::METHODS, &[WRITE_METHOD, LITEFS_METHOD]].concat();
         all.sort_unstable();
         assert_eq!(all, (64..=76).chain(80..=93).collect::<Vec<u8>>());
     }
@@ -186,7 +179,6 @@ mod tests {
     fn the_wire_format_is_that_of_earlier_versions() {
         CheckCall::assert_wire(66, b"\x04a.db\xf4\x03", br#"{"state":"missing"}"#);
         PageCall::assert_wire(72, br#"{"name":"a.db","incarnation":3,"pgno":2}"#, &[0, 255, 7]);
-        BackupCall::<i64>::assert_wire(82, br#""Time""#, b"17");
         EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);
         CursorsCall::assert_wire(84, br#"{"url":{"term":2,"id":9}}"#, b"{}");
         ReportCall::assert_wire(85, b"", REPORT.as_bytes());
@@ -198,7 +190,6 @@ mod tests {
         );
         let standing = br#"{"standing":null,"settings":{"a":{"value":1,"version":[5,2]}}}"#;
         StandingCall::assert_wire(86, standing, standing);
-        ApplicationsCall::assert_wire(87, br#""IsSupported""#, br#"{"Ok":{"Done":{"index":9}}}"#);
         ConditionCall::assert_wire(88, br#"{"barrier":true}"#, br#"{"Err":"NoAnswer"}"#);
         let approvals = br#"{"web":{"revision":2,"definition":"ab"}}"#;
         ApprovalsCall::assert_wire(89, approvals, br#"{"Ok":{}}"#);

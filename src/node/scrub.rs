@@ -13,7 +13,7 @@ use litefs_py_base::engine::Copy;
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_commit::AllDatabases;
 use litefs_py_members::{Peers, Tasks};
-use litefs_py_mesh::{Endpoint, HandlerError, Json, Postcard, Raw};
+use litefs_py_mesh::{Call, HandlerError, calls};
 
 /// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
 /// disk's time to others.
@@ -23,11 +23,12 @@ const FIRST_PAUSE: Duration = Duration::from_secs(10);
 /// How long another node may take to send a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Check your copy of this database, within this many milliseconds.
-pub type CheckCall = Endpoint<66, Postcard<(DatabaseName, u64)>, Json<Copy>>;
-
-/// Send me this page, because mine is damaged.
-pub type PageCall = Endpoint<72, Json<PageRequest>, Raw>;
+calls! {
+    /// Check your copy of this database, within this many milliseconds.
+    pub CheckCall = 66: Postcard<(DatabaseName, u64)> => Json<Copy>;
+    /// Send me this page, because mine is damaged.
+    pub PageCall = 72: Json<PageRequest> => Raw<Vec<u8>>;
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PageRequest {

@@ -1,64 +1,29 @@
 //! Raft's calls. Numbers from 64 on belong to other crates.
 
-use bytes::Bytes;
-
 use crate::group::joining::Standing;
 use crate::history::messages::{Finding, Sample};
 use crate::wire::{
-    self, WireAppend, WireAppended, WireError, WireTransfer, WireTransferred, WireVoteRequest,
-    WireVoteResponse,
+    WireAppend, WireAppended, WireTransfer, WireTransferred, WireVoteRequest, WireVoteResponse,
 };
 use litefs_py_base::EntryId;
-use litefs_py_mesh::{Codec, Endpoint};
+use litefs_py_mesh::calls;
 
-pub type AppendCall = Endpoint<1, Heartbeat, HeartbeatAnswer>;
-pub type VoteCall = Endpoint<2, VoteRequest, VoteAnswer>;
-pub type PreVoteCall = Endpoint<3, PreVoteRequest, PreVoteAnswer>;
-pub type TransferCall = Endpoint<4, Transfer, TransferAnswer>;
-pub type ReadIndexCall = Endpoint<5, VersionOnly, ReadIndexAnswer>;
-/// A node that began without a log asks for the [`Standing`] of another one.
-pub type JoiningCall = Endpoint<6, VersionOnly, StandingAnswer>;
-pub type SampleCall = Endpoint<7, VersionOnly, SampleAnswer>;
-pub type FindingCall = Endpoint<8, FindingRequest, VersionOnly>;
-
-/// Declares the codec of a message in the format of [`wire`]. The text names the message in errors.
-macro_rules! codec {
-    ($name:ident, $message:ty, $what:literal) => {
-        pub struct $name;
-
-        impl Codec for $name {
-            type Value = $message;
-            type Error = WireError;
-
-            fn encode(message: &$message) -> Result<Bytes, WireError> {
-                Ok(wire::encode(message))
-            }
-
-            fn decode(bytes: &[u8]) -> Result<$message, WireError> {
-                wire::decode($what, bytes)
-            }
-        }
-    };
+calls! {
+    pub AppendCall = 1: Versioned<WireAppend> => Versioned<WireAppended>;
+    pub VoteCall = 2: Versioned<WireVoteRequest> => Versioned<WireVoteResponse>;
+    pub PreVoteCall = 3: Versioned<WireVoteRequest> => Versioned<WireVoteResponse>;
+    pub TransferCall = 4: Versioned<WireTransfer> => Versioned<WireTransferred>;
+    pub ReadIndexCall = 5: Versioned<()> => Versioned<EntryId>;
+    /// A node that began without a log asks for the [`Standing`] of another one.
+    pub JoiningCall = 6: Versioned<()> => Versioned<Standing>;
+    pub SampleCall = 7: Versioned<()> => Versioned<Sample>;
+    pub FindingCall = 8: Versioned<Finding> => Versioned<()>;
 }
-
-codec!(Heartbeat, WireAppend, "a heartbeat");
-codec!(HeartbeatAnswer, WireAppended, "an answer to a heartbeat");
-codec!(VoteRequest, WireVoteRequest, "a request for a vote");
-codec!(VoteAnswer, WireVoteResponse, "an answer to a vote");
-codec!(PreVoteRequest, WireVoteRequest, "a request for a pre-vote");
-codec!(PreVoteAnswer, WireVoteResponse, "an answer to a pre-vote");
-codec!(Transfer, WireTransfer, "a transfer of leadership");
-codec!(TransferAnswer, WireTransferred, "an answer to a transfer of leadership");
-codec!(ReadIndexAnswer, EntryId, "a read index");
-codec!(StandingAnswer, Standing, "a standing");
-codec!(SampleAnswer, Sample, "a sample of a history");
-codec!(FindingRequest, Finding, "a finding about a history");
-// The handlers do not read this request.
-codec!(VersionOnly, (), "a request");
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use litefs_py_mesh::Call;
 
     #[test]
     fn the_wire_format_is_that_of_earlier_versions() {

@@ -8,8 +8,8 @@ use futures::future::BoxFuture;
 
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{
-    CallError, Connection, FrameError, FrameReceiver, FrameSender, Mesh, MeshError, PeerEventKind,
-    Purpose, Transport,
+    CallError, CodecError, Connection, FrameError, FrameReceiver, FrameSender, Mesh, MeshError,
+    PeerEventKind, Purpose, Transport,
 };
 
 /// Why a message did not reach another node, or its answer did not come back.
@@ -70,7 +70,7 @@ impl Transport for dyn Links + '_ {
         self.call(to.0, method, request, timeout)
     }
 
-    fn codec_error(_: NodeId, error: &dyn std::error::Error) -> LinkError {
+    fn codec_error(_: NodeId, error: CodecError) -> LinkError {
         LinkError::new(error.to_string())
     }
 }

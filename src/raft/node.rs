@@ -51,7 +51,7 @@ use crate::transfer_progress::DatabaseTransfer;
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, panics};
 use litefs_py_logic::cluster::{Change, Command, Fingerprint, Refused, State};
-use litefs_py_mesh::Mesh;
+use litefs_py_mesh::{Call, Mesh};
 use litefs_py_store::SyncTimer;
 
 /// The longest entry, in bytes. It has to fit into a frame of the mesh.

@@ -17,19 +17,14 @@ use super::types::{
 use crate::staged_name::StagedName;
 use litefs_py_base::EntryId;
 use litefs_py_logic::cluster::{Change, Command};
-
-/// The first byte of every message between nodes.
-const VERSION: u8 = 1;
+use litefs_py_mesh::Versioned;
 
 /// Bytes that cannot be read as what they should be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WireError {
-    #[error("the message is empty")]
-    Empty,
-    #[error("the message is of version {0}, and this program knows version {VERSION}")]
-    Version(u8),
-    #[error("the bytes cannot be read as {what}: {why}")]
-    Content { what: &'static str, why: String },
+#[error("the bytes cannot be read as {what}: {why}")]
+pub struct WireError {
+    what: &'static str,
+    why: String,
 }
 
 /// One entry of the log.
@@ -124,15 +119,11 @@ pub struct WireMeta {
 pub fn encode<T: Serialize>(message: &T) -> Bytes {
     // This cannot fail: it writes to memory, and every sequence knows its length. If it did, the
     // receiver would refuse the incomplete message.
-    postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
+    Versioned::write(None, message).unwrap_or_default()
 }
 
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
-    match bytes.split_first() {
-        None => Err(WireError::Empty),
-        Some((&VERSION, body)) => decode_body(what, body),
-        Some((version, _)) => Err(WireError::Version(*version)),
-    }
+    Versioned::read(None, bytes).map_err(|error| WireError { what, why: error.to_string() })
 }
 
 /// Encodes a value without the version byte, for records on disk.
@@ -146,7 +137,7 @@ pub fn encoded_body_len<T: Serialize>(value: &T) -> usize {
 }
 
 pub fn decode_body<T: DeserializeOwned>(what: &'static str, body: &[u8]) -> Result<T, WireError> {
-    let failed = |why: String| WireError::Content { what, why };
+    let failed = |why: String| WireError { what, why };
     let (value, rest) =
         postcard::take_from_bytes(body).map_err(|error| failed(error.to_string()))?;
     if rest.is_empty() { Ok(value) } else { Err(failed(format!("{} bytes too many", rest.len()))) }
@@ -199,7 +190,7 @@ impl WireMembership {
             return Ok(Membership::default());
         }
         Membership::new(self.voters, self.members)
-            .map_err(|error| WireError::Content { what: "a membership", why: error.to_string() })
+            .map_err(|error| WireError { what: "a membership", why: error.to_string() })
     }
 }
 

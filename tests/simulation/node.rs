@@ -14,7 +14,7 @@ use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, Position}
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_commit::peers::{Group, GroupError, Leadership};
-use litefs_py_commit::{AllDatabases, Arbiter, Service, Settings, WriteCall};
+use litefs_py_commit::{AllDatabases, Arbiter, Service, Settings, WRITE_METHOD};
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::{Command, State};
 use litefs_py_members::{RaftPort, leadership_of};
@@ -127,8 +127,8 @@ impl Calls {
         method: u8,
         request: Bytes,
     ) -> Result<Bytes, HandlerError> {
-        if method == WriteCall::NUMBER {
-            self.writes.call(from, &request).await.map_err(HandlerError::failed)
+        if method == WRITE_METHOD {
+            self.writes.call(from, &request).await
         } else if method == crate::instances::METHOD {
             crate::instances::answer(&self.log, &request).await
         } else {
@@ -218,7 +218,7 @@ impl Group for SimGroup {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
         Box::pin(async move {
-            let answer = self.links.call(to.0, WriteCall::NUMBER, request, timeout).await;
+            let answer = self.links.call(to.0, WRITE_METHOD, request, timeout).await;
             answer.map_err(GroupError::call)
         })
     }

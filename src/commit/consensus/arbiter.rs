@@ -17,14 +17,15 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use super::group::{GroupError, SharedGroup, ask};
-use super::rpc::{Answer, Request};
+use super::group::{GroupError, SharedGroup};
+use super::rpc::{HeldCall, Hold, LockAnswer, RecallCall};
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
 use litefs_py_base::{Clock, DatabaseName, NodeId, TransactionId};
 use litefs_py_logic::cluster::{
     Action, CRASH_RETURN_TIME, Command, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
     WriteLocksStatus,
 };
+use litefs_py_mesh::Call;
 
 /// The delay before a recall is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -81,7 +82,7 @@ struct InFlight {
 /// Each node has one for as long as it runs, and [`Self::run`] follows the leadership. When this node has applied the
 /// first entry of its own term, the arbiter makes an empty table, and asks all nodes which locks they hold. It grants
 /// locks once they have answered, or their time is up. When the term ends, the table is dropped, and the requests that
-/// wait get [`Answer::NotLeader`]. Only the early proposals, and what it knows about the nodes' restarts, outlive a term.
+/// wait get [`LockAnswer::NotLeader`]. Only the early proposals, and what it knows about the nodes' restarts, outlive a term.
 ///
 /// # Invariants
 /// - In the table, a database's lock has at most one holder. A request of another term changes nothing.
@@ -209,16 +210,11 @@ impl Arbiter {
     }
 
     async fn hear(&self, term: u64, node: NodeId) {
-        let answer = ask(&self.group, node, &Request::Held { term }, RECLAIM_TIME * 2).await;
+        let answer = HeldCall::call(&*self.group, node, &term, RECLAIM_TIME * 2).await;
         match answer {
-            Ok(Answer::Held { databases }) => {
+            Ok(databases) => {
                 self.take_claims(term, node, databases, WriteLocks::reclaim).await;
             }
-            Ok(other) => tracing::debug!(
-                node = node.0,
-                ?other,
-                "a node did not report the locks that it holds"
-            ),
             // The node is dead or partitioned, so its earlier locks are free. If it is alive after all, the log checks
             // the base of its next commit. It keeps the locks that it got in this term, because a starting node can
             // make calls before it can answer them.
@@ -247,8 +243,8 @@ impl Arbiter {
         // this node's next commit because of its base.
         for (database, ticket) in claims.into_iter().filter(|(name, _)| lost.contains(name)) {
             tracing::info!(node = node.0, %database, "a lock was not reclaimed");
-            let request = Request::Recall { term, database, ticket };
-            if let Err(error) = ask(&self.group, node, &request, CALL_TIMEOUT).await {
+            let request = Hold { term, database, ticket };
+            if let Err(error) = RecallCall::call(&*self.group, node, &request, CALL_TIMEOUT).await {
                 tracing::debug!(node = node.0, %error, "cannot tell a node that it has lost a lock");
             }
         }
@@ -329,12 +325,12 @@ impl Arbiter {
         }
         let Some(arbiter) = self.me.upgrade() else { return };
         self.runtime.spawn(async move {
-            let request = Request::Recall { term, database: database.clone(), ticket };
+            let request = Hold { term, database: database.clone(), ticket };
             // The table recalls each hold only once, and the node sends its release only once. That release can be lost,
             // and a daemon that has just started does not know the leader yet.
             while arbiter.holds(term, &database, (node, ticket)) {
-                match ask(&arbiter.group, node, &request, CALL_TIMEOUT).await {
-                    Ok(_) => tokio::time::sleep(RECALL_INTERVAL).await,
+                match RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await {
+                    Ok(()) => tokio::time::sleep(RECALL_INTERVAL).await,
                     Err(error) => {
                         tracing::debug!(node = node.0, %error, "the recall of a lock failed; retrying");
                         tokio::time::sleep(RETRY_DELAY).await;
@@ -358,31 +354,31 @@ impl Arbiter {
         database: DatabaseName,
         node: NodeId,
         ticket: Ticket,
-    ) -> Answer {
+    ) -> LockAnswer {
         // The lock could not be recalled from a node that is unreachable. Without a quorum, the node could not commit
         // anyway.
         if !self.group.reaches(node) || !self.group.in_touch() {
             tokio::time::sleep(RETRY_DELAY).await;
-            return Answer::Waiting;
+            return LockAnswer::Waiting;
         }
         let (sender, receiver) = oneshot::channel();
         {
             let mut leading = self.leading.lock();
             let Some(leading) = leading.as_mut().filter(|leading| leading.term == term) else {
-                return Answer::NotLeader;
+                return LockAnswer::NotLeader;
             };
             leading.asked.insert((database.clone(), node, ticket), sender);
         }
         if !self.with(term, |table, now| table.request(now, &database, node, ticket)) {
-            return Answer::NotLeader;
+            return LockAnswer::NotLeader;
         }
         self.revoke_if_fenced(term, &database, node);
         match timeout(LOCK_CALL_TIME, receiver).await {
-            Ok(Ok(index)) => Answer::Granted { index },
-            Ok(Err(_term_ended)) => Answer::NotLeader,
+            Ok(Ok(index)) => LockAnswer::Granted { index },
+            Ok(Err(_term_ended)) => LockAnswer::NotLeader,
             Err(_waiting) => {
                 self.forget_asked(term, &(database, node, ticket));
-                Answer::Waiting
+                LockAnswer::Waiting
             }
         }
     }
@@ -403,9 +399,9 @@ impl Arbiter {
         }
         // The node still believes that it has the lock. If it cannot be reached, it drops its locks by itself.
         self.runtime.spawn(async move {
-            let request = Request::Recall { term, database, ticket };
+            let request = Hold { term, database, ticket };
             while arbiter.group.reaches(node)
-                && ask(&arbiter.group, node, &request, CALL_TIMEOUT).await.is_err()
+                && RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await.is_err()
             {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -481,13 +477,13 @@ impl Arbiter {
         let arbiter = Arc::clone(self);
         let term = leading.term;
         self.runtime.spawn(async move {
-            match ask(&arbiter.group, node, &Request::Held { term }, RETURN_TIME).await {
-                Ok(Answer::Held { databases }) => {
+            match HeldCall::call(&*arbiter.group, node, &term, RETURN_TIME).await {
+                Ok(databases) => {
                     arbiter.take_claims(term, node, databases, WriteLocks::node_returned).await;
                 }
-                other => tracing::debug!(
+                Err(error) => tracing::debug!(
                     node = node.0,
-                    ?other,
+                    %error,
                     "a node did not report the locks that it holds"
                 ),
             }

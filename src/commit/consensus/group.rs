@@ -10,10 +10,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::rpc::{Answer, Request, RpcError, UNREADABLE};
+use super::rpc::{KnowsResizeCall, UNREADABLE};
 use crate::settings::CALL_TIMEOUT;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_logic::cluster::Command;
+use litefs_py_mesh::{Call, CodecError, Transport};
 use litefs_py_raft::{IncomingDatabase, ProposeError, RaftError};
 
 /// Why a proposal, a call or a transfer failed.
@@ -27,9 +28,7 @@ pub enum GroupError {
     #[error("{0}")]
     Call(String),
     #[error(transparent)]
-    Encoding(#[from] RpcError),
-    #[error("the node gave the unexpected answer {0:?}")]
-    UnexpectedAnswer(Box<Answer>),
+    Encoding(Arc<CodecError>),
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
@@ -155,15 +154,22 @@ pub trait Group: Send + Sync + 'static {
 
 pub type SharedGroup = Arc<dyn Group>;
 
-/// Sends a request to another node, and decodes its answer.
-pub(super) async fn ask(
-    group: &SharedGroup,
-    node: NodeId,
-    request: &Request,
-    timeout: Duration,
-) -> Result<Answer, GroupError> {
-    let answer = group.call(node, request.encode()?, timeout).await?;
-    Ok(Answer::decode(&answer)?)
+impl Transport for dyn Group + '_ {
+    type Error = GroupError;
+
+    fn send(
+        &self,
+        to: NodeId,
+        _method: u8,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
+        self.call(to, request, timeout)
+    }
+
+    fn codec_error(_: NodeId, error: CodecError) -> GroupError {
+        GroupError::Encoding(Arc::new(error))
+    }
 }
 
 /// Checks that a member supports changes of a database's page size.
@@ -171,9 +177,8 @@ pub(super) async fn ask(
 /// # Errors
 /// It runs an earlier version, or does not answer.
 pub async fn knows_resize(group: &impl Group, node: NodeId) -> Result<(), GroupError> {
-    let question = Request::KnowsResize.encode()?;
-    let answer = group.call(node, question, CALL_TIMEOUT).await;
-    answer.map(drop).map_err(|error| GroupError::ResizeUnsupported { node, source: error.into() })
+    let answer = KnowsResizeCall::call(group as &dyn Group, node, &(), CALL_TIMEOUT).await;
+    answer.map_err(|error| GroupError::ResizeUnsupported { node, source: error.into() })
 }
 
 /// Waits for a call to the leader, and cancels it if the leadership changes.

@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 
 use super::arbiter::Arbiter;
 use super::contact::Contact;
-use super::group::{GroupError, Leadership, SharedGroup, ask, unless_changed};
-use super::rpc::{Answer, Request};
+use super::group::{GroupError, Leadership, SharedGroup, unless_changed};
+use super::rpc::ProposeCall;
 use super::stage::{STAGING_TIMEOUT, StagedPayload};
 use super::transaction_ids::TransactionIds;
 use super::wait_limit::WaitLimit;
@@ -32,6 +32,7 @@ use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{Indeterminate, Outcome};
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Command, KEPT_VERDICTS, State, Verdict};
+use litefs_py_mesh::Call;
 
 /// The delay before a retry, when the leader did not accept a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -447,10 +448,6 @@ impl Proposer {
         let staged =
             command.commit().and_then(|commit| StagedPayload::of(&commit.payload)).is_some();
         let limit = if staged { STAGING_TIMEOUT } else { CALL_TIMEOUT };
-        let request = Request::Propose { term: now.term, command: command.clone() };
-        match ask(&self.group, leader, &request, limit).await? {
-            Answer::Ok => Ok(()),
-            other => Err(GroupError::UnexpectedAnswer(other.into())),
-        }
+        ProposeCall::call(&*self.group, leader, &(now.term, command.clone()), limit).await
     }
 }

@@ -1,63 +1,93 @@
-//! The messages of the write path, which nodes send as calls over the mesh.
-//!
-//! A message is a version byte and a postcard body. Method numbers below 64 belong to `raft`.
+//! The calls of the write path. [`crate::Service`] has their handler.
 
-use std::marker::PhantomData;
-
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::{Command, Ticket};
-use litefs_py_mesh::{Codec, Endpoint};
+use litefs_py_mesh::{Call, calls};
 use litefs_py_store::CommitTime;
 
-/// The one call of this crate. [`Group::call`](super::group::Group::call) carries its bytes.
-pub type WriteCall = Endpoint<64, Versioned<Request>, Versioned<Answer>>;
-
-const VERSION: u8 = 1;
+/// The number that all calls of this crate share. [`Group::call`](super::group::Group::call) carries their bytes.
+pub const WRITE_METHOD: u8 = ProposeCall::NUMBER;
 
 /// What every version answers to a request that it does not know.
 pub const UNREADABLE: &str = "a message that cannot be read";
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
-    /// To the leader of `term`: put this into the log. The verdict is not in the answer: the
-    /// proposer learns it from its own applied log (Rule 6).
-    Propose { term: u64, command: Command },
+calls! {
+    /// To the leader of this term: put this into the log. The verdict is not in the answer: the proposer learns it from
+    /// its own applied log (Rule 6).
+    pub ProposeCall = 64: Versioned<(u64, Command)> as 0 => Versioned<()> as 0;
     /// To the leader: grant me the cluster-wide write lock of a database. A repeated request with the same ticket keeps
     /// its place in the queue.
-    Lock { term: u64, database: DatabaseName, ticket: Ticket },
+    pub LockCall = 64: Versioned<Hold> as 1 => Versioned<LockAnswer>;
     /// To the leader: release my lock, or cancel my request for it.
-    Unlock { term: u64, database: DatabaseName, ticket: Ticket },
+    pub UnlockCall = 64: Versioned<Hold> as 2 => Versioned<()> as 0;
     /// From the leader: somebody waits for the lock that you hold.
-    Recall { term: u64, database: DatabaseName, ticket: Ticket },
-    /// From a new leader: which locks do you hold? It must not grant them to a second node (Rule 14).
-    Held { term: u64 },
-    /// To the leader: fetch this staged file from me; I am about to propose an entry that names it.
-    Stage { sha256: [u8; 32], len: u64 },
-    /// Which program writes this database? The leader knows the node, and that node knows the program. An earlier
-    /// version answers with an error.
-    Writer { database: DatabaseName },
-    /// To a new leader: I was waiting for the lock when the previous leader, `leader`, died. A node that does not lead
-    /// yet answers `Waiting`. An earlier version answers with an error.
-    WaitedFor { term: u64, database: DatabaseName, leader: NodeId },
-    /// Do you know that a page size can change? An earlier version answers with an error.
-    KnowsResize,
-    /// What do programs on your node do with this path? An earlier version answers with an error.
-    Usage { database: DatabaseName },
-    /// I am about to commit this transaction of the tree, which changes what these keys stand for (Rule 49). An earlier
-    /// version answers with an error.
-    Announce { txid: u64, keys: Vec<u64> },
-    /// When was this database last committed to? An earlier version answers with an error.
-    CommitTime { database: DatabaseName },
-    /// Do you know format 2 of the tree, which has blocks? An earlier version answers with an error.
-    KnowsBlocks,
-    /// Do you know format 3 of the tree, and records in the log? An earlier version answers with an error.
-    KnowsRecords,
-    /// Like `Announce`, for my records in this directory up to this number.
-    AnnounceRecords { directory: String, number: i64, keys: Vec<u64> },
+    pub RecallCall = 64: Versioned<Hold> as 3 => Versioned<()> as 0;
+    /// From the leader of this new term: which locks do you hold? It must not grant them to a second node (Rule 14).
+    pub HeldCall = 64: Versioned<u64> as 4 => Versioned<Vec<(DatabaseName, Ticket)>> as 4;
+    /// Fetch the staged file with this hash and length from me; I am about to propose an entry that names it.
+    pub StageCall = 64: Versioned<([u8; 32], u64)> as 5 => Versioned<Progress>;
+    /// Which program writes this database? The leader knows the node, and that node knows the program.
+    pub WriterCall = 64: Versioned<DatabaseName> as 6 => Versioned<Writer> as 5;
+    /// To the leader of this new term: I was waiting for this database's lock when this previous leader died. A node
+    /// that does not lead yet answers `Waiting`.
+    pub WaitedForCall = 64: Versioned<(u64, DatabaseName, NodeId)> as 7 => Versioned<Progress>;
+    /// Do you know that a page size can change?
+    pub KnowsResizeCall = 64: Versioned<()> as 8 => Versioned<()> as 0;
+    /// What do programs on your node do with this path?
+    pub UsageCall = 64: Versioned<DatabaseName> as 9 => Versioned<Usage> as 6;
+    /// I am about to commit this transaction of the tree, which changes what these keys stand for (Rule 49).
+    pub AnnounceCall = 64: Versioned<(u64, Vec<u64>)> as 10 => Versioned<()> as 0;
+    /// When was this database last committed to?
+    pub CommitTimeCall = 64: Versioned<DatabaseName> as 11 => Versioned<Option<CommitTime>> as 7;
+    /// Do you know format 2 of the tree, which has blocks?
+    pub KnowsBlocksCall = 64: Versioned<()> as 12 => Versioned<()> as 0;
+    /// Do you know format 3 of the tree, and records in the log?
+    pub KnowsRecordsCall = 64: Versioned<()> as 13 => Versioned<()> as 0;
+    /// Like [`AnnounceCall`], for my records in this directory up to this number.
+    pub AnnounceRecordsCall = 64: Versioned<(String, i64, Vec<u64>)> as 14 => Versioned<()> as 0;
+}
+
+/// One node's claim to the write lock of a database, under the leader of `term`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    pub term: u64,
+    pub database: DatabaseName,
+    pub ticket: Ticket,
+}
+
+/// Has no value. A variant with it keeps the numbers of the variants after it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Never {}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LockAnswer {
+    Unused(Never),
+    /// `index` is the last log entry that changed the database.
+    Granted {
+        index: u64,
+    },
+    /// Ask again, with the same ticket.
+    Waiting,
+    /// The answering node does not lead that term.
+    NotLeader,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Progress {
+    Done,
+    Unused(Never),
+    /// Ask again.
+    Waiting,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writer {
+    /// The node that has the write lock. Only the leader knows it.
+    pub node: Option<NodeId>,
+    /// The program that has the lock on the answering node.
+    pub program: Option<Program>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,108 +106,36 @@ pub struct Program {
     pub held_ms: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// The request was carried out, or is queued.
-    Ok,
-    /// The lock is granted. `index` is the last log entry that changed the database.
-    Granted {
-        index: u64,
-    },
-    /// The request is not finished. Send it again, with the same ticket if it has one.
-    Waiting,
-    /// The answering node does not lead that term.
-    NotLeader,
-    Held {
-        databases: Vec<(DatabaseName, Ticket)>,
-    },
-    Writer {
-        /// The node that has the write lock. Only the leader knows it.
-        node: Option<NodeId>,
-        /// The program that has the lock on the answering node.
-        program: Option<Program>,
-    },
-    Usage(Usage),
-    CommitTime(Option<CommitTime>),
-}
-
-/// Why a message cannot be encoded or decoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RpcError {
-    #[error("an empty message")]
-    Empty,
-    #[error("a message of version {0}; this node knows version {VERSION}: upgrade it")]
-    Version(u8),
-    #[error("{UNREADABLE}: {0}")]
-    Body(String),
-}
-
-/// The codec of these messages.
-pub struct Versioned<T>(PhantomData<T>);
-
-impl<T: Serialize + DeserializeOwned> Codec for Versioned<T> {
-    type Value = T;
-    type Error = RpcError;
-
-    fn encode(message: &T) -> Result<Bytes, RpcError> {
-        postcard::to_extend(message, vec![VERSION])
-            .map(Bytes::from)
-            .map_err(|error| RpcError::Body(error.to_string()))
-    }
-
-    fn decode(bytes: &[u8]) -> Result<T, RpcError> {
-        match bytes.split_first() {
-            None => Err(RpcError::Empty),
-            Some((&VERSION, body)) => {
-                postcard::from_bytes(body).map_err(|error| RpcError::Body(error.to_string()))
-            }
-            Some((&version, _)) => Err(RpcError::Version(version)),
-        }
-    }
-}
-
-impl Request {
-    pub fn encode(&self) -> Result<Bytes, RpcError> {
-        Versioned::encode(self)
-    }
-
-    pub fn decode(bytes: &[u8]) -> Result<Self, RpcError> {
-        Versioned::decode(bytes)
-    }
-}
-
-impl Answer {
-    pub fn encode(&self) -> Result<Bytes, RpcError> {
-        Versioned::encode(self)
-    }
-
-    pub fn decode(bytes: &[u8]) -> Result<Self, RpcError> {
-        Versioned::decode(bytes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn requests_round_trip_and_bad_bytes_are_rejected() {
-        let database = DatabaseName::new("app.db").unwrap();
-        let ticket = Ticket { boot: litefs_py_base::Boot(2), number: 9 };
-        for request in [
-            Request::Lock { term: 3, database: database.clone(), ticket },
-            Request::Held { term: u64::MAX },
-            Request::Recall { term: 1, database, ticket },
-        ] {
-            assert_eq!(Request::decode(&request.encode().unwrap()), Ok(request));
-        }
-        assert_eq!(Request::decode(&[]), Err(RpcError::Empty));
-        assert_eq!(Request::decode(&[9, 9]), Err(RpcError::Version(9)));
-        assert!(matches!(Request::decode(&[1, 200]), Err(RpcError::Body(_))));
-    }
-
-    #[test]
     fn the_wire_format_is_that_of_earlier_versions() {
-        WriteCall::assert_wire(64, &[1, 4, 7], &[1, 1, 9]);
+        let done = &[1, 0];
+        let id = litefs_py_base::TransactionId {
+            node: NodeId(1),
+            boot: litefs_py_base::Boot(2),
+            sequence: 3,
+        };
+        let abandon = postcard::to_extend(&Command::Abandon { id }, vec![1, 0, 7]).unwrap();
+        ProposeCall::assert_wire(64, &abandon, done);
+        for answer in [&[1, 1, 9][..], &[1, 2], &[1, 3]] {
+            LockCall::assert_wire(64, b"\x01\x01\x07\x01a\x02\x09", answer);
+        }
+        assert_eq!(LockCall::read_answer(&[1, 2]).unwrap(), LockAnswer::Waiting);
+        UnlockCall::assert_wire(64, b"\x01\x02\x07\x01a\x02\x09", done);
+        RecallCall::assert_wire(64, b"\x01\x03\x07\x01a\x02\x09", done);
+        HeldCall::assert_wire(64, &[1, 4, 7], b"\x01\x04\x01\x01a\x02\x09");
+        StageCall::assert_wire(64, &[&[1, 5][..], &[8; 32], &[9]].concat(), &[1, 2]);
+        WriterCall::assert_wire(64, b"\x01\x06\x01a", b"\x01\x05\x01\x02\x01\x01\x09\x01\x01p\x05");
+        WaitedForCall::assert_wire(64, b"\x01\x07\x07\x01a\x02", done);
+        KnowsResizeCall::assert_wire(64, &[1, 8], done);
+        UsageCall::assert_wire(64, b"\x01\x09\x01a", &[1, 6, 1, 0]);
+        AnnounceCall::assert_wire(64, &[1, 10, 7, 2, 4, 5], done);
+        CommitTimeCall::assert_wire(64, b"\x01\x0b\x01a", &[1, 7, 1, 9, 3, 4, 0]);
+        KnowsBlocksCall::assert_wire(64, &[1, 12], done);
+        KnowsRecordsCall::assert_wire(64, &[1, 13], done);
+        AnnounceRecordsCall::assert_wire(64, b"\x01\x0e\x01d\x06\x01\x04", done);
     }
 }

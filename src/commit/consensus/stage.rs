@@ -8,11 +8,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::group::{GroupError, SharedGroup, ask, unless_changed};
-use super::rpc::{Answer, Request};
+use super::group::{GroupError, SharedGroup, unless_changed};
+use super::rpc::{Progress, StageCall};
 use crate::settings::CALL_TIMEOUT;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Payload;
+use litefs_py_mesh::Call;
 
 /// How long a new leader may take to fetch a file that is proposed to it.
 pub(crate) const STAGING_TIMEOUT: Duration = Duration::from_mins(1);
@@ -60,13 +61,8 @@ impl StagedPayload {
 
     /// Waits for as long as the node reports that it is fetching. A fetch that makes no progress fails by itself.
     async fn transfer(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
-        loop {
-            match self.ask(group, node).await? {
-                Answer::Ok => return Ok(()),
-                Answer::Waiting => {}
-                other => return Err(GroupError::UnexpectedAnswer(other.into())),
-            }
-        }
+        while self.ask(group, node).await? == Progress::Waiting {}
+        Ok(())
     }
 
     /// Has the other nodes fetch the file. Returns false if the leader does not get it.
@@ -91,11 +87,10 @@ impl StagedPayload {
         let _ = timeout(began.elapsed(), transfers.count()).await;
     }
 
-    async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Answer, GroupError> {
+    async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Progress, GroupError> {
         // A large file takes long to send, and must not be removed here meanwhile.
         self.keep(group);
-        let request = Request::Stage { sha256: self.sha256, len: self.len };
-        ask(group, node, &request, CALL_TIMEOUT).await
+        StageCall::call(&**group, node, &(self.sha256, self.len), CALL_TIMEOUT).await
     }
 
     /// Has the current leader fetch the file. Returns false if no leader has reported progress for `limit`.
@@ -111,13 +106,13 @@ impl StagedPayload {
             if let Some(leader) = now.leader {
                 let answer = self.ask(group, leader);
                 match timeout_at(deadline, unless_changed(&mut leadership, answer)).await {
-                    Ok(Ok(Answer::Ok)) => return true,
-                    Ok(Ok(Answer::Waiting)) => {
+                    Ok(Ok(Progress::Done)) => return true,
+                    Ok(Ok(Progress::Waiting)) => {
                         deadline = Instant::now() + limit;
                         continue;
                     }
-                    Ok(other) => {
-                        tracing::debug!(leader = leader.0, ?other, "a file was not staged");
+                    Ok(Err(error)) => {
+                        tracing::debug!(leader = leader.0, %error, "a file was not staged");
                         round = deadline.min(Instant::now() + RETRY_DELAY);
                     }
                     Err(_over) => return false,

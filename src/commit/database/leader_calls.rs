@@ -6,21 +6,24 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::shared::Shared;
-use crate::consensus::group::{Leadership, unless_changed};
-use crate::consensus::rpc::{Answer, Program, Request};
+use crate::consensus::group::{GroupError, Leadership, unless_changed};
+use crate::consensus::rpc::{
+    Hold, LockAnswer, LockCall, Program, Progress, UnlockCall, WaitedForCall, WriterCall,
+};
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::Ticket;
+use litefs_py_mesh::Call;
 
 /// The leader that did not answer this node's last request for the write lock.
 #[derive(Default)]
 pub struct SilentLeader(Option<NodeId>);
 
 impl SilentLeader {
-    pub fn note_answer(&mut self, asked: Option<NodeId>, answer: &Answer) {
+    pub fn note_answer(&mut self, asked: Option<NodeId>, answer: LockAnswer) {
         match answer {
-            Answer::Granted { .. } | Answer::Waiting => self.0 = None,
-            _ => self.0 = self.0.or(asked),
+            LockAnswer::Granted { .. } | LockAnswer::Waiting => self.0 = None,
+            LockAnswer::NotLeader => self.0 = self.0.or(asked),
         }
     }
 
@@ -46,16 +49,16 @@ impl<'a> LeaderCalls<'a> {
         term: u64,
         leader: NodeId,
         ticket: Ticket,
-    ) -> Answer {
+    ) -> LockAnswer {
         let database = self.name.clone();
         if leader == self.shared.group.me() {
             let arbiter = self.shared.arbiter();
             return arbiter.request(term, database, leader, ticket).await;
         }
-        let request = Request::Lock { term, database, ticket };
-        let call = ask(self.shared, leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
+        let request = Hold { term, database, ticket };
+        let call = ask::<LockCall>(self.shared, leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
         let call = async { Ok(call.await) };
-        unless_changed(leadership, call).await.unwrap_or(Answer::NotLeader)
+        unless_changed(leadership, call).await.ok().flatten().unwrap_or(LockAnswer::NotLeader)
     }
 
     /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on
@@ -64,31 +67,27 @@ impl<'a> LeaderCalls<'a> {
         if leader == self.shared.group.me() {
             return self.shared.arbiter().was_waited_for(term, self.name, silent);
         }
-        let request = Request::WaitedFor { term, database: self.name.clone(), leader: silent };
-        ask(self.shared, leader, &request, CALL_TIMEOUT).await != Answer::Waiting
+        let request = (term, self.name.clone(), silent);
+        ask::<WaitedForCall>(self.shared, leader, &request, CALL_TIMEOUT).await
+            != Some(Progress::Waiting)
     }
 
     /// Asks the leader which other node has the lock, and that node which program holds it.
     pub async fn ask_who_writes(&self, leader: NodeId) -> Option<(NodeId, Program)> {
-        let request = Request::Writer { database: self.name.clone() };
+        let writer_at = |node| ask::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
         let node = if leader == self.shared.group.me() {
             self.shared.arbiter().holder(self.name)?
         } else {
-            match ask(self.shared, leader, &request, CALL_TIMEOUT).await {
-                Answer::Writer { node: Some(node), program } if node == leader => {
-                    return Some((node, program?));
-                }
-                Answer::Writer { node: Some(node), .. } => node,
-                _ => return None,
+            let writer = writer_at(leader).await?;
+            if writer.node == Some(leader) {
+                return Some((leader, writer.program?));
             }
+            writer.node?
         };
         if node == self.shared.group.me() {
             return None;
         }
-        match ask(self.shared, node, &request, CALL_TIMEOUT).await {
-            Answer::Writer { program, .. } => Some((node, program?)),
-            _ => None,
-        }
+        Some((node, writer_at(node).await?.program?))
     }
 }
 
@@ -102,26 +101,28 @@ pub fn tell_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket
         if leader == me.group.me() {
             me.arbiter().release(term, &database, leader, ticket);
         } else {
-            let request = Request::Unlock { term, database, ticket };
-            ask(&me, leader, &request, CALL_TIMEOUT).await;
+            let request = Hold { term, database, ticket };
+            ask::<UnlockCall>(&me, leader, &request, CALL_TIMEOUT).await;
         }
     });
 }
 
-async fn ask(shared: &Shared, leader: NodeId, request: &Request, limit: Duration) -> Answer {
-    let answer = match request.encode() {
-        Ok(request) => shared.group.call(leader, request, limit).await,
-        Err(error) => Err(error.into()),
-    };
-    match answer.map(|bytes| Answer::decode(&bytes)) {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => {
-            tracing::warn!(leader = leader.0, %error, "another node's answer cannot be read");
-            Answer::NotLeader
+/// `None`: there is no answer that can be read.
+async fn ask<C: Call>(
+    shared: &Shared,
+    node: NodeId,
+    request: &C::Request,
+    limit: Duration,
+) -> Option<C::Answer> {
+    let answer = C::call(&*shared.group, node, request, limit).await;
+    match &answer {
+        Ok(_) => {}
+        Err(GroupError::Encoding(error)) => {
+            tracing::warn!(node = node.0, %error, "another node's answer cannot be read");
         }
         Err(error) => {
-            tracing::debug!(leader = leader.0, %error, "the lock request was not answered");
-            Answer::NotLeader
+            tracing::debug!(node = node.0, %error, "a call about a lock was not answered")
         }
     }
+    answer.ok()
 }

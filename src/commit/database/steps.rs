@@ -14,7 +14,7 @@ use super::state::State;
 use super::storage::Storage;
 use super::write_end;
 use crate::consensus::group::Leadership;
-use crate::consensus::rpc;
+use crate::consensus::rpc::LockAnswer;
 use crate::counters::count;
 use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::settings::turn;
@@ -257,20 +257,20 @@ impl Database {
                 if let Some(silent) = silent
                     && !calls.report_silent_leader(now.term, leader, silent).await
                 {
-                    rpc::Answer::NotLeader
+                    LockAnswer::NotLeader
                 } else {
                     calls.request_lock(&mut leadership, now.term, leader, ticket).await
                 }
             }
-            None => rpc::Answer::NotLeader,
+            None => LockAnswer::NotLeader,
         };
-        self.state.lock().silent_leader.note_answer(now.leader, &answer);
+        self.state.lock().silent_leader.note_answer(now.leader, answer);
         match answer {
-            rpc::Answer::Granted { index } => {
+            LockAnswer::Granted { index } => {
                 return self.step(Event::Granted { ticket, term: now.term, index });
             }
-            rpc::Answer::Waiting => self.learn_who_writes(now),
-            _ => {
+            LockAnswer::Waiting => self.learn_who_writes(now),
+            LockAnswer::NotLeader => {
                 let _either = tokio::time::timeout(LEADER_RETRY_DELAY, leadership.changed()).await;
             }
         }

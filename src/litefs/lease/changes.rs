@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::LeaseError;
-use crate::messages::Request;
+use crate::messages::{ChangeCall, HelloCall, RenewCall, Renewal};
 use crate::node::Litefs;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_logic::cluster::{Change, End, LeaseChange, Refused};
-use litefs_py_mesh::{CallError, PeerEventKind};
+use litefs_py_mesh::{Call, CallError, PeerEventKind};
 
 /// The delay before a request to the leader is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -40,7 +38,6 @@ impl Litefs {
         change: LeaseChange,
         within: Duration,
     ) -> Result<Result<(), Refused>, LeaseError> {
-        let request = Request::Change(change.clone());
         let here = |left| {
             let change = change.clone();
             async move {
@@ -49,16 +46,16 @@ impl Litefs {
             }
             .boxed()
         };
-        self.ask_leader(&request, within, here).await
+        self.ask_leader::<ChangeCall>(&change, within, here).await
     }
 
     /// Asks the leader, or calls `here` if this node is the leader. Retries until `within` has passed.
-    async fn ask_leader<'a, T: Serialize + DeserializeOwned>(
+    async fn ask_leader<'a, C: Call>(
         &self,
-        request: &Request,
+        request: &C::Request,
         within: Duration,
-        here: impl Fn(Duration) -> BoxFuture<'a, Result<T, LeaseError>>,
-    ) -> Result<T, LeaseError> {
+        here: impl Fn(Duration) -> BoxFuture<'a, Result<C::Answer, LeaseError>>,
+    ) -> Result<C::Answer, LeaseError> {
         let deadline = Instant::now() + within;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -66,7 +63,9 @@ impl Litefs {
             let outcome = match leader {
                 None => Err(LeaseError::NoLeader),
                 Some(leader) if leader == self.me => here(left).await,
-                Some(leader) => self.ask(leader, request, left).await.map_err(LeaseError::Call),
+                Some(leader) => {
+                    C::call(&self.mesh, leader, request, left).await.map_err(LeaseError::Call)
+                }
             };
             match outcome {
                 Ok(answer) => return Ok(answer),
@@ -98,7 +97,7 @@ impl Litefs {
             up.difference(&known).copied().collect()
         };
         for node in unknown {
-            match self.ask::<()>(node, &Request::Hello, HELLO_TIMEOUT).await {
+            match HelloCall::call(&self.mesh, node, &(), HELLO_TIMEOUT).await {
                 Ok(()) => _ = self.lease.supporters.lock().insert(node),
                 Err(CallError::UnknownMethod { .. }) => {
                     let member =
@@ -119,8 +118,11 @@ impl Litefs {
     /// # Errors
     /// No leader has answered in time.
     pub(crate) async fn renew(&self, session: &str, within: Duration) -> Result<bool, LeaseError> {
-        let request = Request::Renew { session: session.to_owned() };
-        self.ask_leader(&request, within, |left| self.renew_here(session, left).boxed()).await
+        let request = Renewal { session: session.to_owned() };
+        self.ask_leader::<RenewCall>(&request, within, |left| {
+            self.renew_here(session, left).boxed()
+        })
+        .await
     }
 
     /// Renews a session on the leader. A quorum must first confirm that it still leads. Otherwise

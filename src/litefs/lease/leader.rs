@@ -8,14 +8,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::election::{Choice, Election, choose};
-use crate::messages::Request;
+use crate::messages::StatusCall;
 use crate::node::Litefs;
 use crate::positions::LitefsStatus;
 use crate::timing;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_logic::cluster::{End, LeaseChange};
-use litefs_py_mesh::PeerEventKind;
+use litefs_py_mesh::{Call, PeerEventKind};
 
 /// The interval between checks while no log entry arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -160,7 +160,7 @@ impl Litefs {
             } else if self.mesh.peer_state(*id) != Some(PeerEventKind::Up) {
                 None
             } else {
-                self.ask::<LitefsStatus>(*id, &Request::Standing, STATUS_TIMEOUT).await.ok()
+                StatusCall::call(&self.mesh, *id, &(), STATUS_TIMEOUT).await.ok()
             };
             status.map(|status| (*id, status))
         });

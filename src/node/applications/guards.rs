@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::leader::Leader;
-use super::messages::{Answer, Request, keeps_changing, unavailable};
+use super::messages::{Heard, keeps_changing, unavailable};
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
@@ -241,10 +241,9 @@ impl Guards {
         let mut report = self.complete(name, from_guard)?;
         self.publish_before_release(&report).await?;
         for _ in 0..FENCES_MAX {
-            match self.leader.ask(&Request::Report(Box::new(report.clone()))).await? {
-                Answer::Guard(answer) => return Ok(self.prepare(&report, answer).await),
-                Answer::Fence { index } => report.fenced = self.fence(name, index, turn).await?,
-                Answer::Done { .. } => break,
+            match self.leader.ask_about(&report).await? {
+                Heard::Guard(answer) => return Ok(self.prepare(&report, answer).await),
+                Heard::Fence { index } => report.fenced = self.fence(name, index, turn).await?,
             }
         }
         Err(keeps_changing())

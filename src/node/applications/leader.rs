@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::messages::{Answer, Request, keeps_changing, unavailable};
+use super::messages::{
+    APPLICATIONS_METHOD, Act, ActCall, Drain, DrainCall, GuardCall, Heard, IsSupportedCall, Logged,
+    keeps_changing, unavailable,
+};
 use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
@@ -19,6 +23,7 @@ use litefs_py_logic::cluster::applications::{
     Application, ApplicationChange, Applications, Conflict, Decision, Goal, Report, Scheduler, Step,
 };
 use litefs_py_members::{Membership, NodeGroup, Peers};
+use litefs_py_mesh::{Call, HandlerError, Json};
 use litefs_py_raft::RaftNode;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -105,22 +110,40 @@ impl Leader {
         reached.unwrap_or_default()
     }
 
-    /// Has the leader answer a request, whichever node that is. A frozen leader is not waited for once it is replaced.
-    pub async fn ask(&self, request: &Request) -> Result<Answer> {
+    /// Passes a guard's report on to the leader.
+    pub async fn ask_about(&self, report: &Report) -> Result<Heard> {
+        self.ask::<GuardCall, _, _>(report, REPORT_RETRY_TIME, || self.hear(report)).await
+    }
+
+    pub async fn ask_to_act(&self, act: &Act) -> Result<Logged> {
+        let here = || self.logged(self.act(&act.name, &act.action));
+        self.ask::<ActCall, _, _>(act, REQUEST_TIMEOUT, here).await
+    }
+
+    pub async fn ask_to_drain(&self, drain: &Drain) -> Result<Logged> {
+        let here = || self.logged(self.drain(drain.node, drain.is_drained));
+        self.ask::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
+    }
+
+    /// Has the leader answer a request, or `here` if this node leads. A frozen leader is not waited for once it is replaced.
+    async fn ask<C: Call<Answer = Result<T>>, T, F: Future<Output = Result<T>>>(
+        &self,
+        request: &C::Request,
+        retry_time: Duration,
+        here: impl Fn() -> F,
+    ) -> Result<T> {
         let began = Instant::now();
         let deadline = began + REQUEST_TIMEOUT;
-        let is_report = matches!(request, Request::Report(_));
-        let retry_time = if is_report { REPORT_RETRY_TIME } else { REQUEST_TIMEOUT };
         let mut leadership = self.raft.leadership();
         loop {
             let leader = leadership.borrow_and_update().leader;
             let send = async {
                 match leader {
                     None => Err(unavailable("no leader is known; is a quorum of the nodes up?")),
-                    Some(leader) if leader == self.peers.me() => self.answer(request).await,
+                    Some(leader) if leader == self.peers.me() => here().await,
                     Some(leader) => {
-                        let name = self.peers.name_of(leader);
-                        request.send(&self.peers, (leader, &name), REQUEST_TIMEOUT).await
+                        let answer = C::call(&self.peers, leader, request, REQUEST_TIMEOUT).await;
+                        answer.map_err(|error| unavailable(&error))?
                     }
                 }
             };
@@ -140,14 +163,30 @@ impl Leader {
         }
     }
 
-    pub async fn answer(&self, request: &Request) -> Result<Answer> {
-        match request {
-            Request::IsSupported => {}
-            Request::Report(report) => return self.hear(report).await,
-            Request::Act { name, action } => self.act(name, action).await?,
-            Request::Drain { node, is_drained } => self.drain(*node, *is_drained).await?,
+    /// Answers another node.
+    pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
+        match Json::tag(request) {
+            IsSupportedCall::TAG => {
+                IsSupportedCall::write_answer(&self.logged(async { Ok(()) }).await)
+            }
+            GuardCall::TAG => {
+                GuardCall::write_answer(&self.hear(&GuardCall::read_request(request)?).await)
+            }
+            ActCall::TAG => {
+                let Act { name, action } = ActCall::read_request(request)?;
+                ActCall::write_answer(&self.logged(self.act(&name, &action)).await)
+            }
+            DrainCall::TAG => {
+                let Drain { node, is_drained } = DrainCall::read_request(request)?;
+                DrainCall::write_answer(&self.logged(self.drain(node, is_drained)).await)
+            }
+            _ => Err(HandlerError::UnknownTag(APPLICATIONS_METHOD)),
         }
-        Ok(Answer::Done { index: self.raft.state().applied().index })
+    }
+
+    async fn logged(&self, change: impl Future<Output = Result<()>>) -> Result<Logged> {
+        change.await?;
+        Ok(Logged::Done { index: self.raft.state().applied().index })
     }
 
     /// Runs until the node stops. A node without applications never wakes up for it.
@@ -204,9 +243,6 @@ impl Leader {
 
     /// Returns when the application has changed, by this entry or by another one that came first.
     async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
-        if *self.applications() == Applications::default() {
-            self.check_members().await?;
-        }
         let is_settled = |all: &Applications| match &change {
             ApplicationChange::Step { name, base, .. } => {
                 all.get(name).map_or(0, |application| application.index) != *base
@@ -224,20 +260,7 @@ impl Leader {
         Ok(())
     }
 
-    /// An earlier version cannot read a log that has applications.
-    async fn check_members(&self) -> Result<()> {
-        let known = self.peers.known();
-        for (node, member) in &known.members {
-            if *node != self.peers.me() && self.peers.is_up(*node) {
-                Request::IsSupported
-                    .send(&self.peers, (*node, &member.name), COMMIT_TIMEOUT)
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn hear(&self, report: &Report) -> Result<Answer> {
+    async fn hear(&self, report: &Report) -> Result<Heard> {
         // A new leader waits for its first entry, because a refusal would cost a distant guard another round trip.
         self.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
@@ -252,12 +275,12 @@ impl Leader {
                     self.commit(term, change).await?;
                     continue;
                 }
-                Decision::Fence => return Ok(Answer::Fence { index }),
+                Decision::Fence => return Ok(Heard::Fence { index }),
                 Decision::Renew(epoch) => self.confirm(term).await.map(|()| Some(epoch))?,
                 Decision::Wait => None,
             };
             let is_ending = application.is_some_and(Application::is_ending);
-            return Ok(Answer::Guard(GuardAnswer { epoch, is_ending, obstacle: None, index }));
+            return Ok(Heard::Guard(GuardAnswer { epoch, is_ending, obstacle: None, index }));
         }
         Err(keeps_changing())
     }

@@ -9,14 +9,16 @@ use super::messages::unavailable;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationError, ApplicationLog, LogRequest};
 use litefs_py_members::Peers;
-use litefs_py_mesh::{CallError, Endpoint, Json};
+use litefs_py_mesh::{Call, CallError, calls};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
-/// Earlier versions do not know this call.
-pub type LogCall = Endpoint<91, Json<NamedLogRequest>, Json<Result<ApplicationLog>>>;
+calls! {
+    ///
+    pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
+}
 
 #[derive(Serialize, Deserialize)]
 pub struct NamedLogRequest {

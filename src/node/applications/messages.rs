@@ -1,40 +1,47 @@
 //! What nodes ask each other about applications, in JSON.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
 use litefs_py_logic::cluster::applications::Report;
-use litefs_py_members::Peers;
-use litefs_py_mesh::{CallError, Endpoint, Json};
+use litefs_py_mesh::{Call, calls};
 
-/// Earlier versions do not know this call.
-pub type ApplicationsCall = Endpoint<87, Json<Request>, Json<Result<Answer, ApplicationError>>>;
+/// The number that the calls to the leader about applications share.
+pub const APPLICATIONS_METHOD: u8 = GuardCall::NUMBER;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Request {
-    /// To any node. An earlier version does not know the method.
-    IsSupported,
-    /// This and the following requests go to the leader.
-    Report(Box<Report>),
-    Act {
-        name: String,
-        action: ApplicationAction,
-    },
-    Drain {
-        node: NodeId,
-        is_drained: bool,
-    },
+calls! {
+    /// A node of the release before asks this ahead of its first application.
+    pub IsSupportedCall = 87: Json<()> as "IsSupported" => Json<Result<Logged, ApplicationError>>;
+    /// This is what my guard reports.
+    pub GuardCall = 87: Json<Report> as "Report" => Json<Result<Heard, ApplicationError>>;
+    /// Carry out an operator's request about an application.
+    pub ActCall = 87: Json<Act> as "Act" => Json<Result<Logged, ApplicationError>>;
+    /// Move all applications away from a node, or let them return.
+    pub DrainCall = 87: Json<Drain> as "Drain" => Json<Result<Logged, ApplicationError>>;
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Answer {
-    /// The change is in the log, at this index or before.
-    Done {
-        index: u64,
-    },
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Act {
+    pub name: String,
+    pub action: ApplicationAction,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Drain {
+    pub node: NodeId,
+    pub is_drained: bool,
+}
+
+/// The change is in the log, at this index or before.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Logged {
+    Done { index: u64 },
+}
+
+/// The leader's answer to a guard's report.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Heard {
     /// The node has to fence its handles in the state of this index, and report again.
     Fence {
         index: u64,
@@ -50,24 +57,19 @@ pub fn keeps_changing() -> ApplicationError {
     unavailable("the application keeps changing; try again")
 }
 
-fn too_old(member: &str) -> ApplicationError {
-    ApplicationError::Refused(format!(
-        "{member} runs a version of litefs-py that has no applications; upgrade all members first"
-    ))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Request {
-    /// `name` is the name of `node`, for messages.
-    pub async fn send(
-        &self,
-        peers: &Peers,
-        (node, name): (NodeId, &str),
-        timeout: Duration,
-    ) -> Result<Answer, ApplicationError> {
-        match ApplicationsCall::call(peers, node, self, timeout).await {
-            Ok(answer) => answer,
-            Err(CallError::UnknownMethod { .. }) => Err(too_old(name)),
-            Err(error) => Err(unavailable(&error)),
-        }
+    #[test]
+    fn the_wire_format_is_that_of_earlier_versions() {
+        let done = br#"{"Ok":{"Done":{"index":9}}}"#;
+        IsSupportedCall::assert_wire(87, br#""IsSupported""#, done);
+        ActCall::assert_wire(87, br#"{"Act":{"name":"web","action":"Stop"}}"#, done);
+        let drain = br#"{"Drain":{"node":2,"is_drained":true}}"#;
+        DrainCall::assert_wire(87, drain, br#"{"Err":{"Unknown":"web"}}"#);
+        assert_eq!((GuardCall::NUMBER, GuardCall::TAG), (87, Some("Report")));
+        let fence = GuardCall::write_answer(&Ok(Heard::Fence { index: 9 }));
+        assert_eq!(fence.unwrap(), r#"{"Ok":{"Fence":{"index":9}}}"#);
     }
 }

@@ -20,5 +20,5 @@ mod tunnels;
 
 pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use machines::LogCall;
-pub use messages::ApplicationsCall;
+pub use messages::APPLICATIONS_METHOD;
 pub use service::ApplicationService;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -11,7 +12,7 @@ use super::guards::Guards;
 use super::leader::Leader;
 use super::leadership::follow_writes;
 use super::machines::{NamedLogRequest, read_log};
-use super::messages::{Answer, Request, unavailable};
+use super::messages::{Act, Drain, Logged, unavailable};
 use super::spare_connections::SpareConnections;
 use super::{status, tunnels};
 use crate::health::HealthView;
@@ -29,7 +30,7 @@ use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal};
 use litefs_py_members::{Membership, Peers};
-use litefs_py_mesh::{Connection, StreamHandler};
+use litefs_py_mesh::{Connection, HandlerError, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
@@ -117,7 +118,7 @@ impl ApplicationService {
     }
 
     /// Answers another node.
-    pub async fn answer(&self, request: &Request) -> Result<Answer> {
+    pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         self.leader.answer(request).await
     }
 
@@ -136,14 +137,10 @@ impl ApplicationService {
     }
 
     /// Returns when this node has applied what the leader did.
-    async fn carry_out(&self, request: &Request, deadline: Instant) -> Result<()> {
-        if let Answer::Done { index } = self.leader.ask(request).await? {
-            let mut applied = self.databases.applied();
-            let reached =
-                timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
-            reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))?;
-        }
-        Ok(())
+    async fn catch_up(&self, Logged::Done { index }: Logged, deadline: Instant) -> Result<()> {
+        let mut applied = self.databases.applied();
+        let reached = timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
+        reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))
     }
 
     async fn steer(
@@ -153,7 +150,8 @@ impl ApplicationService {
         time: Duration,
     ) -> Result<Option<ApplicationStatus>> {
         let deadline = Instant::now() + time;
-        self.carry_out(&Request::Act { name: name.to_owned(), action }, deadline).await?;
+        let logged = self.leader.ask_to_act(&Act { name: name.to_owned(), action }).await?;
+        self.catch_up(logged, deadline).await?;
         let settles = |all: &Applications| all.get(name).is_none_or(is_settled);
         // After a timeout, the returned status shows the progress.
         let _ = timeout_at(deadline, self.leader.until(settles)).await;
@@ -174,7 +172,8 @@ impl ApplicationService {
     ) -> Result<Vec<ApplicationStatus>> {
         let node = self.leader.member(member)?;
         let deadline = Instant::now() + time;
-        self.carry_out(&Request::Drain { node, is_drained }, deadline).await?;
+        let logged = self.leader.ask_to_drain(&Drain { node, is_drained }).await?;
+        self.catch_up(logged, deadline).await?;
         if is_drained {
             let is_empty = |all: &Applications| {
                 all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(one))

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{ANSWER_TIMEOUT, DrillOrder, Request, ask};
+use super::peers::{ANSWER_TIMEOUT, DrillCall, DrillOrder};
 use crate::parts::Parts;
 use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
@@ -21,6 +21,7 @@ use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::{DatabaseName, NodeId, panics};
 use litefs_py_files::TreeCopy;
 use litefs_py_members::Peers;
+use litefs_py_mesh::Call;
 use litefs_py_raft::RaftNode;
 
 /// How often the leader checks whether a drill is due or has ended.
@@ -152,14 +153,13 @@ impl Drills {
         let me = self.peers.me();
         let mut nodes = self.peers.others();
         nodes.shuffle(&mut rand::rng());
-        let request = Request::Drill(order.clone());
         let mut failure = None;
         for node in nodes.into_iter().chain([me]) {
             failure = loop {
                 let stage = if node == me {
                     self.stage(order)
                 } else {
-                    ask(&self.peers, node, &request, ANSWER_TIMEOUT)
+                    DrillCall::call(&self.peers, node, order, ANSWER_TIMEOUT)
                         .await
                         .unwrap_or_else(Stage::impossible)
                 };

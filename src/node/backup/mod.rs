@@ -8,5 +8,5 @@ mod reader;
 mod repair;
 mod service;
 
-pub use peers::{BackupCall, Request};
+pub use peers::{BACKUP_METHOD, ClaimsCall, TimeCall};
 pub use service::Backups;

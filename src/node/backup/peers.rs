@@ -3,38 +3,42 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::drills::Stage;
 use crate::shared_state::ShareError;
 use litefs_py_backup::{Claim, Claims};
-use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_members::Peers;
-use litefs_py_mesh::{CallError, Endpoint, Json};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::{BackupRefusal, BackupStatus};
+use litefs_py_mesh::{Call, CallError, calls};
 
-/// The type of the answer, `T`, depends on the request. Earlier versions do not know this call.
-pub type BackupCall<T = ()> = Endpoint<82, Json<Request>, Json<T>>;
+/// The number that the calls about the backup share.
+pub const BACKUP_METHOD: u8 = StatusCall::NUMBER;
+
+calls! {
+    /// Store these claims, and answer with all that you know.
+    pub ClaimsCall = 82: Json<Claims> as "Claims" => Json<Claims>;
+    /// What does your clock say? Since version 0.4.0, the health of a node tells that.
+    pub TimeCall = 82: Json<()> as "Time" => Json<i64>;
+    /// To the leader: how far is each target, and which claim does it have?
+    pub StatusCall = 82: Json<()> as "Status" => Json<Vec<Report>>;
+    /// To the leader: send what is new, and answer when it is there.
+    pub NowCall = 82: Json<Now> as "Now" => Json<Result<Vec<BackupStatus>, BackupRefusal>>;
+    /// Begin this drill, or say how far it is.
+    pub DrillCall = 82: Json<DrillOrder> as "Drill" => Json<Stage>;
+}
 
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A target as the leader reports it to a follower.
+pub type Report = (BackupStatus, Option<Claim>);
+
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
-    /// Store these claims, and answer with all that you know.
-    Claims(Claims),
-    /// What does your clock say? Since version 0.4.0, the health of a node tells that.
-    Time,
-    /// To the leader: how far is each target, and which claims do they have?
-    Status,
-    /// To the leader: send what is new, and answer when it is there.
-    Now {
-        takes_over: bool,
-        timeout: Duration,
-        #[serde(default)]
-        any_target: bool,
-    },
-    /// Begin this drill, or say how far it is.
-    Drill(DrillOrder),
+pub struct Now {
+    pub takes_over: bool,
+    pub timeout: Duration,
+    pub any_target: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +54,6 @@ pub struct DrillOrder {
 /// Why an exchange with other nodes about the backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    #[error("it runs a version without backups")]
-    EarlierVersion,
     #[error("no leader is known")]
     NoLeader,
     #[error("this node no longer leads")]
@@ -62,20 +64,23 @@ pub enum PeerError {
     #[error(transparent)]
     NotCaughtUp(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
-    Call(CallError),
+    Call(#[from] CallError),
 
     #[error(transparent)]
     Claims(#[from] ShareError),
 }
 
-pub async fn ask<T: Serialize + DeserializeOwned>(
-    peers: &Peers,
-    node: NodeId,
-    request: &Request,
-    timeout: Duration,
-) -> Result<T, PeerError> {
-    BackupCall::call(peers, node, request, timeout).await.map_err(|error| match error {
-        CallError::UnknownMethod { .. } => PeerError::EarlierVersion,
-        error => PeerError::Call(error),
-    })
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wire_format_is_that_of_earlier_versions() {
+        StatusCall::assert_wire(82, br#""Status""#, b"[]");
+        let now =
+            br#"{"Now":{"takes_over":true,"timeout":{"secs":5,"nanos":0},"any_target":false}}"#;
+        NowCall::assert_wire(82, now, br#"{"Ok":[]}"#);
+        let drill = br#"{"Drill":{"id":1,"url":"u","claim":{"term":2,"random":3},"only":null}}"#;
+        DrillCall::assert_wire(82, drill, br#""Running""#);
+    }
 }

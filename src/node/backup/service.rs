@@ -11,12 +11,15 @@ use tokio::sync::watch;
 
 use super::cluster::LedCluster;
 use super::drills::Drills;
-use super::peers::{ANSWER_TIMEOUT, BackupCall, PeerError, Request, ask};
+use super::peers::{
+    ANSWER_TIMEOUT, BACKUP_METHOD, ClaimsCall, DrillCall, Now, NowCall, PeerError, Report,
+    StatusCall, TimeCall,
+};
 use super::repair::read_from_any;
 use crate::health::HealthView;
 use crate::parts::Parts;
 use crate::shared_state::{ClaimsFile, SharedValue};
-use litefs_py_backup::{Claim, Claims, Progress, Uploader};
+use litefs_py_backup::{Claims, Progress, Uploader};
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
@@ -24,13 +27,10 @@ use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_members::{Membership, NodeGroup, Peers};
-use litefs_py_mesh::HandlerError;
+use litefs_py_mesh::{Call, HandlerError, Json};
 
 /// How often a follower asks the leader how far the backup is.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A target as the leader reports it to a follower.
-type Report = (BackupStatus, Option<Claim>);
 
 pub struct Backups {
     peers: Peers,
@@ -159,8 +159,10 @@ impl Backups {
         }
         let mut known = Claims::default();
         loop {
-            let reports: Result<Vec<Report>, _> = match leader.filter(|id| *id != self.peers.me()) {
-                Some(leader) => ask(&self.peers, leader, &Request::Status, ANSWER_TIMEOUT).await,
+            let reports = match leader.filter(|id| *id != self.peers.me()) {
+                Some(leader) => StatusCall::call(&self.peers, leader, &(), ANSWER_TIMEOUT)
+                    .await
+                    .map_err(PeerError::Call),
                 None => Err(PeerError::NoLeader),
             };
             self.hear(targets, reports.as_deref());
@@ -248,18 +250,9 @@ impl Backups {
             return self.now_as_leader(request, timeout).await;
         }
         let BackupRequest { take_over: takes_over, any_target } = request;
-        let request = Request::Now { takes_over, timeout, any_target };
-        // A retry would get the same answer from this leader, so the error is final.
-        let too_old = || {
-            let name = self.peers.name_of(leader);
-            BackupRefusal::Failed(format!(
-                "the leader {name} runs a version without backups; upgrade it, or run litefs-py switchover"
-            ))
-        };
-        match ask(&self.peers, leader, &request, timeout + ANSWER_TIMEOUT).await {
-            Err(PeerError::EarlierVersion) => Err(too_old()),
-            answer => answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?,
-        }
+        let request = Now { takes_over, timeout, any_target };
+        let answer = NowCall::call(&self.peers, leader, &request, timeout + ANSWER_TIMEOUT).await;
+        answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?
     }
 
     pub async fn now_as_leader(
@@ -314,18 +307,23 @@ impl Backups {
     }
 
     /// Answers another node.
-    pub async fn answer(&self, request: Request) -> Result<Bytes, HandlerError> {
-        match request {
-            Request::Claims(claims) => BackupCall::write_answer(
-                &self.claims.store(claims).await.map_err(HandlerError::failed)?,
-            ),
-            Request::Time => BackupCall::write_answer(&signed_unix_ms()),
-            Request::Status => BackupCall::write_answer(&self.reports()),
-            Request::Now { takes_over, timeout, any_target } => {
-                let request = BackupRequest { take_over: takes_over, any_target };
-                BackupCall::write_answer(&self.now_as_leader(request, timeout).await)
+    pub async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        match Json::tag(request) {
+            ClaimsCall::TAG => {
+                let all = self.claims.store(ClaimsCall::read_request(request)?).await;
+                ClaimsCall::write_answer(&all.map_err(HandlerError::failed)?)
             }
-            Request::Drill(order) => BackupCall::write_answer(&self.drills.stage(&order)),
+            TimeCall::TAG => TimeCall::write_answer(&signed_unix_ms()),
+            StatusCall::TAG => StatusCall::write_answer(&self.reports()),
+            NowCall::TAG => {
+                let Now { takes_over, timeout, any_target } = NowCall::read_request(request)?;
+                let request = BackupRequest { take_over: takes_over, any_target };
+                NowCall::write_answer(&self.now_as_leader(request, timeout).await)
+            }
+            DrillCall::TAG => {
+                DrillCall::write_answer(&self.drills.stage(&DrillCall::read_request(request)?))
+            }
+            _ => Err(HandlerError::UnknownTag(BACKUP_METHOD)),
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::recorder::Recorder;
@@ -18,7 +17,7 @@ use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_events::{Fact, Placement, Record, Records};
 use litefs_py_members::{Leaders, NodeGroup, Peers};
-use litefs_py_mesh::{Codec, Endpoint, Postcard};
+use litefs_py_mesh::{Call, calls};
 use litefs_py_raft::RaftNode;
 
 /// How many events are read at once, and sent to a webhook in one request.
@@ -35,22 +34,9 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Send me the events after this id. Earlier versions do not know this call.
-pub type EventsCall = Endpoint<83, BigEndian, Postcard<Option<Records>>>;
-
-pub struct BigEndian;
-
-impl Codec for BigEndian {
-    type Value = u64;
-    type Error = std::array::TryFromSliceError;
-
-    fn encode(id: &u64) -> Result<Bytes, Self::Error> {
-        Ok(Bytes::copy_from_slice(&id.to_be_bytes()))
-    }
-
-    fn decode(bytes: &[u8]) -> Result<u64, Self::Error> {
-        bytes.try_into().map(u64::from_be_bytes)
-    }
+calls! {
+    /// Send me the events after this id, which is big-endian.
+    pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<Records>>;
 }
 
 pub struct EventSource {
@@ -159,7 +145,9 @@ impl EventSource {
         while !unanswered.is_empty() && Instant::now() < deadline {
             for node in std::mem::take(&mut unanswered) {
                 let answer = if self.peers.is_up(node) {
-                    EventsCall::call(&self.peers, node, &id, ANSWER_TIMEOUT).await.ok()
+                    EventsCall::call(&self.peers, node, &id.to_be_bytes(), ANSWER_TIMEOUT)
+                        .await
+                        .ok()
                 } else {
                     None
                 };

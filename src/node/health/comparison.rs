@@ -12,11 +12,13 @@ use litefs_py_base::NodeId;
 use litefs_py_base::engine::DataDifference;
 use litefs_py_logic::cluster::{Fingerprint, Positions};
 use litefs_py_members::Peers;
-use litefs_py_mesh::{Empty, Endpoint, Postcard};
+use litefs_py_mesh::{Call, calls};
 use litefs_py_raft::RaftNode;
 
-/// Send me the positions of all your databases. Earlier versions do not know this call.
-pub type PositionsCall = Endpoint<93, Empty, Postcard<Positions>>;
+calls! {
+    /// Send me the positions of all your databases.
+    pub PositionsCall = 93: Postcard<()> => Postcard<Positions>;
+}
 
 /// How long this node may take to reach a member's entry. If it lags more, the member makes the comparison.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);

@@ -17,7 +17,7 @@ use super::messages::{
 };
 use super::own::OwnHealth;
 use super::view::HealthView;
-use crate::backup::{BackupCall, Request};
+use crate::backup::TimeCall;
 use crate::parts::Parts;
 use crate::safety::{Clock, Conditions, MemberHealth, NoCondition, check_stop};
 use crate::shared_state::{ClusterSettings, SharedValue};
@@ -27,7 +27,7 @@ use litefs_py_base::engine::{DiskCondition, Engine, StopCheck};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::{CRASH_RETURN_TIME, Fingerprint, RETURN_TIME};
 use litefs_py_members::Peers;
-use litefs_py_mesh::{CallError, PeerEvent};
+use litefs_py_mesh::{Call, CallError, PeerEvent};
 use litefs_py_raft::RaftNode;
 
 /// How often new members are looked for.
@@ -180,7 +180,7 @@ impl HealthExchange {
         let sent = Instant::now();
         let (message, unix_ms) = tokio::join!(
             StandingCall::call(peers, node, &message, ANSWER_TIMEOUT),
-            BackupCall::<i64>::call(peers, node, &Request::Time, ANSWER_TIMEOUT),
+            TimeCall::call(peers, node, &(), ANSWER_TIMEOUT),
         );
         let round_trip = sent.elapsed();
         let message = match message {

@@ -10,17 +10,17 @@ use crate::safety::{Condition, NoCondition};
 use crate::shared_state::Settings;
 use litefs_py_base::engine::DiskCondition;
 use litefs_py_logic::cluster::Fingerprint;
-use litefs_py_mesh::{Endpoint, Json};
+use litefs_py_mesh::calls;
 
-/// How are you? Earlier versions do not know this call.
-pub type HealthCall = Endpoint<92, Json<Question>, Json<Answer>>;
-
-/// Here are my standing and the cluster's settings; answer with yours. It announces a restart and spreads a setting.
-/// Versions 0.2.0 and 0.3.0 also poll by it.
-pub type StandingCall = Endpoint<86, Json<Message>, Json<Message>>;
-
-/// Version 0.3.0 polls by this call.
-pub type ConditionCall = Endpoint<88, Json<ConditionRequest>, Json<Result<Condition, NoCondition>>>;
+calls! {
+    /// How are you?
+    pub HealthCall = 92: Json<Question> => Json<Answer>;
+    /// Here are my standing and the cluster's settings; answer with yours. It announces a restart and spreads a setting.
+    /// Versions 0.2.0 and 0.3.0 also poll by it.
+    pub StandingCall = 86: Json<Message> => Json<Message>;
+    /// Version 0.3.0 polls by this call.
+    pub ConditionCall = 88: Json<ConditionRequest> => Json<Result<Condition, NoCondition>>;
+}
 
 /// A node whose health does not change answers after this time, which shows that it is not silent.
 pub const HOLD_TIME: Duration = Duration::from_secs(4);

@@ -11,7 +11,7 @@ use super::messages::{Message, StandingCall};
 use litefs_py_base::NodeId;
 use litefs_py_base::config::Config;
 use litefs_py_base::durable;
-use litefs_py_mesh::{CallError, Mesh};
+use litefs_py_mesh::{Call, CallError, Mesh};
 use litefs_py_raft::has_log;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

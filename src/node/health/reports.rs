@@ -12,10 +12,12 @@ use litefs_py_base::NodeId;
 use litefs_py_base::console::{NodeReport, ReportedNode};
 use litefs_py_base::engine::DatabaseStatus;
 use litefs_py_members::Peers;
-use litefs_py_mesh::{Empty, Endpoint, Json};
+use litefs_py_mesh::{Call, calls};
 
-/// Send me your report for `/nodes`. Earlier versions do not know this call.
-pub type ReportCall = Endpoint<85, Empty, Json<NodeReport>>;
+calls! {
+    /// Send me your report for `/nodes`.
+    pub ReportCall = 85: Postcard<()> => Json<NodeReport>;
+}
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -6,20 +6,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::value::{ANSWER_TIMEOUT, Kind, StoreError};
-use crate::backup::{BackupCall, Request};
+use crate::backup::ClaimsCall;
 use litefs_py_backup::Claims;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationError;
 use litefs_py_base::approvals::{self, Approvals};
 use litefs_py_events::Cursors;
 use litefs_py_members::Peers;
-use litefs_py_mesh::{Endpoint, Json};
+use litefs_py_mesh::{Call, calls};
 
-/// Store these approvals, and answer with yours. Earlier versions do not know this call.
-pub type ApprovalsCall = Endpoint<89, Json<Approvals>, Json<Result<Approvals, ApplicationError>>>;
-
-/// Store these cursors, and answer with yours. Earlier versions do not know this call.
-pub type CursorsCall = Endpoint<84, Json<Cursors>, Json<Cursors>>;
+calls! {
+    /// Store these approvals, and answer with yours.
+    pub ApprovalsCall = 89: Json<Approvals> => Json<Result<Approvals, ApplicationError>>;
+    /// Store these cursors, and answer with yours.
+    pub CursorsCall = 84: Json<Cursors> => Json<Cursors>;
+}
 
 pub struct ApprovalsFile {
     pub data_dir: PathBuf,
@@ -53,8 +54,7 @@ impl Kind for ClaimsFile {
     }
 
     async fn send(peers: &Peers, node: NodeId, value: &Claims) -> Option<Claims> {
-        let request = Request::Claims(value.clone());
-        BackupCall::<Claims>::call(peers, node, &request, ANSWER_TIMEOUT).await.ok()
+        ClaimsCall::call(peers, node, value, ANSWER_TIMEOUT).await.ok()
     }
 }
 

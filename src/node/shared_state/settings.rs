@@ -16,6 +16,7 @@ use litefs_py_base::clock::unix_ms;
 use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
 use litefs_py_base::durable;
 use litefs_py_members::Peers;
+use litefs_py_mesh::Call;
 
 pub struct ClusterSettings {
     path: PathBuf,

@@ -40,6 +40,7 @@ use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
 use litefs_py_base::panics;
+use litefs_py_mesh::Call;
 
 /// How long a voter may take to answer a pre-vote, and this node's disk to store its own vote.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

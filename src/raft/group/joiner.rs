@@ -34,6 +34,7 @@ use crate::log::Log;
 use crate::state::machine::Raft;
 use crate::types::Members;
 use litefs_py_base::{EntryId, NodeId, QuorumSet, panics};
+use litefs_py_mesh::Call;
 
 /// The delay before the other nodes are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -28,6 +28,7 @@ use crate::types::entry_id;
 use crate::wire::{WireAppend, WireAppended, WireVote};
 use crate::witness::Proxy;
 use litefs_py_base::{EntryId, NodeId, QuorumSet};
+use litefs_py_mesh::Call;
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 

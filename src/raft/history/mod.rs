@@ -26,6 +26,7 @@ use crate::links::{LinkError, Links};
 use crate::log::{Log, Mark, contradict};
 use crate::wire::{WireVote, encode};
 use litefs_py_base::{EntryId, NodeId};
+use litefs_py_mesh::Call;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 

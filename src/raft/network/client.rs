@@ -44,7 +44,7 @@ use crate::wire::{
 };
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
-use litefs_py_mesh::LogThrottle;
+use litefs_py_mesh::{Call, LogThrottle};
 
 /// The pauses before an unreachable node is tried again. They are short, because connecting is
 /// cheap and a restarted node should catch up soon.

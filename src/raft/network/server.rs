@@ -38,7 +38,7 @@ use crate::wire::{
 };
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_mesh::{HandlerError, LogThrottle};
+use litefs_py_mesh::{Call, HandlerError, LogThrottle};
 
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use crate::endpoints::{PreVoteCall, VoteCall};
 use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
 use crate::{NoStagedFiles, RaftConfig, RaftNode};
 use litefs_py_base::NodeId;
+use litefs_py_mesh::Call;
 
 /// Two nodes with equal logs, whose leader has stopped. No timer starts an election while a test runs.
 struct Survivors {

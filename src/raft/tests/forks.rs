@@ -25,7 +25,7 @@ use crate::wire::{WireVote, WireVoteRequest, encode};
 use crate::{Compaction, NoStagedFiles, RaftConfig, RaftError, RaftNode, go_on_alone, look};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::Command;
-use litefs_py_mesh::Purpose;
+use litefs_py_mesh::{Call, Purpose};
 
 #[derive(Default)]
 struct Faults {

@@ -20,7 +20,7 @@ use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::network::append_receiver::serve_appends;
 use crate::network::server::Services;
 use crate::wire::{WireAppended, encode};
-use litefs_py_mesh::Purpose;
+use litefs_py_mesh::{Call, Purpose};
 
 pub struct Net {
     nodes: Mutex<BTreeMap<u64, Weak<Services>>>,

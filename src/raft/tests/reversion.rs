@@ -4,6 +4,7 @@ use std::process::Command;
 
 use super::witness_cluster::{Cluster, until};
 use crate::endpoints::AppendCall;
+use litefs_py_mesh::Call;
 
 #[tokio::test]
 async fn a_follower_whose_log_has_become_shorter_catches_up() {

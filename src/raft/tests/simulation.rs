@@ -22,6 +22,7 @@ use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
 use crate::wire::{WireAppend, WireVote, encode};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::Command;
+use litefs_py_mesh::Call;
 
 const NODES: [u64; 3] = [1, 2, 3];
 const RUN_TIME: Duration = Duration::from_millis(2_500);

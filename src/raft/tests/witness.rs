@@ -16,6 +16,7 @@ use crate::witness::Proxy;
 use crate::{LogConfig, NoStagedFiles};
 use litefs_py_base::{DatabaseName, EntryId, NodeId, Position};
 use litefs_py_logic::cluster::{Change, Command, Commit, Payload};
+use litefs_py_mesh::Call;
 
 #[tokio::test]
 async fn a_follower_works_alone_and_the_stale_node_waits_for_it() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::WriteCall;
+use litefs_py_commit::WRITE_METHOD;
 use litefs_py_raft::links::LinkError;
 use tracing::info;
 
@@ -56,8 +56,7 @@ impl World {
                     self.sim.ledger.lock().unwrap().gives_up(CLONE);
                 }
                 let calls = Arc::clone(&up.calls);
-                let asked =
-                    (method == WriteCall::NUMBER).then(|| grants::request(&request)).flatten();
+                let asked = (method == WRITE_METHOD).then(|| grants::request(&request)).flatten();
                 if let Some(asked) = &asked {
                     info!("n{} to n{to}: {asked:?}", from.node);
                 }

@@ -86,7 +86,7 @@ async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() 
     assert_eq!(arbiter.status().unwrap().databases[0].proposals, 1);
 
     arbiter.proposal_finished(id);
-    assert_eq!(asking.await, Answer::Granted { index: 9 });
+    assert_eq!(asking.await, LockAnswer::Granted { index: 9 });
     running.abort();
 }
 
@@ -158,16 +158,20 @@ async fn a_recall_is_repeated_until_the_lock_is_released() {
     let Leading { group, arbiter, running, .. } = &leading().await;
     let name = DatabaseName::new("app.db").unwrap();
     let ticket = Ticket { boot: Boot(1), number: 1 };
-    assert_eq!(arbiter.request(7, name.clone(), OTHER, ticket).await, Answer::Granted { index: 9 });
+    assert_eq!(
+        arbiter.request(7, name.clone(), OTHER, ticket).await,
+        LockAnswer::Granted { index: 9 }
+    );
     let mut waiter = Box::pin(arbiter.request(7, name.clone(), ME, ticket));
     assert!(futures::poll!(waiter.as_mut()).is_pending());
 
-    let recall = Request::Recall { term: 7, database: name.clone(), ticket }.encode().unwrap();
+    let recall =
+        RecallCall::write_request(&Hold { term: 7, database: name.clone(), ticket }).unwrap();
     let mut calls = group.calls.subscribe();
     let repeated = calls.wait_for(|calls| calls.iter().filter(|call| **call == recall).count() > 1);
     assert!(timeout(10 * RECALL_INTERVAL, repeated).await.is_ok(), "it was recalled only once");
 
     arbiter.release(7, &name, OTHER, ticket);
-    assert_eq!(waiter.await, Answer::Granted { index: 9 });
+    assert_eq!(waiter.await, LockAnswer::Granted { index: 9 });
     running.abort();
 }

@@ -26,6 +26,7 @@ use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
 use litefs_py_files::Files;
 use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
+use litefs_py_mesh::Call;
 use litefs_py_raft::RaftNode;
 
 /// A node reports that it has no quorum if no majority has answered for this long: three election timeouts, by
