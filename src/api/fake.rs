@@ -89,6 +89,8 @@ fn primary() -> Status {
         id: NodeId(1),
         name: "n1".into(),
         version: "0.1.0".into(),
+        cluster_version: litefs_py_base::ClusterVersion::NEWEST,
+        unfinished_upgrade: Vec::new(),
         uptime_seconds: 3725,
         role: Role::Primary,
         raft_role: RaftRole::Leader,

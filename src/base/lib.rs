@@ -7,6 +7,7 @@ pub mod approvals;
 mod backoff;
 mod boxed_future;
 pub mod clock;
+mod cluster_version;
 pub mod config;
 pub mod console;
 pub mod date;
@@ -31,6 +32,7 @@ pub mod upgrade;
 
 pub use backoff::Backoff;
 pub use clock::{Clock, SystemClock};
+pub use cluster_version::{ClusterVersion, UpgradeUnfinished};
 pub use hex::{hex, unhex};
 pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, TransactionId};
 pub use journal_mode::JournalMode;

@@ -50,6 +50,12 @@ impl Failure {
     }
 }
 
+impl From<litefs_py_base::UpgradeUnfinished> for Failure {
+    fn from(error: litefs_py_base::UpgradeUnfinished) -> Self {
+        Self::new(Exit::Unavailable, error.to_string())
+    }
+}
+
 /// The failure of an operation on a file or a directory.
 pub fn file_failure(what: &str, path: &Path, error: &dyn fmt::Display) -> Failure {
     Failure::new(Exit::Io, format!("cannot {what} {}: {error}", path.display()))

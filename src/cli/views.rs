@@ -58,7 +58,12 @@ pub fn cluster(status: &Status) -> String {
     for snapshot in &status.snapshots {
         let _ = writeln!(text, "{}", progress(snapshot));
     }
-    let _ = writeln!(text, "\nsafety: {}", status.safety.level.words());
+    let _ =
+        writeln!(text, "\nversion: {}, cluster version {}", status.version, status.cluster_version);
+    for reason in &status.unfinished_upgrade {
+        let _ = writeln!(text, "  the upgrade is unfinished: {reason}");
+    }
+    let _ = writeln!(text, "safety: {}", status.safety.level.words());
     for problem in &status.safety.problems {
         let _ = writeln!(text, "  {}\n    next: {}", problem.text, problem.next_step);
     }

@@ -62,7 +62,7 @@ impl Membership {
         let id =
             id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let name = known.name_of(id);
-        if self.raft.state().registry().nodes().get(&id).is_some_and(Node::is_leaving) {
+        if self.raft.state().registry().part(id) == Some(Part::Leaving) {
             return Err(MemberRefusal::Conflict(format!(
                 "{name} is being removed; cancel that first: litefs-py member promote {name}"
             )));

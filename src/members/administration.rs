@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::address;
-use super::endpoints::{AdministerCall, AdministerFailure};
+use super::endpoints::AdministerCall;
 use super::membership::{Membership, unavailable};
 use super::roster::Known;
 use litefs_py_base::NodeId;
@@ -65,19 +65,10 @@ impl Membership {
             return self.decide_within(wish.clone(), time).await;
         }
         let request = (wish.clone(), time.as_millis() as u64);
-        let answer = AdministerCall::call(&self.mesh, leader, &request, time).await;
-        match answer.map_err(AdministerFailure::from) {
+        match AdministerCall::call(&self.mesh, leader, &request, time).await {
             Ok(told) => told,
-            Err(AdministerFailure::UnknownRequest) => {
-                let leader = self.roster.now().name_of(leader);
-                Err(MemberRefusal::Refused(format!(
-                    "{leader} leads, and runs a version without this feature; upgrade all nodes first"
-                )))
-            }
-            Err(AdministerFailure::NeverArrived(why)) => {
-                Err(MemberRefusal::NoLeader(why.to_string()))
-            }
-            Err(AdministerFailure::Other(why)) => Err(unavailable(why)),
+            Err(why) if why.never_arrived() => Err(MemberRefusal::NoLeader(why.to_string())),
+            Err(why) => Err(unavailable(why)),
         }
     }
 
@@ -212,7 +203,7 @@ impl Membership {
             Part::Learner | Part::Removed if votes => {
                 self.check_quorum_without(&known, id, name)?;
             }
-            Part::Voter | Part::Learner | Part::Removed => {}
+            _ => {}
         }
         if id == self.me && part != Part::Voter {
             // Another node has to lead first. The caller then asks that one.

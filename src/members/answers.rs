@@ -6,9 +6,10 @@ use bytes::Bytes;
 
 use super::endpoints::{
     AdministerCall, HandOverCall, HereCall, HistoryCall, IdentityCall, JoinCall, LeaveCall,
-    MembersCall, RenewCall, SwitchoverCall, WaitingCall, WitnessCall,
+    MembersCall, ProposeCall, RenewCall, SwitchoverCall, WaitingCall, WitnessCall,
 };
 use super::membership::Membership;
+use super::proposing::propose_here;
 use super::witness;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::check_member;
@@ -16,7 +17,7 @@ use litefs_py_mesh::{Call, HandlerError};
 
 impl Membership {
     /// The numbers of the calls that [`Membership::answer`] answers.
-    pub const METHODS: [u8; 12] = [
+    pub const METHODS: [u8; 13] = [
         SwitchoverCall::NUMBER,
         AdministerCall::NUMBER,
         IdentityCall::NUMBER,
@@ -29,6 +30,7 @@ impl Membership {
         MembersCall::NUMBER,
         HandOverCall::NUMBER,
         HistoryCall::NUMBER,
+        ProposeCall::NUMBER,
     ];
 
     /// Answers another node.
@@ -79,6 +81,10 @@ impl Membership {
                 HandOverCall::write_answer(&())
             }
             HistoryCall::NUMBER => HistoryCall::write_answer(&self.leaders.report()),
+            ProposeCall::NUMBER => {
+                let change = ProposeCall::read_request(request)?;
+                ProposeCall::write_answer(&propose_here(&self.raft, change).await)
+            }
             _ => Err(HandlerError::UnknownMethod(method)),
         }
     }

@@ -17,20 +17,18 @@ use super::membership::{Membership, unavailable};
 use super::returning::Refusal;
 use super::roster::Known;
 use super::rotation::RotationDelay;
+use litefs_py_base::NodeId;
 use litefs_py_base::durable;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
-use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::Part;
-use litefs_py_mesh::{Call, Identity, LogMembers, Rejection, request_certificate};
+use litefs_py_mesh::{Call, Identity, LogMembers, request_certificate};
 use litefs_py_store::off_worker;
 
 /// The interval of the maintenance. Anything more urgent has an event of its own (docs/internals/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a removed node may take to acknowledge that it was removed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node that a majority has not known for this long was removed while it was away.
-const REMOVED_AFTER: Duration = Duration::from_secs(3);
 /// How often the certificate is checked, and how long the leader may take to sign a new one.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the leader compares the nodes' clocks.
@@ -116,7 +114,8 @@ pub fn tell_mesh(membership: &Membership) {
     let applied = membership.raft.applied().borrow().map(|entry| entry.index);
     // An entry that is not applied yet may never be committed.
     let index = known.index.filter(|index| applied >= Some(*index));
-    membership.mesh.set_log_members(LogMembers { index, removed: known.removed.clone() });
+    let version = membership.raft.cluster_version();
+    membership.mesh.set_log_members(LogMembers { index, removed: known.removed.clone(), version });
 }
 
 /// Waits for a member that says this node was removed: this node was away, and does not know it from its own log.
@@ -139,14 +138,12 @@ async fn is_current(membership: &Membership) -> bool {
 
 /// Runs the periodic checks once a second, until the node stops.
 pub async fn maintain_membership(membership: Arc<Membership>) {
-    let mut unknown_since = None;
     let mut certificate_checked: Option<Instant> = None;
     let mut clocks_compared: Option<Instant> = None;
     let mut rotation_delay = RotationDelay::default();
     let mut is_announced = false;
     loop {
         sleep(POLL_INTERVAL).await;
-        notice_removal(&membership, &mut unknown_since);
         tell_mesh(&membership);
         membership.tell_blocks_who_leaves();
         update_trusted_cas(&membership);
@@ -176,33 +173,6 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
             clocks_compared = Some(Instant::now());
             compare_clocks(&membership).await;
         }
-    }
-}
-
-/// Members of an earlier version do not say that a node was removed: they refuse it just like one that they do not
-/// know yet. If a majority of the voters refuses this node for a while, it was removed.
-fn notice_removal(membership: &Membership, since: &mut Option<Instant>) {
-    let known = membership.roster.now();
-    let others = known.voters.iter().filter(|id| **id != membership.me);
-    let mut all = 0;
-    let mut refusing = 0;
-    for id in others {
-        all += 1;
-        let reason = membership.mesh.rejected_by(*id);
-        refusing += usize::from(reason == Some(Rejection::UnknownOrRemoved));
-    }
-    // A new node, which has applied nothing yet, is not known everywhere either.
-    let is_old = membership.raft.applied().borrow().is_some();
-    if !is_old || refusing < QuorumSet::size(all) {
-        *since = None;
-        return;
-    }
-    if since.get_or_insert_with(Instant::now).elapsed() > REMOVED_AFTER {
-        let why = format!(
-            "{refusing} of {all} voters no longer know this node as a member: it was removed from the \
-             cluster"
-        );
-        membership.removed.send_replace(Some(why));
     }
 }
 

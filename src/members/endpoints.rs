@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::certificates::Shown;
+use super::proposing::ChangeFailure;
 use super::roster::Known;
 use litefs_py_base::NodeId;
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
-use litefs_py_logic::cluster::Registration;
-use litefs_py_mesh::{CallError, JoinAnswer, JoinRequest, calls};
+use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_mesh::{JoinAnswer, JoinRequest, calls};
 
 calls! {
     /// Hand the leadership over to this node or to any, and answer with the new leader. The text says who asked.
@@ -37,29 +38,8 @@ calls! {
     pub HandOverCall = 80: Json<Handover> => Postcard<()>;
     /// Who led, and when?
     pub HistoryCall = 81: Postcard<()> => Json<Report>;
-}
-
-/// Why an [`AdministerCall`] has failed.
-#[derive(Debug, PartialEq, Eq)]
-pub enum AdministerFailure {
-    /// The leader runs an earlier version, which does not have this kind of request.
-    UnknownRequest,
-    NeverArrived(CallError),
-    /// The request may have been carried out.
-    Other(CallError),
-}
-
-impl From<CallError> for AdministerFailure {
-    fn from(error: CallError) -> Self {
-        match &error {
-            // A released version that cannot decode a request answers only with the text of serde's error.
-            CallError::Handler { message, .. } if message.contains("unknown variant") => {
-                Self::UnknownRequest
-            }
-            _ if error.never_arrived() => Self::NeverArrived(error),
-            _ => Self::Other(error),
-        }
-    }
+    /// Put this change into the log, and answer with an index at which it is applied.
+    pub ProposeCall = 100: Postcard<Change> => Postcard<Result<u64, ChangeFailure>>;
 }
 
 /// What a leader tells the others before it hands over.
@@ -105,21 +85,5 @@ mod tests {
         MembersCall::assert_wire(76, b"", members.as_bytes());
         HandOverCall::assert_wire(80, br#"{"term":3,"cause":"switchover","asked":"me"}"#, b"");
         HistoryCall::assert_wire(81, b"", br#"{"leading":3,"changes":[]}"#);
-    }
-
-    #[test]
-    fn a_request_that_the_leader_does_not_know_is_told_from_other_failures() {
-        let node = NodeId(2);
-        let refusal = |request: &[u8]| {
-            let message = AdministerCall::read_request(request).unwrap_err().to_string();
-            CallError::Handler { node, message }
-        };
-        let unknown = refusal(br#"[{"wish":"of_a_later_version"},500]"#);
-        assert_eq!(AdministerFailure::from(unknown), AdministerFailure::UnknownRequest);
-        for error in [refusal(b"["), CallError::Broken { node }] {
-            assert_eq!(AdministerFailure::from(error.clone()), AdministerFailure::Other(error));
-        }
-        let busy = CallError::Busy { node };
-        assert_eq!(AdministerFailure::from(busy.clone()), AdministerFailure::NeverArrived(busy));
     }
 }

@@ -169,17 +169,6 @@ impl Membership {
 
     /// Writes a change into the registry, by an entry of the log.
     pub(super) async fn change(&self, change: Change) -> Result<(), MemberRefusal> {
-        // A node of an older version could not read its log once that has such an entry.
-        for node in self.roster.others(self.me) {
-            if self.mesh.is_up(node)
-                && let Err(CallError::UnknownMethod { .. }) = self.ask_certificates(node).await
-            {
-                let name = self.roster.now().name_of(node);
-                return Err(MemberRefusal::Refused(format!(
-                    "{name} runs a version without this feature; upgrade all nodes first"
-                )));
-            }
-        }
         let refused = match self.raft.change_registry(change).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(refused)) => refused,

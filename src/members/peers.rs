@@ -20,7 +20,7 @@ use litefs_py_raft::RaftNode;
 pub struct Peers {
     pub(super) mesh: Mesh,
     pub(super) roster: Arc<Roster>,
-    raft: Arc<RaftNode>,
+    pub(super) raft: Arc<RaftNode>,
     group: Arc<NodeGroup>,
 }
 

@@ -146,7 +146,9 @@ impl Membership {
     /// If the node is leaving, the members refuse it from now on, and it sets its data aside when it hears of that.
     async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
         let record = self.raft.state().registry().nodes().get(&node).cloned();
-        let Some(record) = record.filter(Node::is_leaving) else { return Ok(()) };
+        let Some(record) = record.filter(|record| record.part == Part::Leaving) else {
+            return Ok(());
+        };
         self.change(Change::Register { node, record: Node { part: Part::Removed, ..record } }).await
     }
 

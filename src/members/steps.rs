@@ -225,7 +225,7 @@ mod tests {
                 let meant = match node.part {
                     Part::Voter => (true, true),
                     Part::Learner => (true, false),
-                    Part::Removed => (false, false),
+                    Part::Removed | Part::Leaving => (false, false),
                 };
                 prop_assert!(last(id) || (there, votes) == meant);
             }

@@ -57,11 +57,8 @@ impl Membership {
             if !self.mesh.is_up(to) {
                 return Err(SwitchoverError::Refused(format!("{name} is not reachable")));
             }
-            // A frozen node stays connected for a while, but does not answer. An older version answers that it
-            // does not know this call.
-            if let Err(why) = self.ask_certificates(to).await
-                && !matches!(why, CallError::UnknownMethod { .. })
-            {
+            // A frozen node stays connected for a while, but does not answer.
+            if let Err(why) = self.ask_certificates(to).await {
                 return Err(SwitchoverError::Refused(format!("{name} does not answer: {why}")));
             }
         }

@@ -12,7 +12,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::config::{EngineKind, check_address};
 use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_logic::cluster::{Change, Registration};
-use litefs_py_mesh::{Call, CallError};
+use litefs_py_mesh::Call;
 use litefs_py_witness::{Client, PORT_DEFAULT, Question, Token, Witness, WitnessError};
 
 /// This is longer than a member waits for the witness.
@@ -112,9 +112,6 @@ impl Membership {
         Err(refused(&match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
             Ok(None) => return Ok(()),
             Ok(Some(why)) => format!("{name}: {why}"),
-            Err(CallError::UnknownMethod { .. }) => {
-                format!("{name} runs a version without this feature; upgrade all nodes first")
-            }
             Err(_) => format!("{name} does not answer; start it or remove it, and try again"),
         }))
     }

@@ -12,19 +12,28 @@ pub enum Rejection {
         "it does not know this node as a member; add the member there, or check its name and id"
     )]
     UnknownMember,
-    /// The other node runs an earlier version, which does not tell unknown nodes from removed ones.
-    #[error("it does not know this node as a member, or not any more")]
-    UnknownOrRemoved,
     #[error("this node was removed from the cluster")]
     Removed,
     #[error("it is not the expected node; check the addresses and ids")]
     WrongNode,
-    #[error("it uses another version of the protocol; upgrade one of the two")]
+    #[error("this node's release is too old for it; upgrade this machine")]
     Version,
     #[error(
         "another process answers it at this node's address, so this machine may be a clone; switch the clone off"
     )]
     Clone,
+}
+
+/// Why this node refuses another one's release. The text follows that node's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Outdated {
+    #[error(
+        "runs a release before 0.4.0, which cannot share a cluster with this one; stop all nodes, upgrade them, and \
+         start them again"
+    )]
+    TooOld,
+    #[error("runs an earlier release, but the cluster's version has been raised; upgrade it")]
+    VersionRaised,
 }
 
 /// Why setting up the mesh, listening or connecting failed.
@@ -61,6 +70,8 @@ pub enum MeshError {
     Handshake { node: NodeId, address: String, source: std::io::Error },
     #[error("node {node} at {address} refused this node: {reason}")]
     Rejected { node: NodeId, address: String, reason: Rejection },
+    #[error("{name} {why}")]
+    Outdated { name: String, why: Outdated },
     #[error("node {node}: {source}")]
     Frame { node: NodeId, source: FrameError },
 }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::calls::wire::Message;
-use super::connection::handshake::{Hello, verdict_of};
+use super::greeting::{Answer, Hello, Process};
 use super::identity::token::JoinToken;
 use super::joining::messages::{self, JoinAnswer, JoinRequest};
 use crate::framing::frame::Decoder;
@@ -47,9 +47,11 @@ pub fn frames() -> Vec<Vec<u8>> {
 /// The hello, its answer, and the messages of an `rpc` connection.
 pub fn message(bytes: &[u8]) {
     if let Some(hello) = Hello::decode(bytes) {
-        assert_eq!(Some(&hello.encode()[..]), bytes.get(..17));
+        assert_eq!(Hello::decode(&hello.encode()), Some(hello));
     }
-    let _ = verdict_of(bytes);
+    if let Some(answer) = Answer::decode(bytes) {
+        assert_eq!(Answer::decode(&answer.encode()), Some(answer));
+    }
     if let Some(message) = Message::decode(Bytes::copy_from_slice(bytes)) {
         let (head, len, body) = message.encode();
         let encoded = [head.get(..len).unwrap_or_default(), body].concat();
@@ -59,7 +61,7 @@ pub fn message(bytes: &[u8]) {
 }
 
 pub fn messages() -> Vec<Vec<u8>> {
-    let hello = Hello { version: 1, from: NodeId(1), to: NodeId(2) };
+    let hello = Hello { from: NodeId(1), to: NodeId(2), listed: Some(3), process: Process::own(4) };
     let request = Bytes::from_static(b"what");
     let call = Message::Call { id: 9, method: 64, request };
     let (head, len, body) = call.encode();

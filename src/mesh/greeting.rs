@@ -1,10 +1,16 @@
-//! What two nodes tell each other in the handshake besides their ids: how current their lists of
-//! members are, and which processes they are. Earlier versions neither send nor read this.
+//! What two nodes tell each other in the handshake: who they are, which processes and releases they run, and how
+//! current their lists of members are. A later release may append fields, which this one ignores.
 
 use std::collections::BTreeMap;
 
+use bytes::{Buf, BufMut, Bytes};
+
 use crate::identity::names;
-use litefs_py_base::NodeId;
+use crate::{Outdated, Rejection};
+use litefs_py_base::{ClusterVersion, NodeId};
+
+/// The first byte of the hello and of its answer.
+const FORMAT: u8 = 1;
 
 /// What the log of this node says about the members, besides the present list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,11 +19,23 @@ pub struct LogMembers {
     pub index: Option<u64>,
     /// The removed members, with the names that they had. Ids are never used again.
     pub removed: BTreeMap<NodeId, String>,
+    pub version: ClusterVersion,
 }
 
 impl LogMembers {
     pub fn has_removed(&self, node: NodeId, name: &str) -> bool {
         self.removed.get(&node).is_some_and(|removed| removed.eq_ignore_ascii_case(name))
+    }
+
+    /// Rule 152: checks that a program whose newest version is this one can be a member.
+    pub fn check_release(&self, newest: ClusterVersion) -> Result<(), Outdated> {
+        if newest < ClusterVersion::OLDEST {
+            Err(Outdated::TooOld)
+        } else if newest < self.version {
+            Err(Outdated::VersionRaised)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -30,50 +48,122 @@ pub struct Stranger {
     pub index: u64,
 }
 
-/// Encodes what follows the hello: the index of the entry with both nodes as members, plus one; 0: there is
-/// none.
-pub fn encode_listed(index: Option<u64>) -> [u8; 8] {
-    index.map_or(0, |index| index.saturating_add(1)).to_be_bytes()
-}
-
-/// What follows the hello of the dialer.
+/// The process at one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listed(pub Option<u64>);
-
-/// `None`: the dialer runs an earlier version.
-pub fn decode_listed(rest: &[u8]) -> Option<Listed> {
-    let (listed, _) = rest.split_first_chunk()?;
-    Some(Listed(u64::from_be_bytes(*listed).checked_sub(1)))
+pub struct Process {
+    /// A random number. Two copies of one machine have everything else in common.
+    pub number: u64,
+    /// The newest version of a cluster that its program knows.
+    pub newest: ClusterVersion,
 }
 
-/// The number of the dialer's process, which follows that index. `None`: it runs version 0.3.0 or an earlier one.
-pub fn decode_process(rest: &[u8]) -> Option<u64> {
-    let (_listed, rest) = rest.split_first_chunk::<8>()?;
-    Some(u64::from_be_bytes(*rest.first_chunk()?))
+impl Process {
+    pub fn own(number: u64) -> Self {
+        Self { number, newest: ClusterVersion::NEWEST }
+    }
+
+    fn encode(self, mut bytes: Vec<u8>) -> Bytes {
+        bytes.put_u64(self.number);
+        bytes.put_u32(self.newest.0);
+        bytes.into()
+    }
+
+    /// Release 0.4.0 names no version.
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let number = bytes.try_get_u64().ok()?;
+        Some(Self {
+            number,
+            newest: bytes.try_get_u32().map_or(ClusterVersion::V4, ClusterVersion),
+        })
+    }
 }
 
-/// Encodes what follows the verdict: whether the dialer was removed, and the number of this process.
-pub fn encode_answer(removed: bool, process: u64) -> [u8; 9] {
-    let mut bytes = [0; 9];
-    bytes[0] = u8::from(removed);
-    bytes[1..].copy_from_slice(&process.to_be_bytes());
-    bytes
+/// The first frame, from the dialer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hello {
+    pub from: NodeId,
+    pub to: NodeId,
+    /// The committed entry of the dialer's log with its present members.
+    pub listed: Option<u64>,
+    pub process: Process,
 }
 
-/// What follows the verdict.
+impl Hello {
+    pub fn encode(self) -> Bytes {
+        let mut bytes = vec![FORMAT];
+        bytes.put_u64(self.from.0);
+        bytes.put_u64(self.to.0);
+        bytes.put_u64(self.listed.map_or(0, |index| index.saturating_add(1)));
+        self.process.encode(bytes)
+    }
+
+    /// Returns `None` for the shorter hello of a release that is too old.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        bytes.try_get_u8().ok().filter(|format| *format == FORMAT)?;
+        Some(Self {
+            from: NodeId(bytes.try_get_u64().ok()?),
+            to: NodeId(bytes.try_get_u64().ok()?),
+            listed: bytes.try_get_u64().ok()?.checked_sub(1),
+            process: Process::decode(bytes)?,
+        })
+    }
+}
+
+/// The answer to a [`Hello`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answer {
-    pub removed: bool,
-    pub process: u64,
+    pub verdict: Result<(), Rejection>,
+    pub process: Process,
 }
 
-pub fn decode_answer(rest: &[u8]) -> Option<Answer> {
-    let (removed, rest) = rest.split_first()?;
-    let (process, _) = rest.split_first_chunk()?;
-    Some(Answer { removed: *removed == 1, process: u64::from_be_bytes(*process) })
+/// Each verdict, with its two bytes.
+const VERDICTS: [(Result<(), Rejection>, [u8; 2]); 6] = [
+    (Ok(()), [0, 0]),
+    (Err(Rejection::UnknownMember), [1, 0]),
+    (Err(Rejection::Removed), [1, 1]),
+    (Err(Rejection::WrongNode), [2, 0]),
+    (Err(Rejection::Version), [3, 0]),
+    (Err(Rejection::Clone), [4, 0]),
+];
+
+impl Answer {
+    pub fn encode(self) -> Bytes {
+        let code = VERDICTS.into_iter().filter(|(verdict, _)| *verdict == self.verdict);
+        self.process.encode([FORMAT].into_iter().chain(code.flat_map(|(_, code)| code)).collect())
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (code, rest) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
+        let (verdict, _) = VERDICTS.into_iter().find(|(_, known)| known == code)?;
+        Some(Self { verdict, process: Process::decode(rest)? })
+    }
 }
 
 /// The name of the member that a certificate is for, or an empty one.
 pub fn label(dns_name: &str, cluster: &str) -> String {
     names::node_of(dns_name, cluster).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_release_before_sends_the_same_without_a_version() {
+        let process = Process { number: 7, newest: ClusterVersion::V5 };
+        let before = Process { newest: ClusterVersion::V4, ..process };
+        let hello = Hello { from: NodeId(1), to: NodeId(2), listed: Some(8), process };
+        let bytes =
+            [&[1][..], &[1_u64, 2, 9, 7].map(u64::to_be_bytes).concat(), &[0, 0, 0, 5]].concat();
+        assert_eq!(hello.encode(), bytes);
+        assert_eq!(Hello::decode(&bytes), Some(hello));
+        assert_eq!(Hello::decode(&bytes[..33]), Some(Hello { process: before, ..hello }));
+        assert_eq!(Hello::decode(&bytes[..25]), None);
+
+        let answer = Answer { verdict: Err(Rejection::Removed), process };
+        let bytes = [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 5];
+        assert_eq!(answer.encode(), bytes[..]);
+        assert_eq!(Answer::decode(&bytes), Some(answer));
+        assert_eq!(Answer::decode(&bytes[..11]), Some(Answer { process: before, ..answer }));
+    }
 }

@@ -18,9 +18,8 @@
 //!    unacknowledged.
 //! 2. TLS 1.3. ALPN tells the [`Purpose`]. Both sides show a certificate whose only DNS name is
 //!    `<node>.<cluster>.litefs.internal`.
-//! 3. The node that connects sends a hello: version, its own id, and the id that it wants to reach.
-//!    The other one answers with its version and a verdict. Later versions append more
-//!    (`greeting.rs`), which earlier ones ignore.
+//! 3. The node that connects sends a hello, with its own id and the id that it wants to reach. The other one answers
+//!    with a verdict. Both name their process and their release (`greeting.rs`).
 //! 4. Frames in both directions: a length (4 bytes, big-endian), then that many bytes.
 
 mod call;
@@ -54,7 +53,7 @@ mod unverified;
 pub use call::{Call, Tag, Transport};
 pub use calls::unknown_method::unknown_method;
 pub use codec::{Codec, CodecError, Json, Postcard, Raw, Versioned};
-pub use error::{CallError, MeshError, Rejection};
+pub use error::{CallError, MeshError, Outdated, Rejection};
 pub use framing::frame::{Connection, FrameError, FrameReceiver, FrameSender};
 pub use framing::log_throttle::LogThrottle;
 pub use greeting::{LogMembers, Stranger};

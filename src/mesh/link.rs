@@ -15,8 +15,8 @@ use super::calls::caller::{self, Caller};
 use super::connection::handshake::{Dialer, Dialled};
 use super::connection::socket::Resolved;
 use super::shared::Shared;
-use super::{MeshError, Peer, Purpose, Rejection};
-use litefs_py_base::{Backoff, NodeId, panics};
+use super::{MeshError, Outdated, Peer, Purpose, Rejection};
+use litefs_py_base::{Backoff, ClusterVersion, NodeId, panics};
 
 /// The shortest and the longest delay between attempts to connect.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -50,10 +50,13 @@ pub struct PeerEvent {
 pub enum State {
     /// The first attempt has not ended yet.
     New,
-    Up(Arc<Caller>),
+    /// With the newest version that the peer knows.
+    Up(Arc<Caller>, ClusterVersion),
     Broken,
     /// The peer answers, but does not accept this node as a member.
     Rejected(Rejection),
+    /// The peer answers, but this node does not accept its release.
+    Outdated(Outdated),
     Refused,
 }
 
@@ -61,8 +64,8 @@ impl State {
     pub fn kind(&self) -> Option<PeerEventKind> {
         match self {
             State::New => None,
-            State::Up(_) => Some(PeerEventKind::Up),
-            State::Broken | State::Rejected(_) => Some(PeerEventKind::Broken),
+            State::Up(..) => Some(PeerEventKind::Up),
+            State::Broken | State::Rejected(_) | State::Outdated(_) => Some(PeerEventKind::Broken),
             State::Refused => Some(PeerEventKind::Refused),
         }
     }
@@ -111,8 +114,8 @@ struct Answerer<'a> {
 }
 
 impl<'a> Answerer<'a> {
-    fn note(shared: &'a Shared, peer: NodeId, process: Option<u64>) -> Self {
-        shared.answering.send_modify(|all| all.extend(process.map(|process| (peer, process))));
+    fn note(shared: &'a Shared, peer: NodeId, process: u64) -> Self {
+        shared.answering.send_modify(|all| _ = all.insert(peer, process));
         Self { shared, peer }
     }
 }
@@ -137,13 +140,16 @@ impl Reconnector {
         loop {
             // Subscribe before the attempt, because the peer may start while it fails.
             let mut arrivals = self.shared.arrivals.subscribe();
-            match Dialer::new(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
+            match Dialer(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
                 Ok(Dialled { connection, process }) => {
-                    let answering = Answerer::note(&self.shared, self.peer.id, process);
+                    let answering = Answerer::note(&self.shared, self.peer.id, process.number);
                     let began = Instant::now();
                     let (caller, driver) = caller::start(self.peer.id, connection);
-                    self.change(State::Up(caller));
-                    let reason = driver.run().await;
+                    self.change(State::Up(caller, process.newest));
+                    let reason = tokio::select! {
+                        reason = driver.run() => reason,
+                        () = self.shared.until_outdated(self.peer.id, process) => "its release is refused".into(),
+                    };
                     drop(answering);
                     tracing::debug!(node = %self.peer.id, reason, "the connection to a node broke");
                     self.change(State::Broken);
@@ -158,6 +164,7 @@ impl Reconnector {
                 Err(error) => {
                     let state = match &error {
                         MeshError::Rejected { reason, .. } => State::Rejected(*reason),
+                        MeshError::Outdated { why, .. } => State::Outdated(*why),
                         _ => State::Broken,
                     };
                     if matches!(state, State::Rejected(Rejection::Removed)) {
@@ -191,8 +198,8 @@ impl Reconnector {
             return false;
         };
         let there = Peer { address, ..self.peer.clone() };
-        let answering = Dialer::new(&self.shared).process(&there).await;
-        let is_there = answering.is_ok_and(|answering| answering.is_admitted);
+        let answer = Dialer(&self.shared).probe(&there).await;
+        let is_there = answer.is_ok_and(|answer| answer.verdict.is_ok());
         if is_there {
             self.resolved.found(&there.address);
         }

@@ -13,7 +13,7 @@ use super::calls::server;
 use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
 use super::joining::exchange;
 use super::shared::Shared;
-use super::{Handlers, LogThrottle, MeshError, Purpose};
+use super::{Handlers, LogThrottle, MeshError, Outdated, Purpose};
 use litefs_py_base::panics;
 
 /// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
@@ -134,18 +134,22 @@ async fn serve_connection(
             (from, process, purpose, connection)
         }
         // A new node counts as a handshake until it has been answered.
-        Ok(Admitted::Joiner(connection)) => {
-            return exchange::serve(connection, handlers.joins).await;
+        Ok(Admitted::Joiner(connection, release)) => {
+            return exchange::serve(connection, release, handlers.joins).await;
         }
         Err(NotAdmitted::Itself) => return,
         Err(reason) => {
             if let NotAdmitted::Rejected { stranger: Some(stranger), .. } = &reason {
                 shared.stranger.send_replace(Some(stranger.clone()));
             }
+            if let NotAdmitted::Outdated { why: Outdated::TooOld, member: Some(id), .. } = reason {
+                shared.too_old.send_if_modified(|all| all.insert(id));
+            }
             return refuse(&shared, address, &reason);
         }
     };
     drop(handshaking);
+    shared.too_old.send_if_modified(|all| all.remove(&from));
     // The peer is up, so the task that reconnects to it need not wait before its next attempt.
     let _ = shared.arrivals.send(from);
     let handled = async {
@@ -162,7 +166,8 @@ async fn serve_connection(
     tokio::select! {
         biased;
         // It has connected before this node reached the original.
-        () = shared.until_clone(from, process) => {}
+        () = shared.until_clone(from, process.number) => {}
+        () = shared.until_outdated(from, process) => {}
         () = handled => {}
         // A removed member is disconnected at once.
         _ = members.wait_for(|members| members.get(from).is_none()) => {}

@@ -18,13 +18,13 @@ use super::listen::{self, Listening};
 use super::members::Members;
 use super::shared::Shared;
 use super::{
-    CallError, Connection, Handlers, Identity, MeshError, Peer, PeerEvent, PeerEventKind, Purpose,
-    Rejection,
+    CallError, Connection, Handlers, Identity, MeshError, Outdated, Peer, PeerEvent, PeerEventKind,
+    Purpose,
 };
 use crate::framing::log_throttle::LogThrottle;
 use crate::greeting::{LogMembers, Stranger};
 use crate::tls::Tls;
-use litefs_py_base::{NodeId, QuorumSet};
+use litefs_py_base::{ClusterVersion, NodeId, QuorumSet};
 
 /// How many events are buffered for a slow receiver.
 const EVENTS_MAX: usize = 256;
@@ -75,6 +75,7 @@ impl Mesh {
             refusals: LogThrottle::default(),
             process: rand::random(),
             answering: watch::Sender::default(),
+            too_old: watch::Sender::default(),
             log: watch::Sender::default(),
             first_contacts: watch::Sender::default(),
             arrivals: broadcast::Sender::new(EVENTS_MAX),
@@ -131,9 +132,19 @@ impl Mesh {
     }
 
     /// Why that node does not accept this one as a member, according to its last answer.
-    pub fn rejected_by(&self, node: NodeId) -> Option<Rejection> {
+    #[cfg(test)]
+    pub fn rejected_by(&self, node: NodeId) -> Option<crate::Rejection> {
         match *self.link(node)?.state.borrow() {
             State::Rejected(reason) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// The newest version that a peer's release knows, or why that release is refused. `None`: it does not answer.
+    pub fn release_of(&self, node: NodeId) -> Option<Result<ClusterVersion, Outdated>> {
+        match *self.link(node)?.state.borrow() {
+            State::Up(_, newest) => Some(Ok(newest)),
+            State::Outdated(why) => Some(Err(why)),
             _ => None,
         }
     }
@@ -182,16 +193,12 @@ impl Mesh {
     pub async fn is_self_at(&self, address: &str) -> Option<bool> {
         let shared = &self.inner.shared;
         let there = Peer { address: address.to_owned(), ..shared.me.clone() };
-        let answering = Dialer::new(shared).process(&there).await.ok()?;
-        Some(answering.process == Some(shared.process))
+        Some(Dialer(shared).probe(&there).await.ok()?.process.number == shared.process)
     }
 
     /// Whether that peer answers at its address and accepts this node as a member.
     pub async fn answers_at(&self, peer: &Peer) -> bool {
-        Dialer::new(&self.inner.shared)
-            .process(peer)
-            .await
-            .is_ok_and(|answering| answering.is_admitted)
+        Dialer(&self.inner.shared).probe(peer).await.is_ok_and(|answer| answer.verdict.is_ok())
     }
 
     /// Listens at the address of this node.
@@ -222,7 +229,7 @@ impl Mesh {
         let peer = link.peer.clone();
         let resolved = Arc::clone(&link.resolved);
         drop(link);
-        let dialled = Dialer::new(&self.inner.shared).dial(&peer, &resolved, purpose).await?;
+        let dialled = Dialer(&self.inner.shared).dial(&peer, &resolved, purpose).await?;
         Ok(dialled.connection)
     }
 
@@ -248,10 +255,10 @@ impl Mesh {
         drop(link);
         let deadline = Instant::now() + timeout;
         loop {
-            let usable = state.wait_for(|s| matches!(s, State::Up(_) | State::Refused));
+            let usable = state.wait_for(|s| matches!(s, State::Up(..) | State::Refused));
             let caller = match timeout_at(deadline, usable).await {
                 Ok(Ok(state)) => match &*state {
-                    State::Up(caller) => Arc::clone(caller),
+                    State::Up(caller, _) => Arc::clone(caller),
                     _ => return Err(CallError::Refused { node: to }),
                 },
                 // The peer was removed during the wait.

@@ -2,8 +2,23 @@
 
 use std::time::Duration;
 
+use litefs_py_base::ClusterVersion;
+
 /// The ALPN protocol of nodes that want to join (RFC 7301).
 pub const JOIN_ALPN: &[u8] = b"litefs-py/1 join";
+
+/// A node that wants to join offers this too, followed by its newest version. Release 0.4.0 would refuse a request with
+/// a further field, but it ignores a further protocol.
+const VERSION_ALPN: &[u8] = b"litefs-py/1 version ";
+
+pub fn version_alpn() -> Vec<u8> {
+    [VERSION_ALPN, &ClusterVersion::NEWEST.0.to_be_bytes()].concat()
+}
+
+pub fn offered_version<'a>(mut protocols: impl Iterator<Item = &'a [u8]>) -> ClusterVersion {
+    let number = protocols.find_map(|one| one.strip_prefix(VERSION_ALPN)?.try_into().ok());
+    number.map_or(ClusterVersion::V4, |number| ClusterVersion(u32::from_be_bytes(number)))
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Purpose {

@@ -1,14 +1,15 @@
 //! What the mesh and its tasks share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, watch};
 
 use super::members::{Members, Peer};
+use crate::Outdated;
 use crate::framing::log_throttle::LogThrottle;
-use crate::greeting::{LogMembers, Stranger};
+use crate::greeting::{LogMembers, Process, Stranger};
 use crate::tls::Tls;
 use litefs_py_base::NodeId;
 
@@ -25,6 +26,8 @@ pub struct Shared {
     pub process: u64,
     /// The process at the address of each peer, while this node is connected to it.
     pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
+    /// The peers whose last hello was that of a release that is too old. Their answers do not show that.
+    pub too_old: watch::Sender<BTreeSet<NodeId>>,
     pub log: watch::Sender<LogMembers>,
     /// Other addresses at which the peers may be, besides those in the log.
     pub first_contacts: watch::Sender<BTreeMap<NodeId, String>>,
@@ -41,12 +44,32 @@ impl Shared {
         self.answering.borrow().get(&peer).is_some_and(|answering| *answering != process)
     }
 
-    /// Returns as soon as [`Self::is_clone`] holds. That never happens to an earlier version, which names no process.
-    pub async fn until_clone(&self, peer: NodeId, process: Option<u64>) {
+    /// Returns as soon as [`Self::is_clone`] holds.
+    pub async fn until_clone(&self, peer: NodeId, process: u64) {
         let mut answering = self.answering.subscribe();
-        while !process.is_some_and(|process| self.is_clone(peer, process)) {
+        while !self.is_clone(peer, process) {
             // This cannot fail, because `self` has the sender.
             let _ = answering.changed().await;
+        }
+    }
+
+    pub fn check_release(&self, peer: NodeId, process: Process) -> Result<(), Outdated> {
+        if process.newest < litefs_py_base::ClusterVersion::NEWEST
+            && self.too_old.borrow().contains(&peer)
+        {
+            return Err(Outdated::TooOld);
+        }
+        self.log.borrow().check_release(process.newest)
+    }
+
+    /// Returns as soon as [`Self::check_release`] fails.
+    pub async fn until_outdated(&self, peer: NodeId, process: Process) {
+        let (mut log, mut too_old) = (self.log.subscribe(), self.too_old.subscribe());
+        while self.check_release(peer, process).is_ok() {
+            tokio::select! {
+                _ = log.changed() => {}
+                _ = too_old.changed() => {}
+            }
         }
     }
 

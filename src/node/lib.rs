@@ -38,6 +38,7 @@ mod services;
 mod settings;
 mod shared_state;
 mod signals;
+mod upgrade;
 pub mod wiring;
 mod witness;
 

@@ -10,6 +10,7 @@ use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
 use super::shared_state::SharedState;
+use super::upgrade::Upgrade;
 
 #[derive(Clone)]
 pub struct Services {
@@ -21,6 +22,7 @@ pub struct Services {
     pub webhooks: Arc<Webhooks>,
     pub scrubber: Scrubber,
     pub shared: SharedState,
+    pub upgrade: Arc<Upgrade>,
     pub runtime_config: Arc<RuntimeConfig>,
 }
 
@@ -41,6 +43,7 @@ impl Services {
             backups: Backups::new(parts, &health, &shared.claims),
             webhooks: Webhooks::new(parts, &events, &shared.cursors),
             scrubber: Scrubber::new(parts),
+            upgrade: Upgrade::start(parts),
             applications,
             events,
             health,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{LogError, StateFileError, WireError};
-use litefs_py_base::NodeId;
+use litefs_py_base::{NodeId, UpgradeUnfinished};
 
 /// An error in starting the node, in querying the group or in changing it.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +62,8 @@ pub enum ProposeError {
     TooLong { len: usize, max: usize },
     #[error("the staged file that the command names is not on this node")]
     NotStaged,
+    #[error(transparent)]
+    UpgradeUnfinished(#[from] UpgradeUnfinished),
     #[error("another leader took over; the log will tell whether the entry was committed")]
     Unknown,
     #[error("the Raft node has stopped: {0}")]

@@ -49,7 +49,7 @@ use crate::staged_name::StagedName;
 use crate::state_file::StateFile;
 use crate::transfer_progress::DatabaseTransfer;
 use crate::witness::{Proxy, WitnessLink};
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, panics};
+use litefs_py_base::{ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, panics};
 use litefs_py_logic::cluster::{Change, Command, Fingerprint, Refused, State};
 use litefs_py_mesh::{Call, Mesh};
 use litefs_py_store::SyncTimer;
@@ -344,6 +344,24 @@ impl RaftNode {
         self.inner.machine.now().state
     }
 
+    /// Is notified when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions do not wake it.
+    pub fn changes(&self) -> Receiver<()> {
+        self.inner.machine.changes.subscribe()
+    }
+
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.inner.machine.version()
+    }
+
+    /// Rule 151: no entry gets into the log that a member could not read.
+    fn check_version(&self, needed: ClusterVersion) -> Result<(), ProposeError> {
+        // No cluster is older, so the usual commit takes no lock here.
+        if needed > ClusterVersion::OLDEST {
+            self.cluster_version().require(needed, "this change")?;
+        }
+        Ok(())
+    }
+
     pub fn fingerprint(&self) -> Fingerprint {
         self.inner.machine.digests.lock().fingerprint()
     }
@@ -380,13 +398,16 @@ impl RaftNode {
     /// Like [`RaftNode::submit`], for a change that must enter the log in this term or not at all.
     ///
     /// # Errors
-    /// Raft has stopped.
+    /// The change was not taken.
     pub fn submit_change(
         &self,
         term: u64,
         change: Change,
     ) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(self.submit_in_term(term, Proposal::Change(change)))
+        Box::pin(async move {
+            self.check_version(change.needed_version())?;
+            self.submit_in_term(term, Proposal::Change(change)).await
+        })
     }
 
     async fn submit_in_term(&self, term: u64, proposal: Proposal) -> Result<(), ProposeError> {
@@ -399,6 +420,7 @@ impl RaftNode {
         if leader != self.inner.id {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
+        self.check_version(command.needed_version())?;
         // Rule 19: without the staged file the entry could never be flushed.
         if let Some(name) = StagedName::of(command)
             && !self.inner.staged.has(name.sha256, name.len)
@@ -445,12 +467,16 @@ impl RaftNode {
                     Err(_) => tokio::time::sleep(CATCH_UP_RETRY_DELAY).await,
                 }
             };
-            let mut applied = self.inner.machine.applied();
-            // Fails only when the node stops.
-            let _ =
-                applied.wait_for(|entry| entry.is_some_and(|entry| entry.index >= committed)).await;
+            self.until_applied(committed).await;
             committed
         })
+    }
+
+    /// Waits until [`Self::state`] has the entry with this index.
+    pub async fn until_applied(&self, index: u64) {
+        let mut applied = self.applied();
+        // This cannot fail, because `self` has the sender.
+        let _ = applied.wait_for(|entry| entry.is_some_and(|entry| entry.index >= index)).await;
     }
 
     /// Hands leadership over to another voter. Waits until that voter has all entries, and then
@@ -502,7 +528,10 @@ impl RaftNode {
         &self,
         change: Change,
     ) -> BoxFuture<'_, Result<Result<(), Refused>, ProposeError>> {
-        Box::pin(members::change_registry(&self.inner.raft, change))
+        Box::pin(async move {
+            self.check_version(change.needed_version())?;
+            members::change_registry(&self.inner.raft, change).await
+        })
     }
 
     /// Adds a node that replicates and does not vote; on the leader.

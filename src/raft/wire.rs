@@ -39,7 +39,6 @@ pub enum WirePayload {
     Blank,
     Command(Command),
     Membership(WireMembership),
-    /// Written only once every member knows this variant: an older version could not read its log.
     Change(Change),
 }
 

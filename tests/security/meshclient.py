@@ -28,14 +28,14 @@ def frame(body, length=None):
     return struct.pack(">I", len(body) if length is None else length) + body
 
 
-def hello(me, to, version=1):
-    return frame(struct.pack(">BQQ", version, me, to))
+def hello(me, to, version=1, process=7):
+    return frame(struct.pack(">BQQQQI", version, me, to, 0, process, 5))
 
 
 def admitted(stream):
     """Returns the node's verdict on a hello, which is 0 if it is accepted, or None if the node just disconnects."""
-    answer = read(stream, 6)
-    return answer[5] if len(answer) == 6 else None
+    answer = read(stream, 19)
+    return answer[5] if len(answer) == 19 else None
 
 
 def read(stream, count):

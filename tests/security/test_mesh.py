@@ -42,6 +42,14 @@ def dial(fenced, node, context):
     return context.wrap_socket(stream, server_hostname=f"{node.name}.dev.litefs.internal")
 
 
+def own_hello(fenced, member, to):
+    """The hello of the member's own process, whose number its answer has. Any other is refused as a clone."""
+    with dial(fenced, member, mesh.context(member.directory / "tls")) as stream:
+        stream.sendall(mesh.hello(number(member), number(member)))
+        process = int.from_bytes(mesh.read(stream, 19)[7:15], "big")
+    return mesh.hello(number(member), number(to), process=process)
+
+
 def refused(fenced, node, context, hello):
     """Asserts that either TLS or the response to the hello ends the connection."""
     try:
@@ -63,7 +71,7 @@ STRANGERS = [
 @pytest.mark.parametrize("who", STRANGERS)
 def test_an_unauthorised_peer_is_rejected(fenced, authority, attack, target, other, tmp_path, who):
     certificate, purpose = other.directory / "tls", "rpc"
-    hello = mesh.hello(number(other), number(target))
+    hello = own_hello(fenced, other, target)
     name = f"{other.name}.dev.litefs.internal"
     if who == "no certificate":
         certificate = None
@@ -99,7 +107,7 @@ def test_a_member_is_let_in(fenced, target, other):
     ca = fenced.directory / "ca" / "ca.crt"
     for purpose in mesh.PURPOSES:
         stream = dial(fenced, target, mesh.context(other.directory / "tls", ca, purpose))
-        stream.sendall(mesh.hello(number(other), number(target)))
+        stream.sendall(own_hello(fenced, other, target))
         assert mesh.admitted(stream) == 0, purpose
         stream.close()
 
@@ -182,7 +190,7 @@ def test_an_oversized_frame_closes_the_connection(fenced, attack, target, other)
     This is tried for each purpose of a connection, and is logged once."""
     for purpose in mesh.PURPOSES:
         stream = dial(fenced, target, mesh.context(other.directory / "tls", purpose=purpose))
-        stream.sendall(mesh.hello(number(other), number(target)))
+        stream.sendall(own_hello(fenced, other, target))
         assert mesh.admitted(stream) == 0
         sent = 0
         try:
@@ -208,7 +216,7 @@ def test_an_incomplete_frame_times_out_and_uses_little_memory(fenced, attack, ta
     streams = []
     for turn in range(60):
         stream = dial(fenced, target, made[mesh.PURPOSES[turn % 3]])
-        stream.sendall(mesh.hello(number(other), number(target)))
+        stream.sendall(own_hello(fenced, other, target))
         assert mesh.admitted(stream) == 0
         stream.sendall(mesh.frame(b"x", length=1000 if turn < 3 else 1 << 20))
         streams.append(stream)
@@ -239,7 +247,7 @@ def test_invalid_frames_from_a_member_do_no_harm(fenced, attack, target, other, 
         b"\x01" * 10,
     ):
         stream = dial(fenced, target, mesh.context(other.directory / "tls", purpose=purpose))
-        stream.sendall(mesh.hello(number(other), number(target)))
+        stream.sendall(own_hello(fenced, other, target))
         assert mesh.admitted(stream) == 0
         try:
             stream.sendall(mesh.frame(body))

@@ -365,6 +365,12 @@ pub enum ApplicationError {
     Unavailable(String),
 }
 
+impl From<crate::UpgradeUnfinished> for ApplicationError {
+    fn from(error: crate::UpgradeUnfinished) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@ use super::backup::BackupStatus;
 use super::problem::{ProblemKind, SafetyProblem};
 use super::safety::{DataDifference, Safety, SafetyLevel};
 use super::size;
-use crate::{DatabaseName, NodeId};
+use crate::{ClusterVersion, DatabaseName, NodeId};
 
 /// A node's role, as health checks show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
@@ -38,6 +38,12 @@ pub struct Status {
     pub name: String,
     /// The version of the program.
     pub version: String,
+    /// New features work once it has been raised, and from then on no member can go back to the release before.
+    #[serde(default)]
+    pub cluster_version: ClusterVersion,
+    /// What an unfinished upgrade waits for, and which members are refused as too old. Each is a sentence.
+    #[serde(default)]
+    pub unfinished_upgrade: Vec<String>,
     pub uptime_seconds: u64,
     pub role: Role,
     pub raft_role: RaftRole,

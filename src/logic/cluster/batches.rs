@@ -59,10 +59,6 @@ impl Batches {
         self.0.iter()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub fn add(&mut self, index: u64, node: NodeId, batch: &Batch) {
         self.0.push_back(Arc::new(LoggedBatch { index, node, batch: batch.clone() }));
     }

@@ -1,31 +1,16 @@
 //! Encodes the state for snapshots and for the file beside the log.
 //!
-//! The format is eight bytes of magic, the version (4 bytes, big-endian), the CRC-32C of the rest (4 bytes,
-//! big-endian), and the state as postcard. A released version never changes. A new shape of the state gets a new
-//! version, and the old ones are converted when they are read.
-//!
-//! - Version 1 has the databases, the verdicts and the applied entry.
-//! - Version 2 adds the registry. It is written only if the registry is not empty, so that older nodes can read the
-//!   state of a cluster without tokens or membership changes.
-//! - Version 3 adds the lease of LiteFS. It is written only if there is one.
-//! - Version 4 adds the applications. It is written only if there are any.
-//! - Version 5 adds the witness. It is written only if there is one.
-//! - Version 6 adds the batches of records. It is written only if there are any.
+//! It is eight bytes of magic, the number of the format (4 bytes, big-endian), the CRC-32C of the rest (4 bytes,
+//! big-endian), and the state as postcard. A released format never changes. A new shape of the state gets a new
+//! format, and [`old_formats`] converts the earlier ones when they are read.
 
-use std::sync::Arc;
-
-use super::applications::Applications;
-use super::batches::Batches;
-use super::{Lease, Registry, State};
+use super::State;
+use super::old_formats::{self, FORMAT_6};
+use litefs_py_base::ClusterVersion;
 
 /// "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-const VERSION: u32 = 6;
-const WITHOUT_BATCHES: u32 = 5;
-const WITHOUT_WITNESS: u32 = 4;
-const WITHOUT_APPLICATIONS: u32 = 3;
-const WITHOUT_LEASE: u32 = 2;
-const WITHOUT_REGISTRY: u32 = 1;
+const FORMAT: u32 = 7;
 const HEADER: usize = 16;
 
 /// Why bytes cannot be decoded as a state.
@@ -36,7 +21,7 @@ pub enum DecodeError {
     #[error("not a cluster state: its magic number is wrong")]
     Magic,
     #[error(
-        "the cluster state is of version {0}, and this program knows version {VERSION}; \
+        "the cluster state is of version {0}, and this program knows version {FORMAT}; \
          use the version of litefs-py that wrote it, or a later one"
     )]
     Version(u32),
@@ -49,43 +34,18 @@ pub enum DecodeError {
 }
 
 impl State {
+    /// Rule 151: until the cluster's version is raised, this is a format that the release before can read.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let version = if !self.batches.is_empty() {
-            VERSION
-        } else if self.witness.is_some() {
-            WITHOUT_BATCHES
-        } else if *self.applications != Applications::default() {
-            WITHOUT_WITNESS
-        } else if self.lease != Lease::default() {
-            WITHOUT_APPLICATIONS
-        } else if self.registry != Registry::default() {
-            WITHOUT_LEASE
+        let header = |format: u32| [&MAGIC[..], &format.to_be_bytes(), &[0; 4]].concat();
+        let encoded = if self.version < ClusterVersion::V5 {
+            old_formats::encode_format_6(self, header(FORMAT_6))
         } else {
-            WITHOUT_REGISTRY
+            postcard::to_extend(self, header(FORMAT))
         };
-        let mut bytes = Vec::from(MAGIC);
-        bytes.extend(version.to_be_bytes());
-        bytes.extend([0; 4]);
         // Encoding into memory cannot fail, because every map knows its length. If it did, `decode` would refuse the
         // empty result.
-        let parts = (&self.databases, &self.verdicts, &self.applied);
-        let mut bytes = postcard::to_extend(&parts, bytes).unwrap_or_default();
-        if version >= WITHOUT_LEASE {
-            bytes = postcard::to_extend(&self.registry, bytes).unwrap_or_default();
-        }
-        if version >= WITHOUT_APPLICATIONS {
-            bytes = postcard::to_extend(&self.lease, bytes).unwrap_or_default();
-        }
-        if version >= WITHOUT_WITNESS {
-            bytes = postcard::to_extend(&self.applications, bytes).unwrap_or_default();
-        }
-        if version >= WITHOUT_BATCHES {
-            bytes = postcard::to_extend(&self.witness, bytes).unwrap_or_default();
-        }
-        if version >= VERSION {
-            bytes = postcard::to_extend(&self.batches, bytes).unwrap_or_default();
-        }
+        let mut bytes = encoded.unwrap_or_default();
         let crc = crc_fast::crc32_iscsi(bytes.get(HEADER..).unwrap_or_default());
         if let Some(place) = bytes.get_mut(12..HEADER) {
             place.copy_from_slice(&crc.to_be_bytes());
@@ -106,7 +66,7 @@ impl State {
             return Err(DecodeError::Magic);
         }
         let version = u32::from_be_bytes(*version);
-        if !(WITHOUT_REGISTRY..=VERSION).contains(&version) {
+        if !(1..=FORMAT).contains(&version) {
             return Err(DecodeError::Version(version));
         }
         let expected = u32::from_be_bytes(*crc);
@@ -114,40 +74,15 @@ impl State {
         if found != expected {
             return Err(DecodeError::Checksum { expected, found });
         }
-        let content = |error: postcard::Error| DecodeError::Content(error.to_string());
-        let (parts, rest) = postcard::take_from_bytes(body).map_err(content)?;
-        let (databases, verdicts, applied) = parts;
-        let (registry, rest) = if version >= WITHOUT_LEASE {
-            postcard::take_from_bytes(rest).map_err(content)?
-        } else {
-            (Registry::default(), rest)
+        let decoded = match version {
+            FORMAT => postcard::take_from_bytes::<Self>(body),
+            old => old_formats::decode(old, body),
         };
-        let (lease, rest) = if version >= WITHOUT_APPLICATIONS {
-            postcard::take_from_bytes(rest).map_err(content)?
-        } else {
-            (Lease::default(), rest)
-        };
-        let (applications, rest) = if version >= WITHOUT_WITNESS {
-            postcard::take_from_bytes(rest).map_err(content)?
-        } else {
-            (Arc::default(), rest)
-        };
-        let (witness, rest) = if version >= WITHOUT_BATCHES {
-            postcard::take_from_bytes(rest).map_err(content)?
-        } else {
-            (None, rest)
-        };
-        let (batches, rest) = if version >= VERSION {
-            postcard::take_from_bytes(rest).map_err(content)?
-        } else {
-            (Batches::default(), rest)
-        };
-        let state =
-            State { databases, verdicts, applied, registry, lease, applications, witness, batches };
+        let (state, rest) = decoded.map_err(|error| DecodeError::Content(error.to_string()))?;
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
-        if !state.is_consistent() {
+        if !state.is_consistent() || (version == FORMAT) != (state.version >= ClusterVersion::V5) {
             return Err(DecodeError::Content("its parts contradict each other".into()));
         }
         Ok(state)
@@ -161,7 +96,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::{
-        Authority, Change, Command, Commit, End, LeaseChange, Part, Payload, Root, Rotation,
+        Authority, Change, Command, Commit, End, LeaseChange, Node, Part, Payload, Root, Rotation,
     };
     use litefs_py_base::{
         Boot, Checksum, DatabaseName, EntryId, NodeId, Position, TransactionId, Txid,
@@ -189,7 +124,7 @@ mod tests {
 
     /// Prepends a header with the correct checksum to any content.
     fn sealed(body: &[u8]) -> Vec<u8> {
-        sealed_as(WITHOUT_REGISTRY, body)
+        sealed_as(FORMAT_6, body)
     }
 
     fn sealed_as(version: u32, body: &[u8]) -> Vec<u8> {
@@ -200,12 +135,10 @@ mod tests {
         bytes
     }
 
-    /// Every release must read the bytes of all earlier ones. If this fails, the shape of the state has changed: raise
-    /// VERSION, and keep the reader of this one.
+    /// Every release must read the bytes of all earlier ones.
     #[test]
     fn the_format_of_version_1_is_unchanged() {
         assert_eq!(State::decode(&VERSION_1), Ok(state()));
-        assert_eq!(state().encode(), VERSION_1);
     }
     #[rustfmt::skip]
     const VERSION_1: [u8; 59] = [
@@ -239,12 +172,11 @@ mod tests {
         let rotation = Some(Rotation::Spreading { next: root("b") });
         let authority = Authority { signs: root("a"), rotation };
         state.change(EntryId { term: 4, index: 304 }, &Change::Certify(authority)).unwrap();
-        assert_eq!(state.encode(), VERSION_2);
         assert_eq!(State::decode(&VERSION_2), Ok(state.clone()));
         // Missing or extra bytes are noticed even if the checksum is correct.
         let body = &VERSION_2[HEADER..];
         for len in 0..body.len() {
-            let cut = sealed_as(WITHOUT_LEASE, &body[..len]);
+            let cut = sealed_as(2, &body[..len]);
             assert!(State::decode(&cut).is_err(), "cut at {len}");
         }
     }
@@ -278,14 +210,10 @@ mod tests {
         for (index, change) in (302..).zip(changes) {
             state.change(EntryId { term: 4, index }, &Change::Lease(change)).unwrap();
         }
-        assert_eq!(state.encode(), VERSION_3);
         assert_eq!(State::decode(&VERSION_3), Ok(state.clone()));
         let body = &VERSION_3[HEADER..];
         for len in 0..body.len() {
-            assert!(
-                State::decode(&sealed_as(WITHOUT_APPLICATIONS, &body[..len])).is_err(),
-                "cut at {len}"
-            );
+            assert!(State::decode(&sealed_as(3, &body[..len])).is_err(), "cut at {len}");
         }
         state
             .change(
@@ -312,18 +240,36 @@ mod tests {
     ];
 
     #[test]
-    fn version_5_is_written_only_while_there_is_a_witness() {
-        use crate::cluster::{Change, Registration};
+    fn the_formats_4_to_6_each_have_one_more_part() {
         let mut state = state();
-        let entry = state.applied();
-        let witness = Registration { id: 7, address: "w:1".into(), token: "t".into() };
-        state.change(entry, &Change::Witness(Some(witness))).unwrap();
+        let witness =
+            crate::cluster::Registration { id: 7, address: "w:1".into(), token: "t".into() };
+        let without = state.clone();
+        state.change(state.applied(), &Change::Witness(Some(witness))).unwrap();
         let bytes = state.encode();
-        assert_eq!(bytes[11], 5);
-        assert!(bytes.ends_with(b"\x01\x07\x03w:1\x01t"));
-        assert_eq!(State::decode(&bytes), Ok(state.clone()));
-        state.change(entry, &Change::Witness(None)).unwrap();
-        assert_eq!(state.encode(), VERSION_1);
+        let format_5 = bytes[HEADER..].strip_suffix(&[0]).unwrap();
+        let format_4 = format_5.strip_suffix(b"\x01\x07\x03w:1\x01t").unwrap();
+        assert_eq!(State::decode(&sealed_as(4, format_4)), Ok(without));
+        assert_eq!(State::decode(&sealed_as(5, format_5)), Ok(state.clone()));
+        assert_eq!(State::decode(&bytes), Ok(state));
+    }
+
+    #[test]
+    fn rule_151_the_release_before_can_read_the_state_until_the_version_is_raised() {
+        let mut state = state();
+        let leaving = Change::Register { node: NodeId(2), record: Node::leaving("n".into()) };
+        state.change(state.applied(), &leaving).unwrap();
+        let registry = [1, 2, 1, b'n', 0, 0, 0, 0];
+        let before = state.encode();
+        assert_eq!(before[11], 6);
+        assert!(before[HEADER..].starts_with(&[&VERSION_1[HEADER..], &registry].concat()));
+        assert_eq!(State::decode(&before), Ok(state.clone()));
+
+        for version in [ClusterVersion::V5, ClusterVersion::V4] {
+            state.change(state.applied(), &Change::Raise { version }).unwrap();
+            assert_eq!((state.version(), state.encode()[11]), (ClusterVersion::V5, 7));
+            assert_eq!(State::decode(&state.encode()), Ok(state.clone()));
+        }
     }
 
     #[test]
@@ -335,8 +281,8 @@ mod tests {
         bytes[0] = b'X';
         assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
         let mut bytes = good.clone();
-        bytes[11] = 7;
-        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(7)));
+        bytes[11] = 8;
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(8)));
 
         let mut body = good[HEADER..].to_vec();
         body.push(0);
@@ -345,11 +291,11 @@ mod tests {
         let huge = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         assert!(matches!(State::decode(&sealed(&huge)), Err(DecodeError::Content(_))));
         // The database's last entry lies beyond the last that was applied.
-        let mut body = good[HEADER..].to_vec();
+        let mut body = VERSION_1[HEADER..].to_vec();
         let end = body.len() - 2;
         body[end] = 0;
         body.truncate(end + 1);
-        assert!(matches!(State::decode(&sealed(&body)), Err(DecodeError::Content(_))));
+        assert!(matches!(State::decode(&sealed_as(1, &body)), Err(DecodeError::Content(_))));
     }
 
     #[test]

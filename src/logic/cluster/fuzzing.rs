@@ -12,12 +12,10 @@ use litefs_py_base::{
 /// Decodes the bytes as they are, and as the content of a state with a correct checksum.
 pub fn state(bytes: &[u8]) {
     check(bytes);
-    check(&sealed(bytes));
-    // Also try the versions with a registry and with a lease.
-    for later in [2, 3] {
+    for format in 1..=7 {
         let mut bytes = sealed(bytes);
         if let Some(version) = bytes.get_mut(11) {
-            *version = later;
+            *version = format;
         }
         check(&bytes);
     }

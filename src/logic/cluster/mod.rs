@@ -25,6 +25,7 @@ pub mod fuzzing;
 #[cfg(test)]
 mod invariants;
 mod lease;
+mod old_formats;
 mod refused;
 mod registry;
 mod state;

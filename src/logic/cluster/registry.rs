@@ -12,8 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationChange;
+use super::old_formats::StoredNode;
 use super::{Authority, LeaseChange, Refused, Registration};
-use litefs_py_base::{DatabaseName, Incarnation, NodeId, Position};
+use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, Position};
 
 /// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
 const REMEMBERED: u64 = 7 * 24 * 3600;
@@ -30,35 +31,31 @@ pub enum Part {
     Learner,
     /// The node is no longer a member. Its number is never assigned again.
     Removed,
+    /// A voter that is to be removed as soon as that is safe. It stays a full member until then, and its removal can be
+    /// cancelled.
+    Leaving,
 }
 
 /// A node that has joined, or whose role was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "StoredNode", into = "StoredNode")]
 pub struct Node {
     pub name: String,
-    /// `host:port` of its mesh. It is empty for a node that is [leaving](Self::leaving).
+    /// `host:port` of its mesh. It is empty for a node that is leaving.
     pub address: String,
     pub part: Part,
 }
 
 impl Node {
-    /// The record of a voter that is to be removed as soon as that is safe. It stays a full member until then, and its
-    /// removal can be cancelled, whereas [`Part::Removed`] is final. Earlier versions could not read a fourth part, but
-    /// they leave a voter without an address as it is.
     #[must_use]
     pub fn leaving(name: String) -> Self {
-        Self { name, address: String::new(), part: Part::Voter }
-    }
-
-    #[must_use]
-    pub fn is_leaving(&self) -> bool {
-        self.part != Part::Removed && self.address.is_empty()
+        Self { name, address: String::new(), part: Part::Leaving }
     }
 
     /// Whether the node is neither leaving nor removed.
     #[must_use]
     pub fn stays(&self) -> bool {
-        self.part != Part::Removed && !self.is_leaving()
+        matches!(self.part, Part::Voter | Part::Learner)
     }
 }
 
@@ -117,15 +114,18 @@ pub enum Change {
     },
     /// Replaces the certificate authority.
     Certify(Authority),
-    /// Changes LiteFS's lease. It must not be proposed until every member supports it.
+    /// Changes LiteFS's lease.
     Lease(LeaseChange),
-    /// Announces that the next transaction of a database has all of its pages in a new size. It must not be proposed
-    /// until every member supports it.
+    /// Announces that the next transaction of a database has all of its pages in a new size.
     Resize(Resize),
-    /// Changes an application. It must not be proposed until every member supports applications.
+    /// Changes an application.
     Application(ApplicationChange),
-    /// Adds, moves or removes the witness. It must not be proposed until every member supports witnesses.
+    /// Adds, moves or removes the witness.
     Witness(Option<Registration>),
+    /// Rule 150: raises the cluster's version. It is proposed only while every member runs a release that knows it.
+    Raise {
+        version: ClusterVersion,
+    },
 }
 
 /// Lets the page size of a database change with the transaction that is made on `base`.
@@ -233,10 +233,8 @@ impl Registry {
                 self.authority = Some(authority.clone());
                 Ok(())
             }
-            // `State::change` handles these itself.
-            Change::Lease(_) | Change::Resize(_) | Change::Application(_) | Change::Witness(_) => {
-                Ok(())
-            }
+            // `State::change` handles the others itself.
+            _ => Ok(()),
         }
     }
 

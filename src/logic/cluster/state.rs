@@ -12,7 +12,9 @@ use super::{
     Batch, Change, Command, Commit, Lease, Refusal, Refused, Registration, Registry, Resize,
     Verdict,
 };
-use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid};
+use litefs_py_base::{
+    ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
+};
 
 /// A database, as the cluster knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -72,7 +74,10 @@ impl Effect {
 /// - While an application has a grant, changes in its directory are accepted only from that node, and only if they
 ///   were made in the present epoch.
 /// - No database and no batch names an entry after [`Self::applied`], and the batches are in the order of the log.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+/// - The version never falls. The fields after it have their defaults until it is raised.
+///
+/// The order of the fields is part of the stored format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct State {
     pub(super) databases: BTreeMap<DatabaseName, DatabaseState>,
     pub(super) verdicts: BTreeMap<NodeId, NodeVerdicts>,
@@ -82,6 +87,7 @@ pub struct State {
     pub(super) applications: Arc<Applications>,
     pub(super) witness: Option<Registration>,
     pub(super) batches: Batches,
+    pub(super) version: ClusterVersion,
 }
 
 impl State {
@@ -92,8 +98,13 @@ impl State {
         applied: EntryId,
         databases: BTreeMap<DatabaseName, DatabaseState>,
     ) -> Option<Self> {
-        let state = Self { databases, applied, ..Self::default() };
+        let state = Self { databases, applied, version: ClusterVersion::NEWEST, ..Self::default() };
         state.is_consistent().then_some(state)
+    }
+
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.version
     }
 
     /// The last entry that was applied.
@@ -169,6 +180,10 @@ impl State {
             }
             Change::Witness(witness) => {
                 self.witness.clone_from(witness);
+                Ok(())
+            }
+            Change::Raise { version } => {
+                self.version = self.version.max(*version);
                 Ok(())
             }
             change => self.registry.change(change),

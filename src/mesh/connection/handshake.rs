@@ -1,7 +1,6 @@
 //! The handshake: TLS, and then the hello, after which both sides know who the other one is.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,78 +10,20 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
 use super::socket::{self, Resolved};
-use crate::greeting::{self, LogMembers, Stranger};
+use crate::greeting::{self, Answer, Hello, LogMembers, Process, Stranger};
 use crate::identity::names;
 use crate::joining::exchange;
-use crate::purpose::JOIN_ALPN;
+use crate::purpose::{JOIN_ALPN, offered_version};
 use crate::shared::Shared;
 use crate::tls::{self, Tls};
-use crate::{Connection, FrameError, MeshError, Peer, Purpose, Rejection};
+use crate::{Connection, FrameError, MeshError, Outdated, Peer, Purpose, Rejection};
 use litefs_py_base::NodeId;
 
 /// The timeout for TLS and the hello together. A node that takes longer is frozen, or its connection is
 /// half-open.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The version of the hello and its answer.
-const VERSION: u8 = 1;
 /// The longest hello or answer, in bytes.
 const HELLO_MAX: usize = 64;
-/// The bytes that a hello of any version begins with.
-const HELLO_LEN: usize = 17;
-
-/// The first frame, from the dialer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hello {
-    pub version: u8,
-    pub from: NodeId,
-    pub to: NodeId,
-}
-
-impl Hello {
-    pub fn encode(self) -> Bytes {
-        let mut bytes = vec![self.version];
-        bytes.extend(self.from.0.to_be_bytes());
-        bytes.extend(self.to.0.to_be_bytes());
-        bytes.into()
-    }
-
-    /// Later versions may append more. The first byte is always the version.
-    pub fn decode(bytes: &[u8]) -> Option<Hello> {
-        let (version, rest) = bytes.split_first()?;
-        let (from, rest) = rest.split_first_chunk()?;
-        let (to, _) = rest.split_first_chunk()?;
-        Some(Hello {
-            version: *version,
-            from: NodeId(u64::from_be_bytes(*from)),
-            to: NodeId(u64::from_be_bytes(*to)),
-        })
-    }
-}
-
-fn verdict_code(verdict: Result<(), Rejection>) -> u8 {
-    match verdict {
-        Ok(()) => 0,
-        Err(Rejection::UnknownMember | Rejection::UnknownOrRemoved | Rejection::Removed) => 1,
-        Err(Rejection::WrongNode) => 2,
-        Err(Rejection::Version) => 3,
-        Err(Rejection::Clone) => 4,
-    }
-}
-
-pub fn verdict_of(answer: &[u8]) -> Option<Result<(), Rejection>> {
-    match *answer.get(1)? {
-        0 => Some(Ok(())),
-        1 => Some(Err(match greeting::decode_answer(answer.get(2..)?) {
-            None => Rejection::UnknownOrRemoved,
-            Some(more) if more.removed => Rejection::Removed,
-            Some(_) => Rejection::UnknownMember,
-        })),
-        2 => Some(Err(Rejection::WrongNode)),
-        3 => Some(Err(Rejection::Version)),
-        4 => Some(Err(Rejection::Clone)),
-        _ => None,
-    }
-}
 
 fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
@@ -100,84 +41,54 @@ async fn one_frame(connection: &mut Connection) -> io::Result<Bytes> {
     frame.ok_or_else(|| invalid("the other side ended the connection before the hello"))
 }
 
-/// The node that answers at an address.
-pub struct Answering {
-    /// It accepts this node as a member.
-    pub is_admitted: bool,
-    /// A random number of the process; `None`: it runs an earlier version.
-    pub process: Option<u64>,
-}
-
-/// A connection that the peer has accepted.
+/// A connection that both sides have accepted.
 pub struct Dialled {
     pub connection: Connection,
-    /// As in [`Answering`].
-    pub process: Option<u64>,
-}
-
-fn process_in(answer: &[u8]) -> Option<u64> {
-    Some(greeting::decode_answer(answer.get(2..)?)?.process)
+    pub process: Process,
 }
 
 /// The side that connects.
-pub struct Dialer<'a> {
-    pub me: NodeId,
-    pub process: u64,
-    pub cluster: &'a str,
-    pub tls: Arc<Tls>,
-    /// The committed entry of the log with the present members.
-    pub listed: Option<u64>,
-}
+pub struct Dialer<'a>(pub &'a Shared);
 
-impl<'a> Dialer<'a> {
-    pub fn new(shared: &'a Shared) -> Self {
-        let listed = shared.log.borrow().index;
-        Self {
-            me: shared.me.id,
-            process: shared.process,
-            cluster: &shared.cluster,
-            tls: shared.tls(),
-            listed,
-        }
-    }
-
+impl Dialer<'_> {
     pub async fn dial(
         &self,
         peer: &Peer,
         resolved: &Resolved,
         purpose: Purpose,
     ) -> Result<Dialled, MeshError> {
-        let stream = socket::connect(peer, resolved, purpose).await?;
-        let failed =
-            |source| MeshError::Handshake { node: peer.id, address: peer.address.clone(), source };
-        let (mut connection, answer) =
-            timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, purpose))
-                .await
-                .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
-        let verdict = verdict_of(&answer)
-            .ok_or_else(|| failed(invalid("the answer to the hello cannot be read")))?;
-        connection.admit(peer.id, purpose.max_frame(), purpose.window_bytes_min());
-        let process = process_in(&answer);
-        verdict.map(|()| Dialled { connection, process }).map_err(|reason| MeshError::Rejected {
+        let (mut connection, Answer { verdict, process }) =
+            self.connect(peer, resolved, purpose).await?;
+        verdict.map_err(|reason| MeshError::Rejected {
             node: peer.id,
             address: peer.address.clone(),
             reason,
-        })
+        })?;
+        let checked = self.0.check_release(peer.id, process);
+        checked.map_err(|why| MeshError::Outdated { name: peer.name.clone(), why })?;
+        connection.admit(peer.id, purpose.max_frame(), purpose.window_bytes_min());
+        Ok(Dialled { connection, process })
     }
 
     /// Finds out which process answers at the address of a peer, and whether it accepts this node.
-    pub async fn process(&self, peer: &Peer) -> Result<Answering, MeshError> {
-        let stream = socket::connect(peer, &Resolved::default(), Purpose::Rpc).await?;
+    pub async fn probe(&self, peer: &Peer) -> Result<Answer, MeshError> {
+        Ok(self.connect(peer, &Resolved::default(), Purpose::Rpc).await?.1)
+    }
+
+    async fn connect(
+        &self,
+        peer: &Peer,
+        resolved: &Resolved,
+        purpose: Purpose,
+    ) -> Result<(Connection, Answer), MeshError> {
+        let stream = socket::connect(peer, resolved, purpose).await?;
         let failed =
             |source| MeshError::Handshake { node: peer.id, address: peer.address.clone(), source };
-        let (_connection, answer) =
-            timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, Purpose::Rpc))
-                .await
-                .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
-        Ok(Answering {
-            is_admitted: verdict_of(&answer) == Some(Ok(())),
-            process: process_in(&answer),
-        })
+        let (connection, answer) = timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, purpose))
+            .await
+            .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
+        let outdated = || MeshError::Outdated { name: peer.name.clone(), why: Outdated::TooOld };
+        Ok((connection, Answer::decode(&answer).ok_or_else(outdated)?))
     }
 
     async fn greet(
@@ -191,8 +102,8 @@ impl<'a> Dialer<'a> {
             address: peer.address.clone(),
             source: tls::explained(source),
         };
-        let name = tls::server_name(names::node(&peer.name, self.cluster)?)?;
-        let stream = TlsConnector::from(self.tls.client(purpose))
+        let name = tls::server_name(names::node(&peer.name, &self.0.cluster)?)?;
+        let stream = TlsConnector::from(self.0.tls().client(purpose))
             .connect(name, stream)
             .await
             .map_err(failed)?;
@@ -200,10 +111,10 @@ impl<'a> Dialer<'a> {
             return Err(failed(invalid("the other side does not speak this protocol (ALPN)")));
         }
         let mut connection = Connection::new(TlsStream::Client(stream), HELLO_MAX);
-        let hello = Hello { version: VERSION, from: self.me, to: peer.id };
-        let listed = greeting::encode_listed(self.listed);
-        let hello = [&hello.encode()[..], &listed, &self.process.to_be_bytes()].concat();
-        connection.sender.send(hello.into()).await.map_err(|e| failed(as_io(e)))?;
+        let listed = self.0.log.borrow().index;
+        let process = Process::own(self.0.process);
+        let hello = Hello { from: self.0.me.id, to: peer.id, listed, process };
+        connection.sender.send(hello.encode()).await.map_err(|e| failed(as_io(e)))?;
         let answer = one_frame(&mut connection).await.map_err(failed)?;
         Ok((connection, answer))
     }
@@ -212,9 +123,9 @@ impl<'a> Dialer<'a> {
 /// A connection that was accepted.
 pub enum Admitted {
     /// A member has connected.
-    Member { from: NodeId, process: Option<u64>, purpose: Purpose, connection: Connection },
-    /// A new node wants to join. Nothing is known about it yet.
-    Joiner(Connection),
+    Member { from: NodeId, process: Process, purpose: Purpose, connection: Connection },
+    /// A new node wants to join. Nothing is known about it yet, except whether its release will do.
+    Joiner(Connection, Result<(), Outdated>),
 }
 
 /// Why a connection was refused, for the log.
@@ -226,6 +137,8 @@ pub enum NotAdmitted {
     Tls(io::Error),
     #[error("{name}: {reason}")]
     Rejected { name: String, reason: Rejection, stranger: Option<Stranger> },
+    #[error("{name} {why}")]
+    Outdated { name: String, why: Outdated, member: Option<NodeId> },
     /// This node, or a copy of it, asked which process answers here.
     #[error("it is this node itself")]
     Itself,
@@ -266,13 +179,12 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
     let begun = begun.map_err(NotAdmitted::Tls)?;
     let settings = tls.server(&begun.client_hello());
+    let offered = offered_version(begun.client_hello().alpn().into_iter().flatten());
     let stream = begun.into_stream(settings).await.map_err(NotAdmitted::Tls)?;
     let (socket, session) = stream.get_ref();
     if session.alpn_protocol() == Some(JOIN_ALPN) {
-        return Ok(Admitted::Joiner(Connection::new(
-            TlsStream::Server(stream),
-            exchange::MESSAGE_MAX,
-        )));
+        let connection = Connection::new(TlsStream::Server(stream), exchange::MESSAGE_MAX);
+        return Ok(Admitted::Joiner(connection, log.check_release(offered)));
     }
     let Some(purpose) = session.alpn_protocol().and_then(Purpose::of_alpn) else {
         return Err(NotAdmitted::Tls(invalid("it names no purpose (ALPN)")));
@@ -284,96 +196,46 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
 
     let mut connection = Connection::new(TlsStream::Server(stream), HELLO_MAX);
     let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Tls)?;
-    let mut verdict = check_hello(&hello, known, me);
-    let listed = hello.get(HELLO_LEN..).and_then(greeting::decode_listed);
-    let dialer = hello.get(HELLO_LEN..).and_then(greeting::decode_process);
-    if verdict.is_ok_and(|from| dialer.is_some_and(|dialer| is_clone(from, dialer))) {
-        verdict = Err(Rejection::Clone);
-    }
-    let mut stranger = None;
-    let mut from_itself = false;
-    if verdict == Err(Rejection::UnknownMember)
-        && let Some(Hello { from, to, .. }) = Hello::decode(&hello)
-    {
-        let name = greeting::label(&name, cluster);
-        if log.has_removed(from, &name) {
-            verdict = Err(Rejection::Removed);
-        } else if to == me && from == me {
-            from_itself = listed.is_some();
-        } else if to == me && !name.is_empty() {
-            stranger = listed.and_then(|listed| listed.0).map(|index| Stranger {
-                node: from,
-                name,
-                index,
-            });
+    let rejected =
+        |reason, stranger| NotAdmitted::Rejected { name: name.clone(), reason, stranger };
+    let name = greeting::label(&name, cluster);
+    let outdated = |why| NotAdmitted::Outdated { name: name.clone(), why, member: known };
+    let decided = match Hello::decode(&hello) {
+        None => Err(outdated(Outdated::TooOld)),
+        // The certificate decides who it is, not the hello.
+        Some(Hello { from, to, listed, .. }) if known != Some(from) => {
+            Err(if log.has_removed(from, &name) {
+                rejected(Rejection::Removed, None)
+            } else if to == me && from == me {
+                NotAdmitted::Itself
+            } else {
+                let index = listed.filter(|_| to == me && !name.is_empty());
+                let stranger =
+                    index.map(|index| Stranger { node: from, name: name.clone(), index });
+                rejected(Rejection::UnknownMember, stranger)
+            })
         }
-    }
-    let mut answer = vec![VERSION, verdict_code(verdict.map(|_| ()))];
-    if listed.is_some() {
-        answer.extend(greeting::encode_answer(verdict == Err(Rejection::Removed), process));
-    }
-    connection.sender.send(answer.into()).await.map_err(|e| NotAdmitted::Tls(as_io(e)))?;
-    let from = match verdict {
-        Ok(from) => from,
-        Err(_) if from_itself => {
-            let _ = connection.sender.close().await;
-            return Err(NotAdmitted::Itself);
+        Some(hello) if hello.to != me => Err(rejected(Rejection::WrongNode, None)),
+        Some(hello) if is_clone(hello.from, hello.process.number) => {
+            Err(rejected(Rejection::Clone, None))
         }
-        Err(reason) => {
+        Some(hello) => log.check_release(hello.process.newest).map(|()| hello).map_err(outdated),
+    };
+    let verdict = decided.as_ref().map(drop).map_err(|refusal| match refusal {
+        NotAdmitted::Rejected { reason, .. } => *reason,
+        NotAdmitted::Outdated { .. } => Rejection::Version,
+        _ => Rejection::UnknownMember,
+    });
+    let answer = Answer { verdict, process: Process::own(process) };
+    connection.sender.send(answer.encode()).await.map_err(|e| NotAdmitted::Tls(as_io(e)))?;
+    let Hello { from, process, .. } = match decided {
+        Ok(hello) => hello,
+        Err(refusal) => {
             // Otherwise the connection might break before the dialer has read the reason.
             let _ = connection.sender.close().await;
-            return Err(NotAdmitted::Rejected { name, reason, stranger });
+            return Err(refusal);
         }
     };
     connection.admit(from, purpose.max_frame(), purpose.window_bytes_min());
-    Ok(Admitted::Member { from, process: dialer, purpose, connection })
-}
-
-/// `known`: the member that the certificate is for.
-fn check_hello(hello: &[u8], known: Option<NodeId>, me: NodeId) -> Result<NodeId, Rejection> {
-    let hello = match Hello::decode(hello) {
-        Some(hello) if hello.version == VERSION => hello,
-        _ => return Err(Rejection::Version),
-    };
-    let from = known.filter(|id| *id == hello.from).ok_or(Rejection::UnknownMember)?;
-    if hello.to == me { Ok(from) } else { Err(Rejection::WrongNode) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_hello_is_checked_and_the_verdict_is_decoded() {
-        let me = NodeId(2);
-        let from = NodeId(1);
-        let hello = |version, from, to| Hello { version, from, to }.encode();
-        assert_eq!(check_hello(&hello(1, from, me), Some(from), me), Ok(from));
-        assert_eq!(check_hello(&hello(2, from, me), Some(from), me), Err(Rejection::Version));
-        assert_eq!(check_hello(&hello(1, from, me), None, me), Err(Rejection::UnknownMember));
-        // The certificate decides, not the hello.
-        assert_eq!(
-            check_hello(&hello(1, from, me), Some(NodeId(3)), me),
-            Err(Rejection::UnknownMember)
-        );
-        assert_eq!(
-            check_hello(&hello(1, from, NodeId(9)), Some(from), me),
-            Err(Rejection::WrongNode)
-        );
-        assert_eq!(check_hello(&hello(1, from, me)[..16], Some(from), me), Err(Rejection::Version));
-        assert_eq!(check_hello(&[], Some(from), me), Err(Rejection::Version));
-        for verdict in [Ok(()), Err(Rejection::WrongNode), Err(Rejection::Version)] {
-            assert_eq!(verdict_of(&[VERSION, verdict_code(verdict)]), Some(verdict));
-        }
-        let unknown = [VERSION, verdict_code(Err(Rejection::UnknownMember))];
-        assert_eq!(
-            verdict_of(&unknown),
-            Some(Err(Rejection::UnknownOrRemoved)),
-            "from an earlier version"
-        );
-        for (removed, reason) in [(true, Rejection::Removed), (false, Rejection::UnknownMember)] {
-            let answer = [&unknown[..], &greeting::encode_answer(removed, 7)].concat();
-            assert_eq!(verdict_of(&answer), Some(Err(reason)));
-        }
-    }
+    Ok(Admitted::Member { from, process, purpose, connection })
 }

@@ -86,12 +86,17 @@ pub async fn ask_to_join(
 }
 
 /// Answers a new node, after the handshake.
-pub async fn serve(mut connection: Connection, handler: Arc<dyn JoinHandler>) {
+pub async fn serve(
+    mut connection: Connection,
+    release: Result<(), crate::Outdated>,
+    handler: Arc<dyn JoinHandler>,
+) {
     let answered = timeout(ANSWER_TIMEOUT, async {
         let request = connection.receiver.recv().await.ok().flatten()?;
-        let answer = match decode::<JoinRequest>(&request) {
-            Some(request) => handler.join(request).await,
-            None => JoinAnswer::Refused(
+        let answer = match (decode::<JoinRequest>(&request), release) {
+            (_, Err(why)) => JoinAnswer::Refused(format!("the new node {why}")),
+            (Some(request), Ok(())) => handler.join(request).await,
+            (None, Ok(())) => JoinAnswer::Refused(
                 "the request cannot be read; the new node may run another version".into(),
             ),
         };
@@ -111,7 +116,7 @@ fn client(ca_sha256: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
-    client.alpn_protocols = vec![JOIN_ALPN.to_vec()];
+    client.alpn_protocols = vec![JOIN_ALPN.to_vec(), crate::purpose::version_alpn()];
     Ok(Arc::new(client))
 }
 

@@ -135,9 +135,26 @@ async fn the_handshake_reports_removals_and_unknown_members() {
 
     let mut by = three.removed_by();
     let removed = [(NodeId(3), "node3".to_owned())].into();
-    two.mesh.set_log_members(LogMembers { index: None, removed });
+    two.mesh.set_log_members(LogMembers { removed, ..LogMembers::default() });
     soon("the word", by.wait_for(|by| *by == Some(NodeId(2)))).await.expect("a mesh");
     until("the reason", || three.rejected_by(NodeId(2)) == Some(Rejection::Removed)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_152_the_release_before_is_admitted_until_the_version_is_raised() {
+    let ca = ca();
+    let two = node_two(&ca).await;
+    let hello = async |len| {
+        good(&ca, Purpose::Rpc).hello_of_length(&two.address(), len).await.expect("an answer")
+    };
+    assert_eq!(hello(25).await.1, 3, "0.3.0");
+    let (mut admitted, verdict) = hello(33).await;
+    assert_eq!(verdict, 0, "0.4.0");
+
+    let version = litefs_py_base::ClusterVersion::V5;
+    two.mesh.set_log_members(LogMembers { version, ..LogMembers::default() });
+    assert_eq!((hello(33).await.1, hello(37).await.1), (3, 0));
+    let _ = soon("the end of its connection", admitted.read_to_end(&mut Vec::new())).await;
 }
 
 /// one-primary: a copy of a machine has its certificates, too.

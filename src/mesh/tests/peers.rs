@@ -78,7 +78,7 @@ async fn frozen(ca: &Ca, listener: &tokio::net::TcpListener) -> Connection {
     let admitted = handshake::admit(stream, &tls, listener).await;
     match admitted.expect("let in") {
         handshake::Admitted::Member { connection, .. } => connection,
-        handshake::Admitted::Joiner(_) => panic!("no member"),
+        handshake::Admitted::Joiner(..) => panic!("no member"),
     }
 }
 

@@ -48,14 +48,22 @@ impl Raw<'_> {
 
     /// Connects and sends the hello. Returns the verdict in the answer.
     pub(super) async fn hello(&self, address: &str) -> std::io::Result<(TlsStream<TcpStream>, u8)> {
+        self.hello_of_length(address, 37).await
+    }
+
+    /// The hello of release 0.4.0 has 33 bytes, and that of 0.3.0 has 25.
+    pub(super) async fn hello_of_length(
+        &self,
+        address: &str,
+        len: u8,
+    ) -> std::io::Result<(TlsStream<TcpStream>, u8)> {
         let mut stream = self.connect(address).await?;
-        let mut hello = vec![0, 0, 0, 17, 1];
-        hello.extend(1u64.to_be_bytes());
-        hello.extend(2u64.to_be_bytes());
-        stream.write_all(&hello).await?;
-        let mut answer = [0; 6];
+        let process = greeting::Process::own(7);
+        let hello = greeting::Hello { from: NodeId(1), to: NodeId(2), listed: None, process };
+        stream.write_all(&[&[0, 0, 0, len], &hello.encode()[..len.into()]].concat()).await?;
+        let mut answer = [0; 19];
         stream.read_exact(&mut answer).await?;
-        assert_eq!(answer[..5], [0, 0, 0, 2, 1]);
+        assert_eq!(answer[..5], [0, 0, 0, 15, 1]);
         Ok((stream, answer[5]))
     }
 }

@@ -25,7 +25,7 @@ use crate::types::{
     entry_id, log_id,
 };
 use crate::wire::WireMeta;
-use litefs_py_base::EntryId;
+use litefs_py_base::{ClusterVersion, EntryId};
 use litefs_py_logic::cluster::{Change, Digests, State};
 
 /// The pause before the state is made durable again, if an application kept a database busy.
@@ -57,6 +57,8 @@ pub struct SharedMachine {
     pub digests: Mutex<Digests>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<EntryId>>,
+    /// Is notified after each [`Change`] and each snapshot.
+    pub changes: watch::Sender<()>,
     pub replica: Arc<dyn Replica>,
     pub file: StateFile,
     pub log: Log,
@@ -68,7 +70,17 @@ impl SharedMachine {
     pub fn new(replica: Arc<dyn Replica>, file: StateFile, log: Log, now: Now) -> Self {
         let applied = watch::Sender::new(now.applied.as_ref().map(entry_id));
         let digests = Mutex::new(Digests::of(&now.state));
-        Self { now: Mutex::new(now), digests, applied, replica, file, log, waits_for_log: true }
+        let changes = watch::Sender::default();
+        Self {
+            now: Mutex::new(now),
+            digests,
+            applied,
+            changes,
+            replica,
+            file,
+            log,
+            waits_for_log: true,
+        }
     }
 
     #[cfg(test)]
@@ -80,6 +92,10 @@ impl SharedMachine {
     /// A copy of the state. It is cheap unless entries are applied while the copy is in use.
     pub fn now(&self) -> Now {
         self.now.lock().clone()
+    }
+
+    pub fn version(&self) -> ClusterVersion {
+        self.now.lock().state.version()
     }
 
     pub fn applied(&self) -> watch::Receiver<Option<EntryId>> {
@@ -125,6 +141,7 @@ impl Machine {
         let mut membership = None;
         let mut applications = None;
         let mut learners = None;
+        let is_change = matches!(entry.payload, Payload::Normal(Proposal::Change(_)));
         let (command, effect) = {
             let mut now = self.0.now.lock();
             let mut digests = self.0.digests.lock();
@@ -161,6 +178,9 @@ impl Machine {
         let applied = Applied { entry: id, command, effect, membership, applications, learners };
         self.0.replica.applied(applied);
         self.0.applied.send_replace(Some(id));
+        if is_change {
+            self.0.changes.send_replace(());
+        }
         Ok(response)
     }
 }
@@ -214,6 +234,7 @@ impl RaftStateMachine<Types> for Machine {
         *self.0.digests.lock() = Digests::of(&now.state);
         *self.0.now.lock() = now;
         self.0.applied.send_replace(Some(applied));
+        self.0.changes.send_replace(());
         // The log waits for this before it drops the entries that the snapshot replaces.
         self.0.log.state_is_durable(applied.index);
         Ok(())

@@ -301,6 +301,8 @@ impl EmbeddedEngine {
             id: self.id,
             name: self.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_version: self.peers.cluster_version(),
+            unfinished_upgrade: self.services.upgrade.waits_for(),
             uptime_seconds: self.started.elapsed().as_secs(),
             role: if leading { Role::Primary } else { Role::Replica },
             raft_role: match raft.role {

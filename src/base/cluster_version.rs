@@ -1,0 +1,50 @@
+//! The cluster's version, which says what its members may write and ask of each other.
+
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The version of a cluster. The leader raises it when all members run a release that knows the next one.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// That of release 0.4.0, and of a log in which no entry has raised it.
+    pub const V4: Self = Self(4);
+    /// That of release 0.5.0.
+    pub const V5: Self = Self(5);
+
+    /// The newest version that this program knows.
+    pub const NEWEST: Self = Self::V5;
+    /// This program shares a cluster only with releases that know at least this version.
+    pub const OLDEST: Self = Self::V4;
+
+    /// Checks that a cluster of this version has a feature, such as "litefs-py app rollback".
+    pub fn require(self, needed: Self, feature: &str) -> Result<(), UpgradeUnfinished> {
+        if self >= needed { Ok(()) } else { Err(UpgradeUnfinished { feature: feature.to_owned() }) }
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::V4
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A feature was refused, because the cluster's version has not been raised yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(
+    "{feature} needs all machines upgraded: finish the upgrade; litefs-py status shows what it waits for"
+)]
+pub struct UpgradeUnfinished {
+    pub feature: String,
+}
