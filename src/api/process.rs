@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use litefs_py_base::procfs::Stat;
+use litefs_py_base::procfs::{Stat, boot_time_secs};
 
 /// A field is `None` if it cannot be read.
 #[derive(Debug, Default)]
@@ -17,41 +17,25 @@ pub(super) struct Process {
     pub max_files: Option<u64>,
 }
 
-/// The numbers of fields in `proc_pid_stat(5)`.
-const UTIME: usize = 14;
-const STIME: usize = 15;
-const THREADS: usize = 20;
-const START: usize = 22;
-const VSIZE: usize = 23;
-const RSS: usize = 24;
-
 impl Process {
     pub fn read() -> Self {
         let stat = Stat::of("self");
-        let field = |number| stat.as_ref()?.field(number);
+        let stat = stat.as_deref();
         let ticks = rustix::param::clock_ticks_per_second();
         let seconds = |count: u64| to_float(count) / to_float(ticks);
         let resources = rustix::process::getrlimit(rustix::process::Resource::Nofile);
         Self {
-            cpu_seconds: field(UTIME)
-                .zip(field(STIME))
-                .map(|(user, system)| seconds(user + system)),
-            start_seconds: booted()
-                .zip(field(START))
-                .map(|(booted, start)| to_float(booted) + seconds(start)),
-            resident_bytes: field(RSS).map(|pages| pages * rustix::param::page_size() as u64),
-            virtual_bytes: field(VSIZE),
-            threads: field(THREADS),
+            cpu_seconds: stat.map(|stat| seconds(stat.utime + stat.stime)),
+            start_seconds: stat
+                .zip(boot_time_secs().ok())
+                .map(|(stat, booted)| to_float(booted) + seconds(stat.starttime)),
+            resident_bytes: stat.map(|stat| stat.rss * rustix::param::page_size() as u64),
+            virtual_bytes: stat.map(|stat| stat.vsize),
+            threads: stat.map(|stat| stat.num_threads.cast_unsigned()),
             open_files: fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64),
             max_files: resources.current,
         }
     }
-}
-
-/// When the machine was booted: seconds since 1970.
-fn booted() -> Option<u64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
 /// Metrics are floats, which are exact up to 2^53.

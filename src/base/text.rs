@@ -1,4 +1,6 @@
-//! Decodes text files that users have edited: with a byte-order mark, or in UTF-16.
+//! Decodes text files that users have edited, in the encoding that their byte-order mark names.
+
+use encoding_rs::{Encoding, UTF_8};
 
 /// Why a file cannot be read as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -7,7 +9,7 @@ pub enum TextError {
     NotUtf8 { line: usize, byte: u8 },
     #[error("the file begins in UTF-16, but has invalid characters; save it as UTF-8")]
     NotUtf16,
-    #[error("the file is not text: it contains NUL bytes")]
+    #[error("the file is not text: it contains NUL bytes; if it is in UTF-16, save it as UTF-8")]
     Binary,
 }
 
@@ -24,20 +26,18 @@ pub enum TokenTextError {
     Character(char),
 }
 
-/// Decodes a file. Detects the encoding like YAML 1.2.2 (5.2, "Character Encodings"): by the
-/// byte-order mark, or else by the first zero byte. Removes the mark.
+/// Decodes a file, which is in UTF-8 unless its byte-order mark says otherwise. Removes the mark.
 ///
 /// # Errors
-/// The file is in neither UTF-8 nor UTF-16.
+/// The file is not text in that encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [1..=255, 0, 1..=255, ..] | [1..=255, 0] => utf16(bytes, u16::from_le_bytes),
-        [0, 1..=255, 0, ..] | [0, 1..=255] => utf16(bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
-        _ => utf8(bytes),
+    let (encoding, mark_len) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
+    let bytes = &bytes[mark_len..];
+    if encoding == UTF_8 {
+        return utf8(bytes);
     }
+    let text = encoding.decode_without_bom_handling_and_without_replacement(bytes);
+    text.filter(|text| !text.contains('\0')).map(String::from).ok_or(TextError::NotUtf16)
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, TextError> {
@@ -49,15 +49,6 @@ fn utf8(bytes: &[u8]) -> Result<String, TextError> {
             let line = good.split(|byte| *byte == b'\n').count();
             Err(TextError::NotUtf8 { line, byte: rest.first().copied().unwrap_or_default() })
         }
-    }
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    match String::from_utf16(&units) {
-        Ok(text) if rest.is_empty() && !text.contains('\0') => Ok(text),
-        _ => Err(TextError::NotUtf16),
     }
 }
 
@@ -119,8 +110,6 @@ mod tests {
             marked.as_bytes().to_vec(),
             as_utf16(&marked, u16::to_le_bytes),
             as_utf16(&marked, u16::to_be_bytes),
-            as_utf16(text, u16::to_le_bytes),
-            as_utf16(text, u16::to_be_bytes),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{:?}", &bytes[..4]);
         }
@@ -134,6 +123,7 @@ mod tests {
         assert_eq!(latin, Err(TextError::NotUtf8 { line: 2, byte: 0xfc }));
         assert_eq!(decode(b"\xff\xfea\0b"), Err(TextError::NotUtf16));
         assert_eq!(decode(b"SQLite format 3\0"), Err(TextError::Binary));
+        assert_eq!(decode(&as_utf16("a: b", u16::to_le_bytes)), Err(TextError::Binary));
         assert_eq!(decode(&[0; 8]), Err(TextError::Binary));
     }
 

@@ -183,7 +183,7 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
     // `true`, `3` and `null` mean what they mean in YAML. Anything else is text.
     let value = serde_json::from_str(value).unwrap_or_else(|_| match key {
         _ if value.trim_start().starts_with(['[', '{']) => {
-            config::parse_yaml(value).unwrap_or_else(|_| value.into())
+            config::parse_value(value).unwrap_or_else(|_| value.into())
         }
         "backup.targets" | "webhooks" => serde_json::json!([{ "url": value }]),
         "backup.exclude" => serde_json::json!([value]),

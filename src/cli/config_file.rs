@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::{Exit, Failure};
-use litefs_py_base::config::{Config, ConfigError, parse, parse_yaml};
+use litefs_py_base::config::{Config, ConfigError, parse, parse_unchecked, parse_value};
 use litefs_py_base::text;
 
 /// Where the configuration is by default.
@@ -21,11 +21,10 @@ pub fn load_config(path: &Path) -> Result<Config, Failure> {
     if overrides.symlink_metadata().is_err() {
         return load_own_config(path);
     }
-    let own: Config =
-        parse_yaml(&read_config(path)?).map_err(|error| config_failure(path, &error))?;
+    let own = parse_unchecked(&read_config(path)?).map_err(|error| config_failure(path, &error))?;
     let mut whole = serde_json::to_value(own)
         .map_err(|error| Failure::new(Exit::Config, format!("{}: {error}", path.display())))?;
-    let settings: Value = parse_yaml(&read_config(&overrides)?)
+    let settings = parse_value(&read_config(&overrides)?)
         .map_err(|error| config_failure(&overrides, &error))?;
     // A file with only comments changes nothing.
     if !settings.is_null() {

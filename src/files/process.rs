@@ -40,7 +40,7 @@ impl Lineage {
 /// The parent of a process, and when the process was started.
 pub fn parent_and_start_ticks(pid: u32) -> Option<(u32, u64)> {
     let stat = Stat::of(pid)?;
-    stat.parent().zip(stat.start_ticks())
+    Some((stat.parent(), stat.start_ticks()))
 }
 
 /// Whether the process has a descriptor that can write a file of this inode number, as far as the daemon may see that.

@@ -75,9 +75,7 @@ fn check_command(command: &[OsString]) -> Result<(), GuardError> {
 /// The service that this process is the main process of (`systemd.special(7)`, `cgroups(7)`).
 fn own_service() -> Option<String> {
     getppid().filter(|parent| parent.is_init())?;
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let mut names = groups.lines().filter_map(|line| line.rsplit('/').next());
-    names.find(|name| name.ends_with(".service")).map(str::to_owned)
+    litefs_py_base::procfs::own_service()
 }
 
 impl Payload {

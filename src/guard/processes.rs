@@ -17,9 +17,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// The parent of each process.
 fn parents() -> BTreeMap<i32, i32> {
-    pids()
-        .filter_map(|pid| Some((pid.cast_signed(), Stat::of(pid)?.parent()?.cast_signed())))
-        .collect()
+    pids().filter_map(|pid| Some((pid.cast_signed(), Stat::of(pid)?.ppid))).collect()
 }
 
 /// These processes and all their descendants.

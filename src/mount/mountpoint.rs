@@ -244,7 +244,8 @@ fn fusermount(path: &Path, lazily: bool) -> io::Result<()> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let kind = if said.contains("busy") {
+    // Its exit status does not say why it has failed. A mount that is still there may be busy.
+    let kind = if !lazily && device_of(path)?.is_some() {
         io::ErrorKind::ResourceBusy
     } else {
         io::ErrorKind::PermissionDenied

@@ -16,9 +16,6 @@ use litefs_py_fuse::{Errno, Reply};
 /// How long a thread waits for the lookup that another thread of its process is about to make.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The field `num_threads` of `proc_pid_stat(5)`.
-const THREADS_FIELD: usize = 20;
-
 /// The process of this thread, if that has an unproven handle. Processes that `/proc` does not show count as one.
 fn unproven_process(known: &KnownDatabase, thread: u32) -> Option<u32> {
     let process_of = |thread| process_and_parent(thread).map(|(process, _)| process);
@@ -48,7 +45,7 @@ impl Shared {
         };
         let unproven = known.and_then(|known| Some((unproven_process(&known, thread)?, known)));
         let Some((process, known)) = unproven else { return self.answer_attributes(inode, reply) };
-        let is_alone = Stat::of(process).and_then(|stat| stat.field(THREADS_FIELD)) == Some(1);
+        let is_alone = Stat::of(process).is_some_and(|stat| stat.num_threads == 1);
         let shared = Arc::clone(self);
         known.files.await_proof(
             process,

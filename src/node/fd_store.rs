@@ -126,8 +126,7 @@ fn systemd_restarts() -> bool {
 
 /// Tests the type of systemd's current job for this process's unit. After a crash there is no job.
 fn job_is(wanted: impl Fn(&str) -> bool) -> bool {
-    let cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let Some(unit) = unit_of(&cgroup) else { return false };
+    let Some(unit) = litefs_py_base::procfs::own_service() else { return false };
     let listed = Command::new("systemctl").args(["list-jobs", "--no-legend", "--plain"]).output();
     listed.is_ok_and(|output| {
         job_of(&String::from_utf8_lossy(&output.stdout), &unit).is_some_and(wanted)
@@ -135,11 +134,6 @@ fn job_is(wanted: impl Fn(&str) -> bool) -> bool {
 }
 
 /// `cgroups(7)`: each line ends with the path, whose last part is the unit.
-fn unit_of(cgroup: &str) -> Option<String> {
-    let path = cgroup.lines().find_map(|line| line.strip_prefix("0::"))?;
-    path.rsplit('/').find(|part| part.ends_with(".service")).map(str::to_owned)
-}
-
 /// A line for each job: its number, the unit, the type, the state.
 fn job_of<'a>(jobs: &'a str, unit: &str) -> Option<&'a str> {
     jobs.lines().find_map(|job| {
@@ -155,12 +149,11 @@ mod tests {
 
     #[test]
     fn a_restart_is_told_from_a_stop_by_the_units_job() {
-        let unit = unit_of("0::/system.slice/litefs-py.service\n").unwrap();
+        let unit = "litefs-py.service";
         assert_eq!(unit, "litefs-py.service");
         let jobs = "1203 other.service     restart running\n1204 litefs-py.service stop running\n";
-        assert_eq!(job_of(jobs, &unit), Some("stop"));
-        assert_eq!(job_of("7 litefs-py.service restart running\n", &unit), Some("restart"));
-        assert_eq!(job_of("", &unit), None);
-        assert_eq!(unit_of("0::/init.scope\n"), None);
+        assert_eq!(job_of(jobs, unit), Some("stop"));
+        assert_eq!(job_of("7 litefs-py.service restart running\n", unit), Some("restart"));
+        assert_eq!(job_of("", unit), None);
     }
 }

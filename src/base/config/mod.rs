@@ -6,7 +6,6 @@
 //! Every time that a node waits has an upper limit (bounded-answer), except for the wait for a verdict.
 
 mod check;
-mod erased;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod manual;
@@ -19,7 +18,10 @@ mod units;
 pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, Reach, check_address, check_member};
 pub use manual::{example, manual, schema};
 pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, flat};
-pub use parse::{ConfigError, Problem, parse, parse_documents, parse_yaml, show, show_changed};
+pub use parse::{
+    ConfigError, Problem, parse, parse_documents, parse_unchecked, parse_value, parse_yaml, show,
+    show_changed,
+};
 pub use shared::{hide_tokens, is_shared, patch_of, shared_digests, without_tokens};
 pub use types::{
     ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,

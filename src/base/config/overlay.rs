@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Config;
-use super::parse::{ConfigError, nearest, read};
+use super::parse::{ConfigError, nearest, parse_unchecked};
 use super::shared::hide_tokens;
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
@@ -258,7 +258,7 @@ fn set(config: &Config, key: &str, value: Value) -> Result<Config, SettingError>
     }
     let invalid = |why| SettingError::Invalid { key: key.to_owned(), why };
     let text = serde_saphyr::to_string(&tree).map_err(|error| invalid(error.to_string()))?;
-    read(&text).map_err(|ConfigError(problems)| {
+    parse_unchecked(&text).map_err(|ConfigError(problems)| {
         let why = problems.into_iter().next().map(|problem| problem.message);
         invalid(why.unwrap_or_default())
     })

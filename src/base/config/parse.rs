@@ -3,11 +3,9 @@
 use std::fmt;
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::Config;
-use super::erased::{Reader, Seed, erase};
 
 /// The largest configuration, in bytes.
 const MAX_LEN: usize = 1 << 20;
@@ -40,41 +38,34 @@ impl fmt::Display for Problem {
 /// The text is not YAML, a key is unknown (the message has the nearest known one), a value has the wrong type, or
 /// [`Config::check`] finds a problem.
 pub fn parse(text: &str) -> Result<Config, ConfigError> {
-    let config = read(text)?;
+    let config = parse_unchecked(text)?;
     config.check()?;
     Ok(config)
 }
 
 /// Parses a configuration without checking it.
-pub(super) fn read(text: &str) -> Result<Config, ConfigError> {
+pub fn parse_unchecked(text: &str) -> Result<Config, ConfigError> {
     parse_yaml(text)
 }
 
-/// Parses any YAML. Errors name the line and say what to change.
-pub fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
-    let mut value = None;
-    parse_into(text, &mut |source| {
-        value = Some(T::deserialize(Reader(source))?);
-        Ok(())
-    })?;
-    value.ok_or_else(|| one(None, "the configuration is empty".to_owned()))
+/// Parses YAML of any shape.
+pub fn parse_value(text: &str) -> Result<Value, ConfigError> {
+    parse_yaml(text)
 }
 
 fn one(at: Option<(u64, u64)>, message: String) -> ConfigError {
     ConfigError(vec![Problem { at, message }])
 }
 
-/// Has no type parameter, so that the parser is compiled only in this crate.
-#[inline(never)]
-fn parse_into(text: &str, seed: Seed<'_>) -> Result<(), ConfigError> {
+/// Parses YAML. Errors name the line and say what to change.
+///
+/// The parser is compiled anew for each type in each crate that calls this. So call it in one function for each type.
+pub fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
     if text.len() > MAX_LEN {
         return Err(one(None, format!("the configuration is longer than {MAX_LEN} bytes")));
     }
     let options = serde_saphyr::options! { with_snippet: false };
-    let parsed = serde_saphyr::with_deserializer_from_str_with_options(text, options, |parser| {
-        erase(parser, seed)
-    });
-    parsed.map_err(|error| {
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let at = error.location().filter(|at| at.line() > 0);
         let line = at.and_then(|at| text.lines().nth(usize::try_from(at.line()).ok()? - 1));
         let pasted = line.and_then(pasted).map(str::to_owned);
@@ -85,24 +76,10 @@ fn parse_into(text: &str, seed: Seed<'_>) -> Result<(), ConfigError> {
 /// Parses all documents of a YAML file that another program defines, such as a Compose file. It may have any number of
 /// aliases for each anchor.
 pub fn parse_documents(text: &str) -> Result<Vec<Value>, ConfigError> {
-    struct Document(Value);
-
-    impl<'de> Deserialize<'de> for Document {
-        fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
-            let mut value = Value::Null;
-            erase(parser, &mut |source| {
-                value = Value::deserialize(Reader(source))?;
-                Ok(())
-            })?;
-            Ok(Self(value))
-        }
-    }
-
     let budget = serde_saphyr::budget! { enforce_alias_anchor_ratio: false };
     let options = serde_saphyr::options! { with_snippet: false, budget: budget };
-    let documents = serde_saphyr::from_str_multiple_with_options::<Document, Vec<_>>(text, options)
-        .map_err(|error| one(None, error.to_string()))?;
-    Ok(documents.into_iter().map(|document| document.0).collect())
+    serde_saphyr::from_str_multiple_with_options::<Value, Vec<_>>(text, options)
+        .map_err(|error| one(None, error.to_string()))
 }
 
 /// Finds characters that were copied from editors, web pages or chats, and that users do not

@@ -1,6 +1,9 @@
 //! Readers of the files in `/proc` (proc(5)).
 //!
 //! A process is missing there if it has ended, or if it is in another PID namespace.
+//!
+//! The crate `procfs` parses them, except for the mounts and the locks. It leaves a mount point escaped, does not tell a lock
+//! from a waiter, and does not know `fdinfo`.
 
 mod descriptors;
 mod mounts;
@@ -10,11 +13,15 @@ mod status;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use procfs::process::Process;
+
 pub use descriptors::{Descriptor, Flock};
 pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
+pub use procfs::boot_time_secs;
 pub use stat::Stat;
 pub use status::{
     groups_of, has_signal, ignores_hangup, is_process_ending, is_thread_ending, process_and_parent,
+    status_of,
 };
 
 /// The ids of all processes.
@@ -29,6 +36,22 @@ pub fn program_of(pid: u32) -> Option<String> {
     Some(name.trim_end().to_owned())
 }
 
+/// The service of systemd in whose control group this process is (`cgroups(7)`).
+pub fn own_service() -> Option<String> {
+    let groups = Process::myself().ok()?.cgroups().ok()?;
+    groups.into_iter().find_map(|group| service_of(&group.pathname))
+}
+
+fn service_of(group: &str) -> Option<String> {
+    group.rsplit('/').find(|name| name.ends_with(".service")).map(str::to_owned)
+}
+
+/// How many bytes this process has read from disks and written to them (`proc_pid_io(5)`).
+pub fn own_disk_bytes() -> Option<u64> {
+    let io = Process::myself().ok()?.io().ok()?;
+    Some(io.read_bytes + io.write_bytes)
+}
+
 /// The path of this program. After an upgrade, the kernel marks it as deleted (`proc_pid_exe(5)`), and the path leads to
 /// the new version.
 pub fn own_program() -> io::Result<PathBuf> {
@@ -40,6 +63,13 @@ pub fn own_program() -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_innermost_service_of_a_control_group_counts() {
+        let nested = service_of("/user.slice/user@0.service/app.slice/litefs-py.service/child");
+        assert_eq!(nested.as_deref(), Some("litefs-py.service"));
+        assert_eq!(service_of("/init.scope"), None);
+    }
 
     #[test]
     fn a_program_has_a_name_while_it_runs() {

@@ -1,70 +1,80 @@
 //! The file `stat` of a process (`proc_pid_stat(5)`).
 
 use std::fmt::Display;
+use std::ops::Deref;
 
-/// The kernel's flags of a process, from `include/linux/sched.h`.
-const PF_EXITING: u64 = 0x4;
-const PF_SIGNALED: u64 = 0x400;
+use procfs::FromRead;
+use procfs::process::{self, StatFlags};
 
-/// The fields from the third one on.
-pub struct Stat(String);
+pub struct Stat(process::Stat);
 
 impl Stat {
     /// `process` is an id, or `"self"`.
     pub fn of(process: impl Display) -> Option<Self> {
-        Self::parse(&std::fs::read(format!("/proc/{process}/stat")).ok()?)
+        process::Stat::from_file(format!("/proc/{process}/stat")).ok().map(Self)
     }
 
-    /// The second field is the program's name in parentheses. It may contain any bytes, also spaces and parentheses.
-    fn parse(stat: &[u8]) -> Option<Self> {
-        Some(Self(String::from_utf8_lossy(stat).rsplit_once(") ")?.1.to_owned()))
-    }
-
-    /// A field by its number in `proc_pid_stat(5)`.
-    pub fn field(&self, number: usize) -> Option<u64> {
-        self.0.split_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
-    }
-
-    pub fn parent(&self) -> Option<u32> {
-        self.field(4)?.try_into().ok()
+    pub fn parent(&self) -> u32 {
+        self.ppid.cast_unsigned()
     }
 
     /// When the process was started, in clock ticks since the boot.
-    pub fn start_ticks(&self) -> Option<u64> {
-        self.field(22)
+    pub fn start_ticks(&self) -> u64 {
+        self.starttime
     }
 
     pub fn is_zombie(&self) -> bool {
-        self.0.starts_with('Z')
+        self.state == 'Z'
     }
 
     /// Whether a signal such as SIGSTOP has stopped it.
     pub fn is_stopped(&self) -> bool {
-        self.0.starts_with('T')
+        self.state == 'T'
     }
 
     pub fn is_exiting(&self) -> bool {
-        self.has_flag(PF_EXITING)
+        self.has_flag(StatFlags::PF_EXITING)
     }
 
     /// Whether a signal has ended the process, which may still wait for its files to be closed.
     pub fn is_killed(&self) -> bool {
-        self.has_flag(PF_SIGNALED)
+        self.has_flag(StatFlags::PF_SIGNALED)
     }
 
-    fn has_flag(&self, flag: u64) -> bool {
-        self.field(9).is_some_and(|flags| flags & flag != 0)
+    /// `process::Stat::flags` fails on a flag that it does not know.
+    fn has_flag(&self, flag: StatFlags) -> bool {
+        self.flags & flag.bits() != 0
+    }
+}
+
+impl Deref for Stat {
+    type Target = process::Stat;
+
+    fn deref(&self) -> &process::Stat {
+        &self.0
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::{Command, Stdio};
+
+    use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
     use super::*;
 
     #[test]
-    fn an_exiting_process_is_recognised() {
-        assert!(Stat::parse(b"7 (a) name) D 1 7 7 0 -1 4194564 0 0").unwrap().is_exiting());
-        assert!(!Stat::parse(b"7 (a) \xff) S 1 7 7 0 -1 4194560 0 0").unwrap().is_exiting());
-        assert!(Stat::parse(b"").is_none());
+    fn a_killed_process_is_recognised() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let alive = Stat::of(child.id()).unwrap();
+        assert_eq!(alive.parent(), std::process::id());
+        assert!(!alive.is_exiting() && !alive.is_killed() && !alive.is_zombie());
+        child.kill().unwrap();
+        let unreaped = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&child)), unreaped).unwrap();
+        let killed = Stat::of(child.id()).unwrap();
+        assert!(killed.is_exiting() && killed.is_killed() && killed.is_zombie());
+        child.wait().unwrap();
+        assert!(Stat::of(child.id()).is_none());
     }
 }

@@ -1,8 +1,11 @@
 //! The file `status` of a process (`proc_pid_status(5)`).
 
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::Read;
 
+use procfs::FromBufRead;
+use procfs::process::Status;
 use rustix::process::Signal;
 
 /// The first seven lines of a status file fit into this. The longest one has a name of at most 64 escaped bytes.
@@ -20,26 +23,32 @@ const HARMLESS_SIGNALS: [Signal; 8] = [
     Signal::WINCH,
 ];
 
-/// The process that a thread belongs to, and the parent of that process.
+/// The status of a process or a thread. `process` is its directory in `/proc`.
+pub fn status_of(process: impl Display) -> Option<Status> {
+    let bytes = fs::read(format!("/proc/{process}/status")).ok()?;
+    // The parser refuses what is not UTF-8, and the kernel may have cut the program's name within a character.
+    Status::from_buf_read(String::from_utf8_lossy(&bytes).as_bytes()).ok()
+}
+
+/// The process that a thread belongs to, and the parent of that process. Many calls on the mount need this, so it reads and
+/// parses only the first lines.
 pub fn process_and_parent(thread: u32) -> Option<(u32, u32)> {
     // The kernel gives the file no size, so `fs::read` would read it in many small steps.
     let mut head = [0; HEAD_BYTES];
     let len = File::open(format!("/proc/{thread}/status")).ok()?.read(&mut head).ok()?;
     let head = String::from_utf8_lossy(&head[..len]);
-    let id = |name| field(&head, name)?.parse().ok();
+    let id = |name| head.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
     id("Tgid:").zip(id("PPid:"))
 }
 
 /// The supplementary groups of a thread.
 pub fn groups_of(thread: u32) -> Vec<u32> {
-    let status = fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
-    let status = String::from_utf8_lossy(&status);
-    field(&status, "Groups:").unwrap_or_default().split(' ').flat_map(str::parse).collect()
+    status_of(thread).map(|status| status.groups).unwrap_or_default()
 }
 
 /// Whether the process has a pending signal that it does not block.
 pub fn has_signal(pid: u32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| is_signalled(&status))
+    status_of(pid).is_some_and(|status| unblocked_signals(&status) != 0)
 }
 
 /// Whether a thread that waits in a system call will never return to its program: a signal is about to end it, or it is
@@ -47,8 +56,7 @@ pub fn has_signal(pid: u32) -> bool {
 /// `execve` that is closing files (`do_task_stat`, fs/proc/array.c).
 pub fn is_thread_ending(thread: u32) -> bool {
     // An exiting thread gives up its memory before its files (`do_exit`, kernel/exit.c).
-    fs::read_to_string(format!("/proc/{thread}/status"))
-        .is_ok_and(|status| has_fatal_signal(&status) || field(&status, "VmSize:").is_none())
+    status_of(thread).is_some_and(|status| has_fatal_signal(&status) || status.vmsize.is_none())
 }
 
 /// Whether a signal is about to end a process of which one thread waits in a system call. That includes the SIGKILL that
@@ -56,42 +64,30 @@ pub fn is_thread_ending(thread: u32) -> bool {
 pub fn is_process_ending(pid: u32) -> bool {
     let mut threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     threads.any(|thread| {
-        fs::read_to_string(thread.path().join("status")).is_ok_and(|it| has_fatal_signal(&it))
+        let thread = format!("{pid}/task/{}", thread.file_name().display());
+        status_of(thread).is_some_and(|status| has_fatal_signal(&status))
     })
 }
 
 /// Whether this process ignores SIGHUP.
 pub fn ignores_hangup() -> bool {
-    fs::read_to_string("/proc/self/status").is_ok_and(|status| is_hangup_ignored(&status))
+    status_of("self").is_some_and(|status| status.sigign & bit_of(Signal::HUP) != 0)
 }
 
-/// `SigPnd` and `ShdPnd` are the signals "pending for thread and for process as a whole".
-fn is_signalled(status: &str) -> bool {
-    (signals(status, "SigPnd:") | signals(status, "ShdPnd:")) & !signals(status, "SigBlk:") != 0
+/// The signals that are pending for the thread or for its process as a whole, and that it does not block.
+fn unblocked_signals(status: &Status) -> u64 {
+    (status.sigpnd | status.shdpnd) & !status.sigblk
 }
 
 /// The kernel turns most fatal signals into SIGKILL, but not one that dumps core or finds another one pending
 /// (`complete_signal`, kernel/signal.c).
-fn has_fatal_signal(status: &str) -> bool {
-    let pending = signals(status, "SigPnd:") | signals(status, "ShdPnd:");
-    let handled =
-        signals(status, "SigBlk:") | signals(status, "SigIgn:") | signals(status, "SigCgt:");
-    let harmless =
-        HARMLESS_SIGNALS.iter().fold(0, |mask, signal| mask | (1 << (signal.as_raw() - 1)));
-    pending & !handled & !harmless != 0
+fn has_fatal_signal(status: &Status) -> bool {
+    let harmless: u64 = HARMLESS_SIGNALS.into_iter().map(bit_of).sum();
+    unblocked_signals(status) & !(status.sigign | status.sigcgt | harmless) != 0
 }
 
-fn is_hangup_ignored(status: &str) -> bool {
-    signals(status, "SigIgn:") & 1 == 1
-}
-
-/// A mask of signals, which the file has in hexadecimal. SIGHUP is the lowest bit.
-fn signals(status: &str, name: &str) -> u64 {
-    field(status, name).and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or_default()
-}
-
-fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+fn bit_of(signal: Signal) -> u64 {
+    1 << (signal.as_raw() - 1)
 }
 
 #[cfg(test)]
@@ -99,39 +95,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_counts_unless_it_is_blocked() {
-        let status = |thread, process, blocked| {
-            format!("Name:\tsh\nSigPnd:\t{thread}\nShdPnd:\t{process}\nSigBlk:\t{blocked}\n")
-        };
-        assert!(!is_signalled(&status("0000000000000000", "0000000000000000", "ffffffffffffffff")));
-        assert!(is_signalled(&status("0000000000000100", "0000000000000000", "0000000000000000")));
-        assert!(is_signalled(&status("0000000000000000", "0000000000000002", "0000000000000001")));
-        assert!(!is_signalled(&status("0000000000000000", "0000000000000002", "0000000000000002")));
-        assert!(!has_signal(std::process::id()));
-    }
-
-    #[test]
     fn only_a_signal_that_ends_the_process_is_fatal() {
-        let is_fatal = |signal: Signal, handling: &str| {
-            let mask = 1_u64 << (signal.as_raw() - 1);
-            has_fatal_signal(&format!("ShdPnd:\t{mask:016x}\n{handling}\t{mask:016x}\n"))
+        let is_fatal = |signal: Signal, handle: fn(&mut Status)| {
+            let mut status = status_of("self").unwrap();
+            (status.sigblk, status.sigign, status.sigcgt) = (0, 0, 0);
+            status.shdpnd = bit_of(signal);
+            handle(&mut status);
+            has_fatal_signal(&status)
         };
         for signal in [Signal::KILL, Signal::TERM, Signal::QUIT] {
-            assert!(is_fatal(signal, "Other:"), "{signal:?}");
+            assert!(is_fatal(signal, |_| {}), "{signal:?}");
         }
-        for handling in ["SigBlk:", "SigIgn:", "SigCgt:"] {
-            assert!(!is_fatal(Signal::TERM, handling), "{handling}");
-        }
-        assert!(!is_fatal(Signal::STOP, "Other:") && !is_fatal(Signal::CHILD, "Other:"));
+        assert!(is_fatal(Signal::TERM, |it| it.sigpnd = std::mem::take(&mut it.shdpnd)));
+        assert!(!is_fatal(Signal::TERM, |it| it.sigblk = it.shdpnd));
+        assert!(!is_fatal(Signal::TERM, |it| it.sigign = it.shdpnd));
+        assert!(!is_fatal(Signal::TERM, |it| it.sigcgt = it.shdpnd));
+        assert!(!is_fatal(Signal::STOP, |_| {}) && !is_fatal(Signal::CHILD, |_| {}));
         for id in [0, std::process::id()] {
-            assert!(!is_thread_ending(id) && !is_process_ending(id));
+            assert!(!is_thread_ending(id) && !is_process_ending(id) && !has_signal(id));
         }
     }
 
     #[test]
-    fn a_process_started_by_nohup_ignores_sighup() {
-        assert!(is_hangup_ignored("SigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"));
-        assert!(!is_hangup_ignored("SigIgn:\t0000000000001000\n"));
-        assert!(!is_hangup_ignored(""));
+    fn a_thread_may_have_any_name() {
+        rustix::thread::set_name(c"a: \xff) b").unwrap();
+        let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
+        assert_eq!(status_of(thread).unwrap().tgid.cast_unsigned(), std::process::id());
+        assert_eq!(process_and_parent(thread).unwrap().0, std::process::id());
+        assert!(!super::super::Stat::of(thread).unwrap().is_exiting());
+    }
+
+    /// A process that has given up its memory has fewer lines.
+    #[test]
+    fn a_process_that_has_exited_is_ending() {
+        use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let unreaped = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&child)), unreaped).unwrap();
+        assert!(is_thread_ending(child.id()));
+        child.wait().unwrap();
     }
 }

@@ -25,7 +25,7 @@ fn awaits_verdict(container: &Container) -> bool {
 }
 
 fn has_just_restarted(container: &Container) -> bool {
-    let started = Stat::of(container.state.pid).and_then(|stat| stat.start_ticks());
+    let started = Stat::of(container.state.pid).map(|stat| stat.start_ticks());
     let started = started
         .map(|ticks| Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()));
     container.restart_count > 0

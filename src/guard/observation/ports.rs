@@ -7,13 +7,11 @@ use std::fs;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use procfs::net::{TcpState, UdpState};
+use procfs::process::{FDTarget, Process};
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::procfs::Stat;
-
-/// The states of a socket, from `include/net/tcp_states.h`. A UDP socket that is not connected counts as closed.
-const TCP_LISTEN: &str = "0A";
-const TCP_CLOSE: &str = "07";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -66,39 +64,19 @@ impl Port {
     }
 }
 
-/// An address is printed as words of 32 bits, in the machine's byte order.
-fn parse_address(text: &str) -> Option<(IpAddr, u16)> {
-    let (words, port) = text.split_once(':')?;
-    let mut bytes = Vec::new();
-    for word in words.as_bytes().chunks(8) {
-        bytes.extend(u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
-    };
-    Some((ip, u16::from_str_radix(port, 16).ok()?))
-}
-
 /// The listening sockets in the network namespace of a process, with their inode numbers.
-fn listeners(process: &str) -> Vec<(u64, Port)> {
-    let mut found = Vec::new();
-    for (table, protocol, state) in [
-        ("tcp", Protocol::Tcp, TCP_LISTEN),
-        ("tcp6", Protocol::Tcp, TCP_LISTEN),
-        ("udp", Protocol::Udp, TCP_CLOSE),
-        ("udp6", Protocol::Udp, TCP_CLOSE),
-    ] {
-        let parse = |line: &str| {
-            let fields: Vec<_> = line.split_whitespace().collect();
-            let (ip, number) =
-                parse_address(fields.get(1).filter(|_| fields.get(3) == Some(&state))?)?;
-            Some((fields.get(9)?.parse().ok()?, Port::new(ip, number, protocol)))
-        };
-        let text = fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
-        found.extend(text.lines().filter_map(parse));
-    }
-    found
+fn listeners(process: &Process) -> Vec<(u64, Port)> {
+    let tcp = [process.tcp(), process.tcp6()].into_iter().flatten().flatten();
+    let tcp = tcp
+        .filter(|socket| socket.state == TcpState::Listen)
+        .map(|socket| (socket.inode, socket.local_address, Protocol::Tcp));
+    // A UDP socket that is not connected counts as closed.
+    let udp = [process.udp(), process.udp6()].into_iter().flatten().flatten();
+    let udp = udp
+        .filter(|socket| socket.state == UdpState::Close)
+        .map(|socket| (socket.inode, socket.local_address, Protocol::Udp));
+    let all = tcp.chain(udp);
+    all.map(|(inode, at, protocol)| (inode, Port::new(at.ip(), at.port(), protocol))).collect()
 }
 
 /// The kernel takes a number from this range for a program that names none, so it differs at each start.
@@ -108,11 +86,10 @@ fn ephemeral_ports() -> RangeInclusive<u16> {
     numbers.next().unwrap_or(32768)..=numbers.next().unwrap_or(60999)
 }
 
-fn sockets_of(pid: u32) -> impl Iterator<Item = u64> {
-    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    links.filter_map(|link| {
-        let target = fs::read_link(link.path()).ok()?;
-        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+fn sockets_of(process: &Process) -> impl Iterator<Item = u64> {
+    process.fd().into_iter().flatten().flatten().filter_map(|open| match open.target {
+        FDTarget::Socket(inode) => Some(inode),
+        _ => None,
     })
 }
 
@@ -122,10 +99,11 @@ pub fn listening_ports(pids: &[u32]) -> BTreeSet<Port> {
     let mut all = Vec::new();
     let mut sockets = BTreeSet::new();
     for pid in pids.iter().filter(|pid| Stat::of(pid).is_some_and(|stat| !stat.is_stopped())) {
+        let Ok(process) = Process::new(pid.cast_signed()) else { continue };
         if fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|it| namespaces.insert(it)) {
-            all.extend(listeners(&pid.to_string()));
+            all.extend(listeners(&process));
         }
-        sockets.extend(sockets_of(*pid));
+        sockets.extend(sockets_of(&process));
     }
     let ephemeral = ephemeral_ports();
     let own = all.into_iter().filter(|(inode, _)| sockets.contains(inode)).map(|(_, port)| port);
@@ -133,7 +111,7 @@ pub fn listening_ports(pids: &[u32]) -> BTreeSet<Port> {
 }
 
 pub fn ports_of_machine() -> Vec<Port> {
-    listeners("self").into_iter().map(|(_, port)| port).collect()
+    Process::myself().iter().flat_map(listeners).map(|(_, port)| port).collect()
 }
 
 #[cfg(test)]

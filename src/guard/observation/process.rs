@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
-use litefs_py_base::procfs::{pids, program_of};
+use litefs_py_base::procfs::{pids, program_of, status_of};
 
 /// A file has another path in each container, but the same numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -96,22 +96,15 @@ impl Process {
     /// Returns `None` if it has ended.
     pub fn of(pid: u32) -> Option<Self> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
-        let status = fs::read(directory.join("status")).ok()?;
-        let status = String::from_utf8_lossy(&status);
-        // The fourth number is the one that the file system goes by (`proc_pid_status(5)`).
-        let number = |name: &str| {
-            status
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.split_whitespace().nth(3)?.parse().ok())
-        };
+        let status = status_of(pid)?;
         let words =
             ["cmdline", "environ"].map(|file| fs::read(directory.join(file)).unwrap_or_default());
         let program = fs::read_link(directory.join("exe")).ok()?;
         let replaced = program.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
         let existing = written_files(pid).filter(|(link, _)| FileId::at(link).is_some());
         Some(Self {
-            uid: number("Uid:")?,
-            gid: number("Gid:")?,
+            uid: status.fuid,
+            gid: status.fgid,
             program: replaced.map_or_else(|| program.clone(), PathBuf::from),
             working_directory: fs::read_link(directory.join("cwd")).ok()?,
             named_paths: words

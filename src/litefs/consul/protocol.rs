@@ -1,8 +1,15 @@
-//! The part of Consul's HTTP API that LiteFS uses: parses requests and writes answers. Pure.
+//! The part of Consul's HTTP API that LiteFS uses: its requests, and the answers to them.
 //!
-//! `testdata` has recorded requests of LiteFS. A request is recognised by the shape of its path,
-//! because LiteFS builds the key from its configuration.
+//! `testdata` has recorded requests of LiteFS. A key is recognised only by its end, because LiteFS builds it from its
+//! configuration.
 
+use axum::extract::{DefaultBodyLimit, Path, Query};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, put};
+use axum::{Extension, Router};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Deserialize;
 use serde_json::json;
 
 /// A request of LiteFS.
@@ -27,8 +34,6 @@ pub enum Request {
     Destroy {
         session: String,
     },
-    /// LiteFS is not known to send this request.
-    Unknown,
 }
 
 /// An answer to LiteFS.
@@ -55,70 +60,86 @@ pub enum Reply {
 /// The longest session name or cluster id that is accepted, in bytes.
 const TEXT_MAX: usize = 64;
 
-/// Parses a request. `query` has no question mark.
-pub fn read(method: &str, path: &str, query: &str, body: &[u8]) -> Request {
-    let Some(path) = path.strip_prefix("/v1/") else { return Request::Unknown };
-    let parameter = |name: &str| {
-        let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        pairs.find(|(key, _)| *key == name).and_then(|(_, value)| text(value))
-    };
-    match (method, path) {
-        ("PUT", "catalog/register") => Request::Register,
-        ("PUT", "session/create") => Request::CreateSession,
-        ("PUT", _) if path.starts_with("session/") => {
-            let mut parts = path.split('/').skip(1);
-            match (parts.next(), parts.next().and_then(text), parts.next()) {
-                (Some("renew"), Some(session), None) => Request::Renew { session },
-                (Some("destroy"), Some(session), None) => Request::Destroy { session },
-                _ => Request::Unknown,
-            }
-        }
-        ("GET", _) if is_cluster_id(path) => Request::ClusterId,
-        ("PUT", _) if is_cluster_id(path) => {
-            let id = std::str::from_utf8(body).ok().and_then(text);
-            id.map_or(Request::Unknown, Request::SetClusterId)
-        }
-        ("GET", _) if path.starts_with("kv/") => Request::Primary,
-        ("PUT", _) if path.starts_with("kv/") => {
-            match (parameter("acquire"), parameter("release")) {
-                (Some(session), None) => Request::Acquire { session },
-                (None, Some(session)) => Request::Release { session },
-                _ => Request::Unknown,
-            }
-        }
-        _ => Request::Unknown,
-    }
+/// The largest request body. LiteFS sends a few hundred bytes.
+const BODY_MAX: usize = 16 << 10;
+
+/// The end of the key that has the cluster's id. Any other key has the primary.
+const CLUSTER_ID_KEY: &str = "/clusterid";
+
+type Parsed = Result<Extension<Request>, Reply>;
+
+#[derive(Deserialize)]
+struct LeaseQuery {
+    acquire: Option<String>,
+    release: Option<String>,
 }
 
-fn is_cluster_id(path: &str) -> bool {
-    path.starts_with("kv/") && path.ends_with("/clusterid")
+/// Only parses: the response to a request of LiteFS has that [`Request`] as an extension. Any other response is a refusal.
+pub fn routes() -> Router {
+    let renew =
+        async |Path(session)| Parsed::Ok(Extension(Request::Renew { session: checked(session)? }));
+    let destroy = async |Path(session)| {
+        Parsed::Ok(Extension(Request::Destroy { session: checked(session)? }))
+    };
+    Router::new()
+        .route("/v1/catalog/register", put(async || Extension(Request::Register)))
+        .route("/v1/session/create", put(async || Extension(Request::CreateSession)))
+        .route("/v1/session/renew/{session}", put(renew))
+        .route("/v1/session/destroy/{session}", put(destroy))
+        .route("/v1/kv/{*key}", get(read_key).put(write_key))
+        .fallback(async || Reply::NotFound)
+        .layer(DefaultBodyLimit::max(BODY_MAX))
+}
+
+async fn read_key(Path(key): Path<String>) -> Extension<Request> {
+    Extension(if key.ends_with(CLUSTER_ID_KEY) { Request::ClusterId } else { Request::Primary })
+}
+
+async fn write_key(
+    Path(key): Path<String>,
+    Query(query): Query<LeaseQuery>,
+    body: String,
+) -> Parsed {
+    Ok(Extension(match (query.acquire, query.release) {
+        _ if key.ends_with(CLUSTER_ID_KEY) => Request::SetClusterId(checked(body)?),
+        (Some(session), None) => Request::Acquire { session: checked(session)? },
+        (None, Some(session)) => Request::Release { session: checked(session)? },
+        _ => return Err(Reply::NotFound),
+    }))
 }
 
 /// Accepts text that may go into the replicated log: short, and only letters, digits and hyphens.
-fn text(text: &str) -> Option<String> {
-    let fits = !text.is_empty()
-        && text.len() <= TEXT_MAX
+fn checked(text: String) -> Result<String, Reply> {
+    let fits = (1..=TEXT_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    fits.then(|| text.to_owned())
+    if fits { Ok(text) } else { Err(Reply::NotFound) }
 }
 
 impl Reply {
     /// The status and the body. Consul's client uses nothing else.
-    pub fn write(&self) -> (u16, String) {
+    fn write(self) -> (StatusCode, String) {
         match self {
-            Reply::Done => (200, "true".into()),
-            Reply::Granted(yes) => (200, yes.to_string()),
+            Reply::Done => (StatusCode::OK, "true".into()),
+            Reply::Granted(yes) => (StatusCode::OK, yes.to_string()),
             Reply::Value(Some(value)) => {
-                (200, json!([{"Value": base64(value.as_bytes())}]).to_string())
+                (StatusCode::OK, json!([{"Value": BASE64_STANDARD.encode(value)}]).to_string())
             }
-            Reply::Value(None) => (404, String::new()),
-            Reply::Session(id) => (200, json!({"ID": id}).to_string()),
-            Reply::Renewed(true) => (200, "[{}]".into()),
-            Reply::Renewed(false) => (404, "the session has ended".into()),
-            Reply::Forbidden => (403, "the token is not this node's".into()),
-            Reply::NotFound => (404, "litefs-py answers only what LiteFS asks of Consul".into()),
-            Reply::Unavailable(why) => (500, why.clone()),
+            Reply::Value(None) => (StatusCode::NOT_FOUND, String::new()),
+            Reply::Session(id) => (StatusCode::OK, json!({"ID": id}).to_string()),
+            Reply::Renewed(true) => (StatusCode::OK, "[{}]".into()),
+            Reply::Renewed(false) => (StatusCode::NOT_FOUND, "the session has ended".into()),
+            Reply::Forbidden => (StatusCode::FORBIDDEN, "the token is not this node's".into()),
+            Reply::NotFound => {
+                (StatusCode::NOT_FOUND, "litefs-py answers only what LiteFS asks of Consul".into())
+            }
+            Reply::Unavailable(why) => (StatusCode::INTERNAL_SERVER_ERROR, why),
         }
+    }
+}
+
+impl IntoResponse for Reply {
+    fn into_response(self) -> Response {
+        self.write().into_response()
     }
 }
 
@@ -128,33 +149,24 @@ pub fn primary(hostname: &str, port: u16) -> String {
     json!({"hostname": hostname, "advertise-url": url}).to_string()
 }
 
-/// Encodes bytes as in RFC 4648, section 4.
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for piece in bytes.chunks(3) {
-        let byte = |at: usize| u32::from(piece.get(at).copied().unwrap_or_default());
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for digit in 0..4 {
-            let index = (bits >> (18 - 6 * digit) & 63) as usize;
-            let letter = ALPHABET.get(index).copied().unwrap_or(b'=');
-            text.push(if digit > piece.len() { '=' } else { char::from(letter) });
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use hyper::service::Service;
+    use hyper_util::service::TowerToHyperService;
 
     use super::*;
 
     /// The requests of LiteFS 0.5.14 during one lease: method, path, query, body, and the expected result.
     const RECORDED: &str = include_str!("testdata/exchanges.txt");
 
-    #[test]
-    fn recorded_requests_of_litefs_are_parsed() {
+    async fn read(method: &str, url: &str, body: &str) -> Option<Request> {
+        let request = hyper::Request::builder().method(method).uri(url).body(body.to_owned());
+        let response = TowerToHyperService::new(routes()).call(request.unwrap()).await;
+        response.unwrap().extensions_mut().remove()
+    }
+
+    #[tokio::test]
+    async fn recorded_requests_of_litefs_are_parsed() {
         let mut asked = 0;
         for line in RECORDED.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
             let (request, meant) = line.split_once(" => ").unwrap();
@@ -162,12 +174,7 @@ mod tests {
             let method = parts.next().unwrap();
             let url = parts.next().unwrap();
             let body = parts.next().unwrap_or_default();
-            let (path, query) = url.split_once('?').unwrap_or((url, ""));
-            assert_eq!(
-                format!("{:?}", read(method, path, query, body.as_bytes())),
-                meant,
-                "{line}"
-            );
+            assert_eq!(format!("{:?}", read(method, url, body).await.unwrap()), meant, "{line}");
             asked += 1;
         }
         assert!(asked >= 10, "{asked}");
@@ -178,60 +185,35 @@ mod tests {
         let value = primary("n1", 7);
         assert_eq!(value, r#"{"advertise-url":"http://127.0.0.1:7","hostname":"n1"}"#);
         let kept = Reply::Value(Some("LFSC".into()));
-        assert_eq!(kept.write(), (200, r#"[{"Value":"TEZTQw=="}]"#.into()));
-        assert_eq!(Reply::Session("x".into()).write(), (200, r#"{"ID":"x"}"#.into()));
-        assert_eq!(Reply::Granted(false).write(), (200, "false".into()));
-        assert_eq!(Reply::Renewed(true).write(), (200, "[{}]".into()));
+        assert_eq!(kept.write(), (StatusCode::OK, r#"[{"Value":"TEZTQw=="}]"#.into()));
+        assert_eq!(Reply::Session("x".into()).write(), (StatusCode::OK, r#"{"ID":"x"}"#.into()));
+        assert_eq!(Reply::Granted(false).write(), (StatusCode::OK, "false".into()));
+        assert_eq!(Reply::Renewed(true).write(), (StatusCode::OK, "[{}]".into()));
         assert_eq!(Reply::Renewed(false).write().0, 404);
         assert_eq!(Reply::Value(None).write().0, 404);
         assert_eq!(Reply::Unavailable(String::new()).write().0, 500);
     }
 
-    #[test]
-    fn base64_matches_rfc_4648() {
-        for (plain, text) in
-            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foobar", "Zm9vYmFy")]
-        {
-            assert_eq!(base64(plain.as_bytes()), text);
-        }
-    }
-
-    #[test]
-    fn malformed_requests_are_unknown() {
-        for (method, path, query, body) in [
-            ("GET", "/", "", ""),
-            ("PUT", "/v1/kv/a/primary", "", ""),
-            ("PUT", "/v1/kv/a/primary", "acquire=a&release=b", ""),
-            ("PUT", "/v1/kv/a/primary", "acquire=%0a", ""),
-            ("PUT", "/v1/kv/a/clusterid", "", ""),
-            ("PUT", "/v1/session/renew/", "", ""),
-            ("PUT", "/v1/session/renew/a/b", "", ""),
-            ("DELETE", "/v1/kv/a/primary", "", ""),
+    /// No request can put long or unprintable text into the log.
+    #[tokio::test]
+    async fn malformed_requests_are_refused() {
+        let long = "a".repeat(TEXT_MAX + 1);
+        for (method, url, body) in [
+            ("GET", "/", ""),
+            ("PUT", "/v1/kv/a/primary", ""),
+            ("PUT", "/v1/kv/a/primary?acquire=a&release=b", ""),
+            ("PUT", "/v1/kv/a/primary?acquire=%0a", ""),
+            ("PUT", &format!("/v1/kv/a/primary?acquire={long}"), ""),
+            ("PUT", &format!("/v1/kv/a/primary?release={long}"), ""),
+            ("PUT", "/v1/kv/a/clusterid", ""),
+            ("PUT", "/v1/kv/a/clusterid", &long),
+            ("PUT", "/v1/session/renew/", ""),
+            ("PUT", "/v1/session/renew/a/b", ""),
+            ("PUT", &format!("/v1/session/renew/{long}"), ""),
+            ("PUT", &format!("/v1/session/destroy/{long}"), ""),
+            ("DELETE", "/v1/kv/a/primary", ""),
         ] {
-            assert_eq!(
-                read(method, path, query, body.as_bytes()),
-                Request::Unknown,
-                "{path} {query}"
-            );
-        }
-    }
-
-    proptest! {
-        /// No request can put long or unprintable text into the log.
-        #[test]
-        fn text_from_any_request_is_bounded(
-            method in "[A-Z]{0,7}", path in "(/v1/(kv|session/(renew|destroy))/)?.{0,90}",
-            query in "(acquire=|release=)?.{0,90}",
-            body in prop::collection::vec(any::<u8>(), 0..90),
-        ) {
-            match read(&method, &path, &query, &body) {
-                Request::SetClusterId(text)
-                | Request::Acquire { session: text }
-                | Request::Renew { session: text }
-                | Request::Release { session: text }
-                | Request::Destroy { session: text } => prop_assert!(text.len() <= TEXT_MAX),
-                _ => {}
-            }
+            assert_eq!(read(method, url, body).await, None, "{url}");
         }
     }
 }

@@ -10,30 +10,26 @@
 //! The server generates a new token at each start, which only LiteFS's configuration file has
 //! (authenticated-access).
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper::{Request as HttpRequest, Response, StatusCode};
+use axum::extract::{Request as HttpRequest, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::protocol::{Reply, Request, primary, read};
+use super::protocol::{Reply, Request, primary, routes};
 use crate::node::Litefs;
 use crate::timing;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::hex;
 use litefs_py_logic::cluster::{End, Holder, LeaseChange};
 
-/// The largest request body. LiteFS sends a few hundred bytes.
-const BODY_MAX: usize = 16 << 10;
 /// How long the head of a request may take to arrive.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most connections that may be open at a time.
@@ -62,7 +58,8 @@ impl ConsulServer {
 
     /// Answers requests until the future is dropped.
     pub async fn serve(self, litefs: Arc<Litefs>) {
-        let token: Arc<str> = self.token.into();
+        let router = routes().layer(from_fn_with_state((litefs, self.token), respond));
+        // `axum::serve` would limit neither the connections nor their time, and any local user can open some.
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
@@ -75,13 +72,7 @@ impl ConsulServer {
                     continue;
                 }
             };
-            let litefs = Arc::clone(&litefs);
-            let token = Arc::clone(&token);
-            let service = service_fn(move |request| {
-                let litefs = Arc::clone(&litefs);
-                let token = Arc::clone(&token);
-                async move { Ok::<_, Infallible>(litefs.respond(request, &token).await) }
-            });
+            let service = TowerToHyperService::new(router.clone());
             connections.spawn(async move {
                 let served = hyper::server::conn::http1::Builder::new()
                     .timer(TokioTimer::new())
@@ -96,41 +87,30 @@ impl ConsulServer {
     }
 }
 
-impl Litefs {
-    async fn respond(
-        self: Arc<Self>,
-        request: HttpRequest<Incoming>,
-        token: &str,
-    ) -> Response<Full<Bytes>> {
-        let within = timing::answer(self.settings.ttl);
-        let (head, body) = request.into_parts();
-        let has_token = head.headers.get("X-Consul-Token").is_some_and(|given| given == token);
-        let query = head.uri.query().unwrap_or_default().to_owned();
-        let method = head.method.as_str().to_owned();
-        let path = head.uri.path().to_owned();
-        let answered = async {
-            if !has_token {
-                return Reply::Forbidden;
-            }
-            let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
-                return Reply::Unavailable("the request did not arrive".to_owned());
-            };
-            let request = read(&method, &path, &query, &body.to_bytes());
-            tracing::trace!(?request, "request from LiteFS");
-            let copy = request.clone();
-            // Leave some time to send the answer.
-            let decided = timeout(within * 9 / 10, self.decide(request, within * 8 / 10)).await;
-            decided.unwrap_or_else(|_| self.late_reply(&copy))
-        };
-        let unavailable = |_| Reply::Unavailable("no answer in time".to_owned());
-        let reply = timeout(within, answered).await.unwrap_or_else(unavailable);
-        tracing::trace!(?reply, method, path, "answer to LiteFS");
-        let (code, body) = reply.write();
-        let mut response = Response::new(Full::new(Bytes::from(body)));
-        *response.status_mut() = StatusCode::from_u16(code).unwrap_or_default();
-        response
+async fn respond(
+    State((litefs, token)): State<(Arc<Litefs>, String)>,
+    request: HttpRequest,
+    parse: Next,
+) -> Response {
+    if request.headers().get("X-Consul-Token").is_none_or(|given| *given != token) {
+        return Reply::Forbidden.into_response();
     }
+    let within = timing::answer(litefs.settings.ttl);
+    let answered = async {
+        let mut parsed = parse.run(request).await;
+        let Some(request) = parsed.extensions_mut().remove::<Request>() else { return parsed };
+        // Leave some time to send the answer.
+        let decided =
+            timeout(within * 9 / 10, litefs.decide(request.clone(), within * 8 / 10)).await;
+        let reply = decided.unwrap_or_else(|_| litefs.late_reply(&request));
+        tracing::trace!(?request, ?reply, "answer to LiteFS");
+        reply.into_response()
+    };
+    let unavailable = |_| Reply::Unavailable("no answer in time".to_owned()).into_response();
+    timeout(within, answered).await.unwrap_or_else(unavailable)
+}
 
+impl Litefs {
     async fn decide(self: &Arc<Self>, request: Request, within: Duration) -> Reply {
         match request {
             Request::Register => Reply::Done,
@@ -154,7 +134,6 @@ impl Litefs {
                 self.release(session, within).await;
                 Reply::Done
             }
-            Request::Unknown => Reply::NotFound,
         }
     }
 

@@ -107,7 +107,7 @@ fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bo
 /// Identifies a process by its id and its start time, because ids are reused.
 pub fn identity(pid: u32) -> Option<String> {
     let stat = Stat::of(pid)?;
-    let started = stat.start_ticks()?;
+    let started = stat.start_ticks();
     // A zombie holds no resources.
     (!stat.is_zombie()).then(|| format!("{pid} {started}"))
 }

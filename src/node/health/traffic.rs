@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use litefs_py_base::procfs::mounts;
+use litefs_py_base::procfs::{mounts, own_disk_bytes};
 
 /// Even a slow SD card transfers this much, and a failing disk does not.
 const BUSY_BYTES_PER_SECOND: u128 = 1 << 20;
@@ -54,14 +54,6 @@ fn device_bytes(statistics: &Path) -> Option<u64> {
     Some((sectors(2)? + sectors(6)?) * SECTOR_BYTES)
 }
 
-/// `proc_pid_io(5)`.
-fn own_bytes() -> u64 {
-    let text = fs::read_to_string("/proc/self/io").unwrap_or_default();
-    let counts = text.lines().filter_map(|line| line.split_once(": "));
-    let on_disk = counts.filter(|(name, _)| ["read_bytes", "write_bytes"].contains(name));
-    on_disk.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum()
-}
-
 impl Traffic {
     pub fn of(path: &Path) -> Self {
         Self { statistics: statistics_of(path), samples: VecDeque::new() }
@@ -72,7 +64,11 @@ impl Traffic {
         let Some(device_bytes) = self.statistics.as_deref().and_then(device_bytes) else {
             return false;
         };
-        self.add(Sample { at: Instant::now(), device_bytes, own_bytes: own_bytes() })
+        self.add(Sample {
+            at: Instant::now(),
+            device_bytes,
+            own_bytes: own_disk_bytes().unwrap_or_default(),
+        })
     }
 
     fn add(&mut self, now: Sample) -> bool {

@@ -89,7 +89,7 @@ pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed
 
 /// The parser says only that it expects a list or a section, which does not show how to write the machines.
 fn with_example(text: &str, mut error: ConfigError) -> ConfigError {
-    let whole: Value = config::parse_yaml(text).unwrap_or_default();
+    let whole = config::parse_value(text).unwrap_or_default();
     let is_listed =
         |all: &Value| all.as_array().is_some_and(|all| all.iter().all(Value::is_object));
     if whole.get("machines").is_some_and(|all| !is_listed(all)) {
