@@ -5,6 +5,7 @@ import functools
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,16 @@ def test_the_mutants_break_exactly_the_promises_and_rules_of_the_manual():
     promises = re.findall(r"^(?:\| |- \*\*)([a-z]+(?:-[a-z]+)*)(?: \||:\*\*)", section, re.M)
     rules = re.findall(r"^\*\*(Rule \d+)\.", page, re.M)
     assert {kept for mutant in ALL for kept in mutant.keeps} == {*promises, *rules}
+
+
+def test_no_rule_or_promise_has_a_second_mutant():
+    """Each patch has to be repaired when its code changes. One that names a rule and a promise counts for the rule."""
+    counts = Counter(
+        kept
+        for mutant in ALL
+        for kept in [one for one in mutant.keeps if one.startswith("Rule ")] or mutant.keeps
+    )
+    assert [kept for kept, count in counts.items() if count > 1] == []
 
 
 @functools.cache
