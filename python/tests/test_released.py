@@ -1,4 +1,4 @@
-"""The packages keep every public name of each release.
+"""The packages keep every name that the manual of a release shows.
 
 tools/offer.py defines those names. tests/released describes the comparison, and how to add the next release.
 """

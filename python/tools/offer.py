@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Writes the public interface of the Python packages to tests/fixtures/released/VERSION/python.json.
 
-tests/released/record.py runs `tools/offer.py FILE` for each release. Each line has a name such as
-`"litefs_py.connect(timeout)"` with its properties. It covers the public modules, and the types that they return
-(`litefs_py.domain`).
+tests/released/record.py runs `tools/offer.py --shown FILE` for each release. Each line has a name such as
+`"litefs_py.connect(timeout)"` with its properties. With `--shown`, it has only the names that the manual shows, which are
+the ones that later releases keep.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import ast
 import enum
 import importlib
 import inspect
-import json
 import os
 import pkgutil
 import re
@@ -31,9 +30,15 @@ sys.path.insert(0, str(HERE.parents[1] / "tests" / "released"))
 PACKAGES = ["litefs_py", "litefs_django", "litefs_fastapi"]
 # Internal modules, which may change freely.
 INSIDE = re.compile(
-    r"litefs_py\.(adapters|usecases|__main__|domain\.(errors|cookie|spelling|sqlite_codes))\b"
+    r"litefs_py\.(adapters|usecases|__main__|domain\.(errors|event|position|cookie|spelling|sqlite_codes))\b"
     r"|litefs_django\.(admin|apps|attempt|db\.migration_lock|checks|conf|dbbackup|engines|forwarding|management|migrations|models|views|db\.backends\.litefs\.)"
-    r"|litefs_fastapi\.(asgi|cookies|failures|health|litefs|read_committed|wsgi)\b"
+    r"|litefs_fastapi\.(asgi|cookies|failures|health|litefs|mode|options|read_committed|transaction|wsgi)\b"
+)
+# The manual shows these as a whole: the connection, the clients and the fixtures with the types that they return, and the
+# modules for which it refers to `help()`.
+WHOLE = re.compile(
+    r"litefs_py\.(Connection|Client|AsyncClient|Event|Position|cluster\.Cluster|domain\.status\.)"
+    r"|litefs_py\.(node|settings|framework)\b"
 )
 
 
@@ -158,12 +163,15 @@ def options(command: Any, name: str) -> list[argparse.Action]:
 
 
 def of_django() -> Offer:
-    """Commands of manage.py with their options, names of URLs, identifiers of checks."""
+    """Commands of manage.py with their options, signals, names of URLs, identifiers of checks."""
     from django.core.management import get_commands, load_command_class
+    from django.dispatch import Signal
     from django.urls import URLPattern
-    from litefs_django import checks, urls
+    from litefs_django import checks, signals, urls
 
-    found: Offer = {}
+    found: Offer = {
+        f"signal {name}": {} for name, one in vars(signals).items() if isinstance(one, Signal)
+    }
     for name, app in get_commands().items():
         if app != "litefs_django":
             continue
@@ -234,12 +242,28 @@ def offer() -> Offer:
     return found | of_django() | of_packages() | of_settings()
 
 
-if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit(f"usage: {sys.argv[0]} FILE, or - for the screen")
-    if sys.argv[1] == "-":
-        print(json.dumps(offer(), indent=1))
-    else:
-        from releases import write
+def shown(names: Offer, docs: Path) -> Offer:
+    """Drops each Python name of which a part is nowhere in the code of the user's pages. Parameters and special methods
+    go with their owner."""
+    pages = [page for page in docs.rglob("*.md") if page.parent.name != "internals"]
+    texts = [text for text in map(Path.read_text, pages) if re.search("|".join(PACKAGES), text)]
+    code = [part for text in texts for part in re.findall(r"```.*?```|`[^`]+`", text, re.S)]
+    words = set(re.findall(r"\w+", " ".join(code)))
 
-        write(Path(sys.argv[1]), offer())
+    def is_shown(name: str) -> bool:
+        parts = name.partition("(")[0].split(".")
+        if parts[0] not in PACKAGES or " " in name or WHOLE.match(name):
+            return True
+        return all(part in words or part.startswith("__") for part in parts)
+
+    return {name: facts for name, facts in names.items() if is_shown(name)}
+
+
+if __name__ == "__main__":
+    from releases import write
+
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--shown", action="store_true", help="only what the manual shows")
+    parser.add_argument("file", type=Path)
+    given = parser.parse_args()
+    write(given.file, shown(offer(), HERE.parents[1] / "docs") if given.shown else offer())

@@ -57,11 +57,6 @@ def help_entries(text):
     return found
 
 
-def has(program, command):
-    """An earlier release lacks some of the hidden commands."""
-    return not subprocess.run([program, *command.split(), "-h"], capture_output=True).returncode
-
-
 def commands(program, of=""):
     """Commands, and their arguments and flags with short forms, values, choices, defaults and variables."""
     text = run(program, *of.split(), "-h")
@@ -93,7 +88,7 @@ def commands(program, of=""):
             value = "<" in what
             facts["required"] = value and f" {flag} <" in re.sub(r"\[[^\]]*\]", "", usage)
             found[f"{name} {flag}"] = {"short": short and short[0], "value": value, **facts}
-    below += [one for one in HIDDEN if one.rpartition(" ")[0] == of and has(program, one)]
+    below += [one for one in HIDDEN if one.rpartition(" ")[0] == of]
     for one in below:
         found |= commands(program, one)
     return found

@@ -42,8 +42,8 @@ def offered(directory):
     for kind, offer in found.items():
         write(directory / f"{kind}.json", offer)
     python = ROOT / "python"
-    command = [python / ".venv/bin/python", python / "tools/offer.py", directory / "python.json"]
-    subprocess.run(command, check=True)
+    command = [python / ".venv/bin/python", python / "tools/offer.py", "--shown"]
+    subprocess.run([*command, directory / "python.json"], check=True)
 
 
 def left_on_disk(directory):

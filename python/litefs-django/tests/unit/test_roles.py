@@ -90,9 +90,3 @@ def test_migrations_need_the_primary(mount, monkeypatch):
     mount.marker.write_text("n2\n")
     with pytest.raises(CommandError, match="on the primary, n2"):
         call_command("migrate", verbosity=0)
-
-
-def test_look_is_another_name_for_is_replica(database, mount):
-    assert database.connection.look == mount.is_replica
-    database.connection.look = None
-    assert database.connection.is_replica is None

@@ -2,7 +2,7 @@
 
 import pytest
 from litefs_py import NodeDown, WaitTimeout
-from litefs_py.usecases.endpoints import Answer, Call, Endpoints, Reach, Unreached
+from litefs_py.usecases.endpoints import Answer, Endpoints, Reach, Unreached
 
 GOOD = Answer(200, b"{}")
 REFUSED = Unreached("refused", sent=False)
@@ -51,8 +51,3 @@ def test_requests_about_this_node_use_only_the_first_endpoint():
 def test_silence_is_a_timeout():
     with pytest.raises(WaitTimeout, match="within 6 s"):
         drive(Endpoints(2), Reach.ANY_NODE, [SILENT, SILENT])
-
-
-def test_patience_is_another_name_for_extra_timeout():
-    assert Call("GET", "/", str, patience=3).extra_timeout == 3
-    assert Call("GET", "/", str, extra_timeout=3).patience == 3

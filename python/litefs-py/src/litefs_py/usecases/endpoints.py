@@ -41,13 +41,6 @@ class Call(Generic[T]):
     content: bytes | None = None
     # The seconds that the node may spend on this request, which are added to the client's timeout.
     extra_timeout: float = 0.0
-    # The name of `extra_timeout` in 0.1.0.
-    patience: float = 0.0
-
-    def __post_init__(self) -> None:
-        seconds = self.extra_timeout or self.patience
-        object.__setattr__(self, "extra_timeout", seconds)
-        object.__setattr__(self, "patience", seconds)
 
 
 @dataclass(frozen=True)

@@ -37,15 +37,6 @@ class Connection(sqlite3.Connection):
     reads: Reads | None = None
     _changes = 0
 
-    @property
-    def look(self) -> Callable[[], bool] | None:
-        """The name of `is_replica` in 0.1.0."""
-        return self.is_replica
-
-    @look.setter
-    def look(self, value: Callable[[], bool] | None) -> None:
-        self.is_replica = value
-
     def opened(self, name: str, device: int) -> None:
         """Records the database, the mount and the process of a new connection."""
         self.name = name
