@@ -104,8 +104,8 @@ let
   unguarded = lib.filterAttrs (_: app: app.everyMachine) cfg.apps;
   servicesOf = set: lib.concatMap (app: [ app.service ] ++ app.companions) (lib.attrValues set);
 
-  # The options of each guarded application, with what follows from its units. Earlier releases required `uid`, and replicated
-  # only `stateDirectory`. So with `uid`, nothing else is replicated unasked.
+  # The options of each guarded application, with what follows from its units. With `uid`, nothing but
+  # `stateDirectory` is replicated unasked.
   apps = lib.mapAttrs (
     name: app:
     let
@@ -173,7 +173,7 @@ let
     after = [ "litefs-py.target" ];
     wantedBy = [ "litefs-py.target" ];
     environment.LITEFS_PY_CONFIG = cfg.configFile;
-    # Earlier releases turned DynamicUser off, and left a directory where systemd needs its link (systemd.exec(5)).
+    # A service that once ran without DynamicUser has a directory where systemd needs its link (systemd.exec(5)).
     script =
       lib.optionalString (app.uid != null && app.home != app.stateDirectory) ''
         old=${lib.escapeShellArg app.stateDirectory} new=${lib.escapeShellArg app.home}
@@ -215,7 +215,7 @@ let
             "X-StopIfChanged=false"
           ]
           ++ optional (read.hasOwnRoot service) "BindReadOnlyPaths=-${permits} ${program}"
-          # Earlier releases gave these to a service that does not name the directory itself.
+          # For a service that does not name the directory itself.
           ++ lib.optionals (app.uid != null && !app.isNamed) [
             ''ReadWritePaths="-${app.home}"''
             ''Environment="STATE_DIRECTORY=${app.home}"''
@@ -290,10 +290,7 @@ let
   allowsGuards = cfg.engine == "embedded" && cfg.settings.mount.files != false;
 in
 {
-  imports = [
-    ./native.nix
-    ./renamed.nix
-  ];
+  imports = [ ./native.nix ];
 
   options.services.litefs-py = {
     apps = option (types.attrsOf (types.submodule app)) { } ''
@@ -319,7 +316,7 @@ in
           }
           {
             assertion = lib.intersectLists (servicesOf guarded) (servicesOf unguarded) == [ ];
-            message = "services.litefs-py: a guard starts its service on one machine only, so remove it from `applications` and from the `apps` with `everyMachine`.";
+            message = "services.litefs-py: a guard starts its service on one machine only, so remove it from the `apps` with `everyMachine`.";
           }
         ]
         ++ lib.mapAttrsToList (name: app: {

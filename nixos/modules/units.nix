@@ -68,7 +68,7 @@ rec {
       ++ pathsIn "BindPaths" service
     );
 
-  # The one that holds its state. The usual one comes first, because earlier releases have stored that.
+  # The one that holds its state. The usual one comes first, because that is what an existing directory on the mount holds.
   homeOf =
     service:
     let

@@ -268,7 +268,7 @@ WRONG = {
         "needs `litefsPackage`",
     ),
     "a service by its file's name": (
-        '{ applications = [ "myapp.service" ]; }',
+        '{ apps."myapp.service".everyMachine = true; }',
         "without `.service`",
     ),
     "an address without a port": (
@@ -396,7 +396,7 @@ def test_the_module_changes_the_mode_of_no_mount_by_itself(evaluate):
 
 
 def test_the_native_library_is_preloaded_by_a_path_that_no_upgrade_changes(evaluate):
-    options = 'applications = [ "myapp" "other" ]; native.services = [ "myapp" ];'
+    options = 'apps.myapp.everyMachine = true; apps.other.everyMachine = true; native.services = [ "myapp" ];'
     told = evaluate(module(options))
     preloaded = {"LD_PRELOAD": "/run/current-system/sw/lib/litefs-py/native.so"}
     assert (told["services"]["myapp"]["environment"], told["warnings"]) == (preloaded, [])

@@ -157,7 +157,11 @@ STATE = 'StateDirectory = "web";'
     [
         ("apps.web = { }; settings.mount.files = false;", STATE, "needs the embedded engine"),
         ('addedApps.enable = true; engine = "litefs";', STATE, "needs the embedded engine"),
-        ('apps.web = { }; applications = [ "web" ];', STATE, "remove it from `applications`"),
+        (
+            'apps.web = { }; apps.all = { service = "web"; everyMachine = true; };',
+            STATE,
+            "remove it from the `apps`",
+        ),
         ('apps.web = { everyMachine = true; address = "a"; };', STATE, "so remove address"),
         ('apps.web.companions = [ "backup.service" ];', STATE, "without `.service`"),
         ("apps.wbe = { };", STATE, "there is no service wbe"),
