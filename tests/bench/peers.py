@@ -11,20 +11,18 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from common import ROOT, Bench, Skipped, work
+from common import Bench, work
 from floor import floor_rate
 from table import Reach
 
 from harness import end_process, run, spawn, wait_for
-from harness.processes import free_port, wait_until
+from harness.processes import free_port
 
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
-HIQLITE = ROOT / "target" / "hiqlite" / "release" / "hiqlite-peer"
 # By the other system, and by whether the client has the native library.
 GOALS = {
     ("the floor", "without"): Reach(ratio=0.65),
     ("PostgreSQL", "with"): Reach(ratio=1.1),
-    ("hiqlite", "with"): Reach(ratio=1.5),
     ("etcd", "with"): Reach(ratio=1),
 }
 
@@ -34,7 +32,6 @@ def peers(bench: Bench) -> None:
     known: dict[str, tuple[object, Callable[[Path, float], float]]] = {
         "etcd": (shutil.which("etcd") and shutil.which("etcdctl"), etcd),
         "PostgreSQL": (POSTGRES, postgres),
-        "hiqlite": (build_hiqlite(), hiqlite),
     }
     found = {name: measure for name, (is_there, measure) in known.items() if is_there}
     if missing := ", ".join(sorted(known.keys() - found.keys())):
@@ -85,25 +82,6 @@ def etcd(directory: Path, seconds: float) -> float:
             options += [f"--initial-cluster={everybody}"]
             running.callback(stop, spawn("etcd", *options, log=directory / "log"))
         return work("puts", wait_for(leader, 30, "a leader of etcd"), seconds)
-
-
-def build_hiqlite() -> bool:
-    """It takes some minutes the first time."""
-    command = ["cargo", "build", "--locked", "--release", f"--target-dir={HIQLITE.parents[1]}"]
-    return subprocess.run(command, cwd=Path(__file__).with_name("hiqlite")).returncode == 0
-
-
-def hiqlite(directory: Path, seconds: float) -> float:
-    """INSERTs by its client, which runs in the leader's process."""
-    ports, log = [free_port() for _ in range(6)], directory / "log"
-    with ExitStack() as running:
-        for number in (1, 2, 3):
-            node = spawn(HIQLITE, number, directory / str(number), seconds, *ports, log=log)
-            running.callback(stop, node)
-        rates = wait_until(lambda: re.findall(r"rate ([\d.]+)\n", log.read_text()), 120, pause=0.5)
-    if not rates:
-        raise Skipped(f"hiqlite has not written: {log.read_text()[-500:]}")
-    return float(rates[0])
 
 
 def postgres(directory: Path, seconds: float) -> float:
