@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::address::{FloatingAddress, Vacancy};
 use super::blocking;
 use super::compose::images;
 use super::definition::editable;
@@ -57,7 +58,10 @@ pub async fn check_start(
     payload: &Payload,
 ) -> Result<images::Images, GuardError> {
     let found = match payload.project() {
-        Some(project) => project.images().await?,
+        Some(project) => {
+            project.remove_stranded().await?;
+            project.images().await?
+        }
         None => images::Images::new(),
     };
     let mut all = all_needs(settings, payload);
@@ -85,6 +89,8 @@ pub struct Inspector<'a> {
     settings: &'a Arc<Settings>,
     payload: &'a Arc<Payload>,
     heartbeat: &'a Heartbeat,
+    address: Option<&'a FloatingAddress>,
+    vacancy: Vacancy,
     /// The epoch of the instance that is ready, and since when.
     ready: Option<(u64, Instant)>,
     /// They stay until the instance ends, because many programs open their database only for a request.
@@ -103,11 +109,14 @@ impl<'a> Inspector<'a> {
         settings: &'a Arc<Settings>,
         payload: &'a Arc<Payload>,
         heartbeat: &'a Heartbeat,
+        address: Option<&'a FloatingAddress>,
     ) -> Self {
         Self {
             settings,
             payload,
             heartbeat,
+            address,
+            vacancy: Vacancy::default(),
             ready: None,
             databases: BTreeSet::new(),
             has_seen_files: false,
@@ -174,6 +183,9 @@ impl<'a> Inspector<'a> {
             self.is_prepared = true;
         }
         check_start(self.settings, payload).await?;
+        if let Some(address) = self.address {
+            self.vacancy.check(address, self.settings, &*self.heartbeat.node).await?;
+        }
         let data = self.settings.data();
         let payload = Arc::clone(payload);
         let compare = move || {
@@ -226,6 +238,14 @@ impl<'a> Inspector<'a> {
             self.databases.clear();
         }
         let Some((_, ready_since)) = self.ready else { return gaps };
+        if let Some(address) = self.address
+            && let Ok(Some(rival)) = address.lasting_rival().await
+        {
+            gaps.push(format!(
+                "the machine {rival} has its address {} too, and gets some of its clients; take it away there",
+                address.ip()
+            ));
+        }
         let settings = Arc::clone(self.settings);
         let payload = Arc::clone(self.payload);
         let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;

@@ -73,7 +73,7 @@ fn check_command(command: &[OsString]) -> Result<(), GuardError> {
 }
 
 /// The service that this process is the main process of (`systemd.special(7)`, `cgroups(7)`).
-fn own_service() -> Option<String> {
+pub fn own_service() -> Option<String> {
     getppid().filter(|parent| parent.is_init())?;
     litefs_py_base::procfs::own_service()
 }

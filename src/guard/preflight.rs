@@ -5,7 +5,7 @@ use super::definition::check_complete;
 use super::error::GuardError;
 use super::health::first_in_use;
 use super::node::Node;
-use super::payload::Payload;
+use super::payload::{Payload, own_service};
 use super::settings::Settings;
 
 async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
@@ -48,7 +48,9 @@ pub async fn check_unused(
     if has_run().await {
         return Ok(());
     }
-    if let Some(address) = address {
+    // systemd would start the guard again and again until the address is free. The inspector reports it instead.
+    let may_exit = settings.mode.policy().exits_on_error && own_service().is_none();
+    if let Some(address) = address.filter(|_| may_exit) {
         match address.check_free().await {
             Err(GuardError::AddressInUse(_)) if has_run().await => {}
             checked => checked?,

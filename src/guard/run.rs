@@ -105,8 +105,8 @@ pub async fn run(
         further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
         port: None,
         instance: InstanceReport::Unknown,
-        // It would otherwise be listed as a standby while it still waits for systemd or Docker.
-        is_leaving: !resolved.as_ref().is_ok_and(Payload::is_plain),
+        // It would otherwise be listed as a standby while it still waits for systemd, Docker or the network.
+        is_leaving: address.is_some() || !resolved.as_ref().is_ok_and(Payload::is_plain),
         is_cut_off: false,
         obstacle: None,
         gaps: Vec::new(),
@@ -251,9 +251,11 @@ impl Guard {
         // It becomes a standby when the inspector has found no obstacle.
         self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
         on_start();
+        let inspector =
+            Inspector::new(&self.settings, &payload, &self.heartbeat, self.address.as_ref());
         let last_epoch = tokio::select! {
             last_epoch = self.serve_grants(&payload, registered.answer.index) => last_epoch,
-            never = Inspector::new(&self.settings, &payload, &self.heartbeat).run() => match never {},
+            never = inspector.run() => match never {},
         };
         if timeout(LEAVE_TIMEOUT, self.leave(last_epoch)).await.is_err() {
             tracing::warn!(

@@ -7,7 +7,7 @@ import socket
 import socketserver
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
@@ -416,6 +416,44 @@ def test_the_address_follows_a_move_and_is_never_a_source(site, name, address, p
 @pytest.mark.parametrize("address", ["10.77.0.1/24", "10.77.0.4/24", "fd77::4"])
 def test_an_address_in_use_is_refused(site, name, address):
     assert "is in use" in site.guard(site.node("n1"), name, address=address).refusal()
+
+
+@contextmanager
+def stranger(address):
+    """The client's machine has the address during the block."""
+    options = ["dev", "eth0", *["nodad"] * (":" in address)]
+    run("ip", "-n", "client", "address", "add", address, *options)
+    try:
+        yield
+    finally:
+        run("ip", "-n", "client", "address", "delete", address, "dev", "eth0", check=False)
+
+
+def until_reported(node, text):
+    wait_for(lambda: text in node.ask_cli("status", check=False).stdout, 2 * LONG, text)
+
+
+@pytest.mark.parametrize("address", [ADDRESS, "fd77::50"])
+def test_a_stranger_with_the_same_address_is_reported(site, name, address):
+    holder = site.node("n1")
+    start(site, name, holder, *LONG_LEASE, standbys=[], address=address)
+    with stranger(address):
+        until_reported(holder, f"has its address {address} too")
+
+
+def test_an_address_that_a_stranger_has_got_meanwhile_is_not_taken(site, name):
+    """Rule 163. The application has run with this address, so it used to be taken for its own."""
+    holder = site.node("n1")
+    guard, _ = start(site, name, holder, *LONG_LEASE, standbys=[])
+    holder.ask_cli("app", "stop", name)
+    with stranger(ADDRESS):
+        until_reported(holder, f"the address {ADDRESS} is in use by the machine")
+        holder.ask_cli("app", "start", name, check=False)
+        until_reported(holder, "it will not take that by itself")
+    assert not holder.has(ADDRESS) and len(guard.started_epochs()) == 1
+    guard.stop()
+    guard.start()
+    assert site.answer()["node"] == holder.name
 
 
 @pytest.fixture

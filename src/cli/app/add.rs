@@ -9,7 +9,7 @@ use super::arguments::{Common, Named};
 use super::cluster::{Cluster, STOP_TIMEOUT};
 use super::settings::{self, Given};
 use super::start::{StartFailure, await_start, not_running, report_standbys};
-use super::{neighbours, plan, remove, trial};
+use super::{neighbours, plan, remove, stored, trial};
 use crate::output::{print, show_progress, tell};
 use crate::progress::{Progress, while_showing};
 use crate::run::application_name;
@@ -36,6 +36,9 @@ pub struct Args {
     /// Use a definition that is already on the mount, for example after a restore.
     #[arg(long, value_name = "ID", group = "payload")]
     pub definition: Option<String>,
+    /// Use that definition without its floating address. To keep the address, or to choose another, give --address.
+    #[arg(long, requires = "definition", conflicts_with = "address")]
+    pub no_address: bool,
     /// Do not ask.
     #[arg(long, short)]
     pub yes: bool,
@@ -125,23 +128,6 @@ pub fn check_ports(
     settings.listen.iter().copied().filter(is_new).try_for_each(dev::Machine::check_unused)
 }
 
-/// Reads a stored definition, and asks whether root approves it.
-pub fn confirm_stored(cluster: &Cluster<'_>, args: &Args, id: &str) -> Result<Settings, Failure> {
-    if args.given.0 != Options::default() {
-        return Err(Failure::new(
-            Exit::Usage,
-            "--definition takes no other options of the application",
-        ));
-    }
-    let definition = cluster.store().read(id)?;
-    let settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
-    // It has the application's secrets, so it is printed only for somebody to read.
-    if !args.yes {
-        plan::confirm(&plan::of_definition(id, &definition), false)?;
-    }
-    Ok(settings)
-}
-
 pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = Cluster::open(&args.target, &args.name)?;
     let name = &args.name;
@@ -153,8 +139,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let definition = Definition::new(&cluster.config.node.name, given, args.command.clone());
     if let Some(approval @ Approval { definition: Some(id), .. }) = &last {
         let known = cluster.store().read(id)?;
-        let is_repeated = args.definition.as_ref() == Some(id)
-            || (known.given == definition.given && known.command == definition.command);
+        let is_repeated =
+            args.definition.as_ref().is_some_and(|id| stored::leads_to(&cluster, args, id, &known))
+                || (known.given == definition.given && known.command == definition.command);
         if !is_repeated {
             let why =
                 format!("{name} has been added already; litefs-py app update {name} changes it");
@@ -178,10 +165,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return Err(Failure::new(Exit::CannotCreate, why));
     }
     if let Some(id) = &args.definition {
-        let settings = confirm_stored(&cluster, args, id)?;
+        let (id, definition) = stored::choose(&cluster, args, id, None)?;
+        let settings = settings::of_definition(name, &definition, &cluster.config)?;
         check_complete(&settings.data())?;
         cluster.serve_here()?;
-        return report_start(&cluster, &settings, &cluster.approve(last.as_ref(), Some(id))?);
+        return report_start(&cluster, &settings, &cluster.approve(last.as_ref(), Some(&id))?);
     }
     if !args.has_workload() {
         let stored = cluster

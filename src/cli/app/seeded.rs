@@ -62,6 +62,7 @@ pub fn add(
         given: Given(options),
         copy_images: false,
         definition: None,
+        no_address: false,
         yes: true,
         target: target.clone(),
         command: application.command.clone(),

@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use super::add::{self, check_ports, confirm_stored, settings_here};
+use super::add::{self, check_ports, settings_here};
 use super::cluster::Cluster;
 use super::start::{StartFailure, await_start, not_running, report_standbys};
-use super::{neighbours, plan, settings};
+use super::{neighbours, plan, settings, stored};
 use crate::backup::back_up_now;
 use crate::output::{print, show_progress, tell};
 use crate::progress::Progress;
@@ -93,6 +93,7 @@ fn inherit(
         invocation.env_files = earlier.env_files.iter().map(moved).collect();
     }
     invocation.profiles = earlier.profiles;
+    invocation.left_out = earlier.left_out;
     invocation.name = earlier.name;
     Ok(())
 }
@@ -215,8 +216,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     cluster.barrier()?;
     let earlier = store.read(&last_id)?;
     let (definition, adoption, undo) = if let Some(id) = &args.common.definition {
-        let settings = confirm_stored(&cluster, &args.common, id)?;
-        let definition = store.read(id)?;
+        let (_, definition) = stored::choose(&cluster, &args.common, id, Some(&earlier))?;
+        let settings = settings::of_definition(name, &definition, &cluster.config)?;
         let undo =
             Undo::choose(&cluster, args, definition.has_other_software_than(&earlier), &settings);
         (definition, None, undo)

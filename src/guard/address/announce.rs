@@ -11,6 +11,9 @@ use rustix::net::{
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
+/// The beginning of a request of ARP for Ethernet and IPv4 (RFC 826).
+pub const ARP_REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
+
 /// Opening it needs `CAP_NET_RAW`.
 pub fn open_socket(ip: IpAddr) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -38,7 +41,7 @@ pub fn announce(ip: IpAddr, interface: u32, hardware: [u8; 6]) -> io::Result<()>
 
 /// An ARP announcement for Ethernet and IPv4: a request whose sender and target are both the address (RFC 5227, 2.3).
 fn gratuitous_arp(ip: Ipv4Addr, hardware: [u8; 6]) -> Vec<u8> {
-    [&[0, 1, 8, 0, 6, 4, 0, 1][..], &hardware, &ip.octets(), &[0; 6], &ip.octets()].concat()
+    [&ARP_REQUEST[..], &hardware, &ip.octets(), &[0; 6], &ip.octets()].concat()
 }
 
 /// It has the override flag, and the target's link-layer address (RFC 4861, 4.4). The kernel adds the checksum.
@@ -50,7 +53,7 @@ fn neighbour_advertisement(ip: Ipv6Addr, hardware: [u8; 6]) -> Vec<u8> {
     unsafe_code,
     reason = "neither std nor rustix has a type for the address of a packet socket"
 )]
-fn broadcast_arp(socket: &OwnedFd, interface: u32, packet: &[u8]) -> io::Result<()> {
+pub fn broadcast_arp(socket: &OwnedFd, interface: u32, packet: &[u8]) -> io::Result<()> {
     let to = libc::sockaddr_ll {
         sll_family: AddressFamily::PACKET.as_raw(),
         sll_protocol: (libc::ETH_P_ARP.cast_unsigned() as u16).to_be(),

@@ -2,7 +2,7 @@
 //! no two machines answer for it.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use super::announce::{allow_any_source, announce, open_socket};
 use super::netlink::{self, Address, Link};
+use super::probe::{Rival, find_rival};
+use crate::blocking;
 use crate::error::GuardError;
 
 /// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
@@ -19,9 +21,8 @@ const ANNOUNCEMENT_PERIOD: u32 = 10;
 /// A renewal can fail because the network is being changed at that moment. Only this many in a row are an error.
 const FAILURES_MAX: u32 = 10;
 
-/// How long another machine that has the address may take to answer.
-const PROBE_TIME: Duration = Duration::from_millis(200);
-const DISCARD_PORT: u16 = 9;
+/// The address of a machine that has lost its grant stays for up to a second longer than its lifetime.
+const LINGER_TIME: Duration = Duration::from_secs(2);
 
 /// An address as the user gives it. Without a prefix length, it takes that of the machine's own address in its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,22 +158,29 @@ impl FloatingAddress {
         allow_any_source(listener.as_fd()).map_err(|error| self.failed(error))
     }
 
-    /// Fails if another machine has the address. A datagram to it makes the kernel ask the network.
-    pub async fn check_free(&self) -> Result<(), GuardError> {
-        let any = if self.ip().is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            IpAddr::from(Ipv6Addr::UNSPECIFIED)
+    /// Another machine that answers for the address. Only a link like Ethernet can be asked.
+    async fn rival(&self) -> Result<Option<Rival>, GuardError> {
+        let Ok(Link { index, hardware: Some(hardware), .. }) = netlink::link(&self.interface)
+        else {
+            return Ok(None);
         };
-        // Without a route to the address, nobody can answer.
-        let _ = UdpSocket::bind((any, 0))
-            .and_then(|socket| socket.send_to(&[], (self.ip(), DISCARD_PORT)));
-        tokio::time::sleep(PROBE_TIME).await;
-        match netlink::is_reachable_neighbour(self.ip) {
-            Ok(false) => Ok(()),
-            Ok(true) => Err(GuardError::AddressInUse(self.ip)),
-            Err(error) => Err(self.failed(error)),
+        let ip = self.ip;
+        let found = blocking::run(move || find_rival(ip, index, hardware)).await;
+        found.map_err(|error| self.failed(error))
+    }
+
+    /// Another machine that answers for longer than the last active one would.
+    pub async fn lasting_rival(&self) -> Result<Option<Rival>, GuardError> {
+        if self.rival().await?.is_none() {
+            return Ok(None);
         }
+        tokio::time::sleep(LINGER_TIME).await;
+        self.rival().await
+    }
+
+    /// Fails if another machine has the address.
+    pub async fn check_free(&self) -> Result<(), GuardError> {
+        self.rival().await?.map_or(Ok(()), |_| Err(GuardError::AddressInUse(self.ip)))
     }
 
     /// Keeps the address on this machine for at most `time`. It is added again each time, because systemd-networkd

@@ -3,5 +3,8 @@
 mod announce;
 mod floating;
 mod netlink;
+mod probe;
+mod vacancy;
 
 pub use floating::{AddressSpec, FloatingAddress, address_bits};
+pub use vacancy::Vacancy;

@@ -8,12 +8,11 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
 };
 
-/// The sizes of `nlmsghdr`, `rtattr`, `ifaddrmsg`, `ifinfomsg` and `ndmsg`.
+/// The sizes of `nlmsghdr`, `rtattr`, `ifaddrmsg` and `ifinfomsg`.
 const HEADER_BYTES: usize = 16;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
 const ADDRESS_BYTES: usize = 8;
 const LINK_BYTES: usize = 16;
-const NEIGHBOUR_BYTES: usize = 12;
 
 /// The kernel puts at most this much of a dump into one datagram (`netlink_recvmsg`).
 const RECEIVE_BYTES: usize = 32 << 10;
@@ -135,15 +134,24 @@ pub struct Link {
     pub hardware: Option<[u8; 6]>,
 }
 
+fn hardware_of(link: &[u8]) -> Option<[u8; 6]> {
+    find_attribute(link, LINK_BYTES, libc::IFLA_ADDRESS)?.try_into().ok()
+}
+
+/// Those of all interfaces of this machine.
+pub fn hardware_addresses() -> io::Result<Vec<[u8; 6]>> {
+    let links = request(libc::RTM_GETLINK, libc::NLM_F_DUMP, &[0; LINK_BYTES])?;
+    Ok(links.iter().filter_map(|link| hardware_of(link)).collect())
+}
+
 /// The interface that has this name now.
 pub fn link(name: &str) -> io::Result<Link> {
     let name = attribute(libc::IFLA_IFNAME, &[name.as_bytes(), &[0]].concat());
     let parse = |message: &Vec<u8>| {
-        let hardware = find_attribute(message, LINK_BYTES, libc::IFLA_ADDRESS);
         Some(Link {
             index: u32_at(message, 4)?,
             has_carrier: u32_at(message, 8)?.cast_signed() & libc::IFF_RUNNING != 0,
-            hardware: hardware.and_then(|bytes| bytes.try_into().ok()),
+            hardware: hardware_of(message),
         })
     };
     let answers = request(libc::RTM_GETLINK, 0, &[&[0; LINK_BYTES][..], &name].concat())?;
@@ -220,14 +228,4 @@ impl Address {
     pub fn forget_neighbour(&self) -> io::Result<()> {
         done_despite(&[libc::ENOENT], request(libc::RTM_DELNEIGH, 0, &self.neighbour()))
     }
-}
-
-/// Whether another machine has just answered for the address.
-pub fn is_reachable_neighbour(ip: IpAddr) -> io::Result<bool> {
-    let all = [&[family(ip)][..], &[0; NEIGHBOUR_BYTES - 1]].concat();
-    let is_it = |message: &Vec<u8>| {
-        find_attribute(message, NEIGHBOUR_BYTES, libc::NDA_DST).and_then(ip_of) == Some(ip)
-            && u16_at(message, 8) == Some(libc::NUD_REACHABLE)
-    };
-    Ok(request(libc::RTM_GETNEIGH, libc::NLM_F_DUMP, &all)?.iter().any(is_it))
 }

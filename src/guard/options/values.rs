@@ -33,6 +33,15 @@ impl Endpoint {
         self.host.trim_matches(['[', ']']).parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
     }
 
+    /// Without an address, it stands for the default.
+    pub fn set_ip(&mut self, ip: Option<IpAddr>) {
+        self.host = match ip {
+            Some(IpAddr::V4(ip)) => ip.to_string(),
+            Some(IpAddr::V6(ip)) => format!("[{ip}]"),
+            None => String::new(),
+        };
+    }
+
     pub(super) fn resolve(&self, default_host: IpAddr) -> Result<SocketAddr, &'static str> {
         if self.host.is_empty() {
             return Ok(SocketAddr::new(default_host, self.port));
