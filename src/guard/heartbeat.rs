@@ -75,7 +75,12 @@ impl Heartbeat {
 
     /// While there is an obstacle, the guard stays out of the application's list of guards.
     pub fn set_obstacle(&self, error: Option<&GuardError>) {
-        let obstacle = error.map(|why| one_line(&why.to_string()));
+        let obstacle = error.map(|why| match why {
+            GuardError::MissingImage(image) if self.fetches_images => one_line(&format!(
+                "it is fetching the image {image}; if that lasts, see journalctl --unit litefs-py-apps there"
+            )),
+            other => one_line(&other.to_string()),
+        });
         self.note(|findings| {
             findings.is_fetching =
                 self.fetches_images && matches!(error, Some(GuardError::MissingImage(_)));

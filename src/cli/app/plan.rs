@@ -39,6 +39,9 @@ fn workload(adoption: &Adoption) -> Vec<String> {
             invocation.env_files.iter().map(|file| format!("the variables in {}", file.display())),
         );
         lines.extend(invocation.profiles.iter().map(|profile| format!("the profile {profile}")));
+        lines.extend(
+            invocation.left_out.iter().map(|name| format!("not {name}, which has never run")),
+        );
     }
     lines.extend(adoption.ports().map(|(name, ports)| format!("{name} has to listen on {ports}")));
     lines

@@ -141,7 +141,7 @@ impl Project {
             Err(error) => return Condition::Unknown(error.to_string()),
         };
         started.0.retain(Container::is_guarded);
-        let ports = if observed.is_some() { started.ports() } else { [].into() };
+        let ports = observed.map(|it| started.ports(&it.port_numbers())).unwrap_or_default();
         let mut worst = Condition::Up;
         for service in self.images.keys() {
             let is_lasting = self.lasting.contains(service)

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::docker::Docker;
 use crate::error::GuardError;
+use crate::observation::numbers_in;
 use litefs_py_mesh::http::percent_encode;
 
 /// The guard's override gives each container this label.
@@ -111,6 +112,9 @@ pub struct NetworkSettings {
 pub struct Attachment {
     #[serde(rename = "IPAddress")]
     ip_address: String,
+    /// It is empty until the container has started.
+    #[serde(rename = "NetworkID")]
+    network_id: String,
 }
 
 async fn find(docker: &Docker, filters: &Value) -> Result<Vec<Container>, GuardError> {
@@ -212,6 +216,25 @@ impl Container {
 
     pub fn networks(&self) -> impl Iterator<Item = &String> {
         self.network_settings.networks.iter().flat_map(BTreeMap::keys)
+    }
+
+    /// The numbers of its published ports, and those in its variables and its command.
+    pub fn named_numbers(&self) -> impl Iterator<Item = u16> {
+        let Settings { env, cmd, entrypoint, .. } = &self.config;
+        let published = self.host_config.port_bindings.iter().flat_map(BTreeMap::keys);
+        let words = [env, cmd, entrypoint].into_iter().flatten().flatten();
+        published.chain(words).flat_map(|text| numbers_in(text))
+    }
+
+    /// Whether one of its networks has been removed. Docker then refuses to start it, even if a new one has the name.
+    pub async fn is_stranded(&self, docker: &Docker) -> Result<bool, GuardError> {
+        let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
+        for Attachment { network_id, .. } in attachments.filter(|it| !it.network_id.is_empty()) {
+            if docker.get::<Value>(&format!("/networks/{network_id}")).await?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Its published TCP ports, at its own addresses. A connection to the machine's port would prove nothing, because

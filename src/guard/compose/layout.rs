@@ -242,6 +242,10 @@ impl Planner<'_> {
             let mut place = self.choices.place_of(&source);
             if let Some(within) = within {
                 place.directory = Path::new(PROJECT_DIRECTORY).join(within).components().collect();
+                self.layout.notes.extend(place.is_file.then(|| format!(
+                    "{service} may write {}, so that is data, which git cannot replace; if it only reads it, add :ro",
+                    source.display()
+                )));
             }
             self.add(service, entry.clone(), place, Origin::Directory(source));
             return Ok(());

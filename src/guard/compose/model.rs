@@ -38,6 +38,9 @@ pub struct Invocation {
     pub files: Vec<PathBuf>,
     pub env_files: Vec<PathBuf>,
     pub profiles: BTreeSet<String>,
+    /// The services of these profiles that do not belong to the application, because nobody had started them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub left_out: BTreeSet<String>,
     pub name: Option<String>,
 }
 
@@ -173,7 +176,8 @@ impl Model {
                 return Err(invalid(&error));
             }
         };
-        let config: Config = serde_json::from_str(&printed).map_err(|error| invalid(&error))?;
+        let mut config: Config = serde_json::from_str(&printed).map_err(|error| invalid(&error))?;
+        config.services.retain(|name, _| !invocation.left_out.contains(name));
         if config.services.is_empty() {
             return Err(invalid(&"it has no services"));
         }

@@ -293,6 +293,21 @@ impl Project {
         Ok(())
     }
 
+    /// Removes the stopped containers whose network `docker network prune` has taken, so that Compose makes both anew.
+    pub async fn remove_stranded(&self) -> Result<(), GuardError> {
+        let Started(all) = self.started().await?;
+        for container in all.iter().filter(|one| one.is_guarded() && !one.is_running()) {
+            if container.is_stranded(&self.docker).await? {
+                tracing::info!(
+                    "removing the container {}, whose network is gone",
+                    container.name()
+                );
+                self.docker.delete(&format!("/containers/{}", container.id)).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// The containers that were created without the override. Fails if they are those of another project.
     async fn unguarded(&self) -> Result<Vec<Container>, GuardError> {
         let mut all = containers::list(&self.docker, "project", &self.name).await?;

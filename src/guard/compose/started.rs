@@ -101,6 +101,27 @@ fn difference(container: &Container, service: &Service, image: &Image) -> Option
     bound.symmetric_difference(&published).next().map(|port| format!("the port {port}"))
 }
 
+/// The profiles that enable the `running` services, and their other services that have never been `created`. Any profile
+/// of a service may have started it, or its name alone (Compose specification, "Profiles").
+fn profiles_for(
+    config: &Config,
+    running: &BTreeSet<&str>,
+    created: &BTreeSet<String>,
+) -> (BTreeSet<String>, BTreeSet<String>) {
+    let members = |profile: &String| {
+        let all = config.services.iter().filter(|(_, one)| one.profiles.contains(profile));
+        all.map(|(name, _)| name.clone()).collect::<Vec<_>>()
+    };
+    let idle = |profile: &&String| {
+        members(profile).iter().filter(|name| !running.contains(name.as_str())).count()
+    };
+    let services = running.iter().filter_map(|name| config.services.get(*name));
+    let profiles: BTreeSet<_> =
+        services.filter_map(|one| one.profiles.iter().min_by_key(idle).cloned()).collect();
+    let left_out = profiles.iter().flat_map(members).filter(|it| !created.contains(it)).collect();
+    (profiles, left_out)
+}
+
 impl Started {
     /// Completes what the user has given by the options with which the project was started.
     pub async fn invocation(docker: &Docker, given: &Invocation) -> Result<Invocation, GuardError> {
@@ -115,6 +136,7 @@ impl Started {
         all.retain(|one| {
             !one.is_one_off() && one.listed_paths("project.config_files").next() == first
         });
+        let created: BTreeSet<_> = all.iter().map(|one| one.service().to_owned()).collect();
         // Stopped containers count only if they are all that is left of the project.
         if all.iter().any(Container::is_running) {
             all.retain(Container::is_running);
@@ -148,12 +170,9 @@ impl Started {
         let every_profile = Invocation { profiles: ["*".to_owned()].into(), ..started.clone() };
         // A profile that is not in use may not even be valid.
         if let Ok(Model { config, .. }) = Model::read(&every_profile).await {
-            let running = all
-                .iter()
-                .filter(|one| one.is_running())
-                .filter_map(|one| config.services.get(one.service()));
-            started.profiles =
-                running.filter_map(|service| service.profiles.first().cloned()).collect();
+            let running = all.iter().filter(|one| one.is_running()).map(Container::service);
+            (started.profiles, started.left_out) =
+                profiles_for(&config, &running.collect(), &created);
         }
         Ok(started)
     }
@@ -177,9 +196,11 @@ impl Started {
         families(&self.running().map(|one| one.state.pid).collect::<Vec<_>>())
     }
 
-    /// The ports on which each running service listens. Blocks.
-    pub fn ports(&self) -> BTreeMap<String, BTreeSet<Port>> {
-        let ports = self.processes().into_iter().map(|pids| listening_ports(&pids));
+    /// The ports on which each running service listens. `known` are numbers that are not ephemeral. Blocks.
+    pub fn ports(&self, known: &BTreeSet<u16>) -> BTreeMap<String, BTreeSet<Port>> {
+        let ports = self.running().zip(self.processes()).map(|(one, pids)| {
+            listening_ports(&pids, &one.named_numbers().chain(known.iter().copied()).collect())
+        });
         self.running().map(|one| one.service().to_owned()).zip(ports).collect()
     }
 
@@ -269,5 +290,29 @@ impl Started {
             }
         }
         file
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_profile_starts_no_service_that_never_ran() {
+        let config = serde_json::from_value(json!({"services": {
+            "web": {},
+            "mail": {"profiles": ["debug", "live"]},
+            "reset": {"profiles": ["debug"]},
+            "proxy": {"profiles": ["tools"]},
+            "wipe": {"profiles": ["tools"]},
+            "migrate": {"profiles": ["tools"]},
+        }}))
+        .unwrap();
+        let created = ["web", "mail", "proxy", "migrate"].map(String::from).into();
+        let (profiles, left_out) =
+            profiles_for(&config, &["web", "mail", "proxy"].into(), &created);
+        assert_eq!((list(profiles), list(left_out)), ("live, tools".into(), "wipe".into()));
     }
 }

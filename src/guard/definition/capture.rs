@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use super::image_archive::ImageArchive;
 use super::installation::Installation;
 use super::project_copy::{PinnedImage, ProjectCopy};
 use super::{Definition, Store};
@@ -119,23 +120,18 @@ fn list_sources(
     })
 }
 
-/// With containerd's store, `docker save` leaves out the layers that it has only unpacked (moby, issue 49473).
-fn check_layers(archive: &Path, name: &str) -> Result<(), GuardError> {
-    let tar =
-        |words: &[&str]| tool::output(tool::command("tar").arg("--file").arg(archive).args(words));
-    let names = tar(&["--list"]).map_err(failed("read", archive))?;
-    // An archive without a readable manifest is refused below.
-    let manifest = tar(&["--extract", "--to-stdout", "manifest.json"]).unwrap_or_default();
-    let manifest: Value = serde_json::from_str(&manifest).unwrap_or_default();
-    let is_there = |layer: &Value| names.lines().any(|name| layer == name);
-    if is_there(&manifest[0]["Config"])
-        && manifest[0]["Layers"].as_array().into_iter().flatten().all(is_there)
-    {
-        return Ok(());
-    }
-    Err(GuardError::Input(format!(
-        "Docker cannot export the image {name}, because it lacks the packed form of a layer; remove the images that share its layers, and pull it again"
-    )))
+/// Stores an image of this machine, so that the others need no registry.
+pub(super) fn pack_image(
+    name: &str,
+    image: &Image,
+    store: &Store,
+    installation: &Installation,
+) -> Result<PinnedImage, GuardError> {
+    let reference = format!("localhost/litefs-py:{}", image.id.trim_start_matches("sha256:"));
+    tool::docker(&["tag", &image.id, &reference])
+        .map_err(GuardError::system("pack the project"))?;
+    let archive = ImageArchive::save(&reference, name, store, installation.root())?;
+    Ok(PinnedImage { name: name.to_owned(), reference, archive: Some(archive) })
 }
 
 /// Stores the output of a program.
@@ -400,24 +396,6 @@ impl Capture {
         })
     }
 
-    fn store_images(&self, store: &Store) -> Result<Vec<PinnedImage>, GuardError> {
-        let pin = |(name, Chosen { image, pinned }): (&String, &Chosen)| {
-            if let Some(pinned) = pinned {
-                return Ok(pinned.clone());
-            }
-            let reference =
-                format!("localhost/litefs-py:{}", image.id.trim_start_matches("sha256:"));
-            let tagged = tool::docker(&["tag", &image.id, &reference]);
-            tagged.map_err(GuardError::system("pack the project"))?;
-            let mut save = tool::command("docker");
-            save.args(["save", &reference]);
-            let archive = store_output(store, save)?;
-            check_layers(&store.path_of(&archive), name)?;
-            Ok(PinnedImage { name: name.clone(), reference, archive: Some(archive) })
-        };
-        self.images.iter().map(pin).collect()
-    }
-
     /// The path in a copy of the project in `directory`.
     fn relocate(&self, path: &Path, directory: &Path) -> PathBuf {
         let within = path.strip_prefix(self.model.directory()).ok().filter(|_| self.includes(path));
@@ -493,7 +471,11 @@ impl Capture {
         installation: &Installation,
         definition: &mut Definition,
     ) -> Result<(), GuardError> {
-        let images = self.store_images(store)?;
+        let pin = |(name, Chosen { image, pinned }): (&String, &Chosen)| match pinned {
+            Some(pinned) => Ok(pinned.clone()),
+            None => pack_image(name, image, store, installation),
+        };
+        let images = self.images.iter().map(pin).collect::<Result<Vec<_>, _>>()?;
         let archive = self.store_files(store)?;
         let directory = installation.project_directory();
         let model = serde_json::to_value(self.relocated(&directory, &images)).unwrap_or_default();
@@ -511,27 +493,5 @@ impl Capture {
             invocation: Some(self.invocation.clone()),
         });
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_exported_image_that_lacks_a_layer_is_refused() {
-        let top = tempfile::tempdir().unwrap();
-        let manifest = r#"[{"Config": "config", "Layers": ["first", "second"]}]"#;
-        for name in ["manifest.json", "config", "first", "second"] {
-            fs::write(top.path().join(name), manifest).unwrap();
-        }
-        let check = |names: &[&str]| {
-            let mut tar = Command::new("tar");
-            tool::output(tar.current_dir(&top).args(["-cf", "image.tar"]).args(names)).unwrap();
-            check_layers(&top.path().join("image.tar"), "notes:1")
-        };
-        assert!(check(&["manifest.json", "config", "first", "second"]).is_ok());
-        assert!(check(&["manifest.json", "config", "first"]).is_err());
-        assert!(check(&["config"]).is_err());
     }
 }

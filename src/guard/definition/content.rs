@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::claims::Claims;
-use super::project_copy::ProjectCopy;
+use super::project_copy::{PinnedImage, ProjectCopy};
 use crate::compose::config::Config;
 use crate::mode::Mode;
 use crate::observation::Observed;
@@ -59,14 +59,13 @@ impl Definition {
 
     /// Whether it runs other programs or images, which may change the format of the data.
     pub fn has_other_software_than(&self, earlier: &Self) -> bool {
-        let images = |it: &Self| {
-            it.project
-                .iter()
-                .flat_map(|project| &project.images)
-                .map(|image| image.reference.clone())
-                .collect::<Vec<_>>()
-        };
+        let images =
+            |it: &Self| it.images().map(|image| image.reference.clone()).collect::<Vec<_>>();
         self.command.first() != earlier.command.first() || images(self) != images(earlier)
+    }
+
+    pub(super) fn images(&self) -> impl Iterator<Item = &PinnedImage> {
+        self.project.iter().flat_map(|project| &project.images)
     }
 
     pub fn claims(&self) -> Claims {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | |
 //! | 2 | The observation |
-//! | 3 | The options `--user` and `--app-version` |
+//! | 3 | The options `--user` and `--app-version`; images in pieces; the services that are left out; clones |
 //!
 //! Each format only adds fields, whose defaults say what a definition without them meant. A machine that would ignore
 //! one must not run the application, so it refuses a later format. An approval names the hash of the stored bytes. So a
@@ -17,6 +17,9 @@ use serde::{Deserialize, Serialize};
 use super::Definition;
 
 const FORMAT: u32 = 3;
+
+/// Each format begins with this, and no archive does.
+pub(super) const BEGINNING: &[u8] = br#"{"format":"#;
 
 #[derive(Serialize)]
 struct Stored<'a> {

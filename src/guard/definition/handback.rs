@@ -200,6 +200,7 @@ impl Handback {
             files: project.files.iter().map(moved).collect(),
             env_files: given.env_files.iter().map(moved).collect(),
             profiles: given.profiles,
+            left_out: given.left_out,
             name: None,
         };
         let mut automatic =

@@ -6,22 +6,20 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::project_copy::PinnedImage;
-use super::{Definition, Store, editable, format};
+use super::{Definition, Store, editable, format, local_images};
 use crate::compose::{PROJECT_DIRECTORY, Project};
 use crate::error::{GuardError, failed};
 use crate::paths::guard_directory;
 use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
-use crate::tool::{self, docker};
 use crate::tree::{remove_tree, walk};
 use crate::usual_paths::{self, UsualPaths};
+use litefs_py_base::applications::INSTALLATIONS_DIRECTORY;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::durable;
 
 /// A machine runs the defined applications while this service does.
 pub const SERVICE: &str = "litefs-py-apps.service";
 
-const ROOT: &str = "/var/lib/litefs-py-apps";
 const UNITS: &str = "/run/systemd/system";
 const DEFINITION_FILE: &str = "definition.json";
 /// It is written last, so it names only a complete installation.
@@ -41,7 +39,11 @@ fn units_of(definition: &Definition) -> Option<Units> {
 
 impl Installation {
     pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), directory: Path::new(ROOT).join(name), has_service: true }
+        Self {
+            name: name.to_owned(),
+            directory: Path::new(INSTALLATIONS_DIRECTORY).join(name),
+            has_service: true,
+        }
     }
 
     /// An installation below `root` that touches nothing else on the machine. The caller runs its guard.
@@ -51,12 +53,17 @@ impl Installation {
 
     /// The installations of this machine.
     pub fn all() -> Vec<Self> {
-        let entries = fs::read_dir(ROOT).into_iter().flatten().flatten();
+        let entries = fs::read_dir(INSTALLATIONS_DIRECTORY).into_iter().flatten().flatten();
         entries.filter_map(|entry| Some(Self::new(entry.file_name().to_str()?))).collect()
     }
 
     pub fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// The directory of all installations.
+    pub(super) fn root(&self) -> &Path {
+        self.directory.parent().unwrap_or(&self.directory)
     }
 
     /// Where an update keeps a copy of the data while it runs.
@@ -179,6 +186,12 @@ impl Installation {
         if let Ok(old) = self.definition() {
             Self::uninstall(&old, new.as_ref())
                 .map_err(GuardError::system("remove the application"))?;
+            local_images::record(&old, &self.directory)?;
+            if new.is_none() {
+                // What a registry has provided is the user's own again.
+                let pulled = old.images().filter(|image| image.archive.is_none());
+                self.remove_images_except(pulled.map(|it| it.reference.clone()).collect())?;
+            }
         }
         if new.as_ref().is_none_or(|new| !new.mode().policy().replaces_original) {
             usual_paths::give_back(&self.directory, true)?;
@@ -220,26 +233,7 @@ impl Installation {
                 project.files.first().map_or(Path::new(""), |it| it),
             )?;
         }
-        let is_kept = |image: &PinnedImage| {
-            next.is_some_and(|next| next.images.iter().any(|it| it.reference == image.reference))
-        };
-        for image in project.images.iter().filter(|it| !is_kept(it)) {
-            let id_of = |name| docker(&["image", "inspect", "--format={{.Id}}", name]).ok();
-            let successor =
-                next.iter().flat_map(|next| &next.images).find(|it| it.name == image.name);
-            // The name would otherwise keep standing for the replaced image. It comes back with the new one.
-            if successor.is_some()
-                && id_of(&image.name) == id_of(&image.reference)
-                && !image.name.contains('@')
-            {
-                let _ = docker(&["image", "rm", "--force", "--no-prune", &image.name]);
-            }
-            if image.archive.is_none() {
-                continue;
-            }
-            // It fails while a container has the image, which then stays until `docker image prune --all`.
-            let _ = docker(&["image", "rm", &image.reference]);
-        }
+        new.iter().for_each(|new| local_images::pass_on_names(old, new));
         Ok(())
     }
 
@@ -266,29 +260,21 @@ impl Installation {
         start().map_err(GuardError::system("start the guard"))
     }
 
-    /// Pulls or loads the images that this machine lacks.
+    /// Fetches the images that this machine lacks, and removes those that no release in the store has any more.
     pub fn fetch_images(&self, store: &Store) -> Result<(), GuardError> {
         let definition = self.definition()?;
-        let has = |name: &str| docker(&["image", "inspect", "--format={{.Id}}", name]).is_ok();
-        for PinnedImage { name, reference, archive } in
-            definition.project.iter().flat_map(|project| &project.images)
-        {
-            if !has(reference) {
-                tracing::info!("fetching the image {name} of {}", self.name);
-                let mut command = tool::command("docker");
-                match archive {
-                    Some(id) => {
-                        command.args(["load", "--quiet"]).stdin(store.open(id, &self.directory)?)
-                    }
-                    None => command.args(["pull", "--quiet", reference]),
-                };
-                tool::output(&mut command).map_err(failed("fetch the image", name.as_ref()))?;
-            }
-            if definition.mode().policy().replaces_original && !has(name) {
-                // The user's own commands go by this name. It fails for one with a digest, which needs no tag.
-                let _ = docker(&["tag", reference, name]);
-            }
+        local_images::fetch(&definition, store, &self.directory)?;
+        let Some(mut kept) = store.image_references() else { return Ok(()) };
+        kept.extend(definition.images().map(|image| image.reference.clone()));
+        self.remove_images_except(kept)
+    }
+
+    /// The images of the other installations stay too. A clone has those of its original.
+    fn remove_images_except(&self, mut kept: BTreeSet<String>) -> Result<(), GuardError> {
+        let others = Self::all().into_iter().filter(|other| other.name != self.name);
+        for other in others.filter_map(|other| other.definition().ok()) {
+            kept.extend(other.images().map(|image| image.reference.clone()));
         }
-        Ok(())
+        local_images::remove_except(&kept, &self.directory)
     }
 }

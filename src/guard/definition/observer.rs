@@ -9,7 +9,7 @@ use crate::compose::{
 };
 use crate::error::GuardError;
 use crate::needs::Need;
-use crate::observation::{Observed, Process, list, listening_ports};
+use crate::observation::{Observed, Process, list, listening_ports, numbers_in};
 use crate::payload::Payload;
 use crate::places::{Place, belongs_to_the_machine};
 use crate::settings::{Settings, Workload};
@@ -41,6 +41,18 @@ fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
     let uids =
         processes.iter().map(|process| process.uid).chain(named).filter(|uid| *uid != 0).collect();
     Evidence { processes, names: units.all().map(|unit| unit.stem().to_owned()).collect(), uids }
+}
+
+/// The numbers that a service's command lines, variables and settings name, and its known ports. Blocks.
+fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
+    let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
+    let files = pids.iter().flat_map(of_process).chain(observed.settings_files.iter().cloned());
+    let mut numbers = observed.port_numbers();
+    numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
+    for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {
+        numbers.extend(numbers_in(&String::from_utf8_lossy(&content)));
+    }
+    numbers
 }
 
 impl Observation {
@@ -114,12 +126,17 @@ impl Observation {
             .extend(Accounts::groups().names_of(self.processes.iter().map(|process| process.gid)));
         let programs: BTreeSet<_> =
             self.processes.iter().map(|process| process.program.clone()).collect();
+        observed.settings_roots.extend(evidence.settings_roots(&data));
+        observed.settings_files = settings_files(
+            &observed.settings_roots,
+            &[&data[..], &settings.choices.local].concat(),
+        );
         if self.pids.is_empty() {
             if observed.ports.is_empty() {
                 self.notes.push("it is not running here, so its ports are unknown; app update on its active machine records them".into());
             }
         } else {
-            let ports = listening_ports(&self.pids);
+            let ports = listening_ports(&self.pids, &named_numbers(&self.pids, settings, observed));
             observed.needs = users.into_iter().map(Need::User).collect();
             observed.needs.extend(
                 ports
@@ -157,11 +174,6 @@ impl Observation {
                 .filter(|program| !is_replicated(program) && programs.contains(program))
                 .map(Need::Path),
         );
-        observed.settings_roots.extend(evidence.settings_roots(&data));
-        observed.settings_files = settings_files(
-            &observed.settings_roots,
-            &[&data[..], &settings.choices.local].concat(),
-        );
         let written = self.processes.iter().flat_map(|process| &process.written);
         let stays = written.filter(|path| {
             path.is_file()
@@ -190,7 +202,7 @@ impl Observation {
 
     fn observe_services(&mut self, model: &Model, application: &str) {
         let observed = &mut self.observed;
-        observed.ports.extend(self.started.ports());
+        observed.ports.extend(self.started.ports(&observed.port_numbers()));
         observed.ports.retain(|service, _| model.config.services.contains_key(service));
         if !self.pids.is_empty() {
             observed.unhealthy = self

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::image_archive::ImageArchive;
 use crate::compose::Invocation;
 use crate::compose::config::Config;
 
@@ -28,8 +29,8 @@ pub(super) struct PinnedImage {
     pub name: String,
     /// A name that never means another image.
     pub reference: String,
-    /// The id of its archive, if no registry has it.
-    pub archive: Option<String>,
+    /// It has one if no registry has the image.
+    pub archive: Option<ImageArchive>,
 }
 
 impl ProjectCopy {
@@ -39,6 +40,12 @@ impl ProjectCopy {
 
     pub(super) fn config(&self) -> serde_json::Result<Config> {
         Config::deserialize(&self.model)
+    }
+
+    /// The ids of all its files in the store.
+    pub(super) fn stored_files(&self) -> impl Iterator<Item = &String> {
+        let archives = self.images.iter().filter_map(|image| image.archive.as_ref());
+        archives.flat_map(ImageArchive::ids).chain([&self.archive])
     }
 
     /// The user's own directory.

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -51,6 +52,19 @@ fn create_private(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
 }
 
+/// A file without a name in a local directory.
+pub(super) fn nameless_file(directory: &Path) -> Result<File, GuardError> {
+    let path = directory.join(format!(".{PARTIAL}-{:x}", rand::random::<u64>()));
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(failed("create", directory))?;
+    let file = create_private(&path).map_err(failed("create", &path))?;
+    fs::remove_file(&path).map_err(failed("remove", &path))?;
+    Ok(file)
+}
+
 fn check_size(definition_bytes: u64) -> Result<(), GuardError> {
     if definition_bytes <= DEFINITION_BYTES_MAX {
         return Ok(());
@@ -67,6 +81,7 @@ impl Store {
         Self { directory: mount.join(DIRECTORY).join(application) }
     }
 
+    #[cfg(test)]
     pub(super) fn path_of(&self, id: &str) -> PathBuf {
         self.directory.join(id)
     }
@@ -92,6 +107,24 @@ impl Store {
         put(content).map_err(failed("write to", &self.directory))
     }
 
+    /// Like [`Self::put`], for a part of a local file. It writes nothing if the store has that, so the backup gets nothing.
+    pub(super) fn put_part(
+        &self,
+        mut file: &File,
+        part: &Range<u64>,
+    ) -> Result<String, GuardError> {
+        let cannot_read = GuardError::system("read a temporary file");
+        let mut content = || {
+            file.seek(SeekFrom::Start(part.start)).map_err(&cannot_read)?;
+            Ok::<_, GuardError>(file.take(part.end - part.start))
+        };
+        let id = copy(&mut content()?, &mut io::sink()).map_err(&cannot_read)?;
+        if self.get(&id, u64::MAX, &mut io::sink()).is_ok() {
+            return Ok(id);
+        }
+        self.put(&mut content()?)
+    }
+
     fn get(&self, id: &str, bytes_max: u64, to: &mut impl Write) -> Result<(), GuardError> {
         if unhex::<ID_BYTES>(id).is_none() {
             return Err(GuardError::Input(format!("{id:?} is not the id of a definition")));
@@ -107,13 +140,11 @@ impl Store {
         Ok(())
     }
 
-    /// Returns a verified copy that has no name. It is made in the local directory `beside`.
-    pub(super) fn open(&self, id: &str, beside: &Path) -> Result<File, GuardError> {
-        let path = beside.join(format!(".{PARTIAL}-{id}"));
-        let mut file = create_private(&path).map_err(failed("create", &path))?;
-        fs::remove_file(&path).map_err(failed("remove", &path))?;
-        self.get(id, u64::MAX, &mut file)?;
-        file.rewind().map_err(failed("read", &path))?;
+    /// Returns a verified copy of these files, one after the other. It has no name, and is in the local directory `beside`.
+    pub(super) fn open(&self, ids: &[String], beside: &Path) -> Result<File, GuardError> {
+        let mut file = nameless_file(beside)?;
+        ids.iter().try_for_each(|id| self.get(id, u64::MAX, &mut file))?;
+        file.rewind().map_err(failed("read a file in", beside))?;
         Ok(file)
     }
 
@@ -122,7 +153,7 @@ impl Store {
         fs::create_dir_all(directory).map_err(failed("create", directory))?;
         let mut tar = tool::command("tar");
         tar.args(["--extract", "--file=-", "--numeric-owner", "--directory"]).arg(directory);
-        tar.stdin(self.open(&project.archive, directory)?);
+        tar.stdin(self.open(std::slice::from_ref(&project.archive), directory)?);
         tool::output(&mut tar).map(drop).map_err(failed("unpack the project in", directory))
     }
 
@@ -168,12 +199,29 @@ impl Store {
         self.files().into_iter().filter(|(_, id)| self.read(id).is_ok()).max().map(|(_, id)| id)
     }
 
+    /// The references of the images of all definitions in the store. Returns `None` if one of its files cannot be read.
+    pub(super) fn image_references(&self) -> Option<BTreeSet<String>> {
+        let mut references = BTreeSet::new();
+        for entry in fs::read_dir(&self.directory).ok()? {
+            let id = entry.ok()?.file_name().into_string().ok()?;
+            if unhex::<ID_BYTES>(&id).is_none() {
+                continue;
+            }
+            let mut head = Vec::new();
+            let file = File::open(self.directory.join(&id)).ok()?;
+            file.take(format::BEGINNING.len() as u64).read_to_end(&mut head).ok()?;
+            if head == format::BEGINNING {
+                references.extend(self.read(&id).ok()?.images().map(|it| it.reference.clone()));
+            }
+        }
+        Some(references)
+    }
+
     /// Removes all but these definitions and their archives.
     pub fn keep_only(&self, ids: &[&str]) -> Result<(), GuardError> {
         let mut kept: BTreeSet<String> = ids.iter().map(|id| (*id).to_owned()).collect();
         for project in ids.iter().filter_map(|id| self.read(id).ok()?.project) {
-            kept.extend(project.images.into_iter().filter_map(|image| image.archive));
-            kept.insert(project.archive);
+            kept.extend(project.stored_files().cloned());
         }
         for (_, id) in self.files().into_iter().filter(|(_, id)| !kept.contains(id)) {
             let path = self.directory.join(id);
@@ -208,7 +256,7 @@ mod tests {
         assert_eq!(store.read(&id).unwrap(), definition("web"));
         fs::rename(store.directory.join(other), store.directory.join(&id)).unwrap();
         assert!(store.read(&id).unwrap_err().to_string().contains("has been changed"));
-        assert!(store.open(&id, mount.path()).is_err());
+        assert!(store.open(&[id], mount.path()).is_err());
         assert!(matches!(store.read("../../etc/passwd"), Err(GuardError::Input(_))));
     }
 

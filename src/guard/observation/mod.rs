@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::needs::Need;
-pub use ports::{Port, Protocol, listening_ports, ports_of_machine};
+pub use ports::{Port, Protocol, listening_ports, numbers_in, ports_of_machine};
 pub use process::{FileId, Process, find_user_of, written_files};
 
 /// The part of a definition that does not follow from its options.
@@ -48,6 +48,10 @@ pub struct Observed {
 }
 
 impl Observed {
+    pub fn port_numbers(&self) -> BTreeSet<u16> {
+        self.ports.values().flatten().map(|port| port.number).collect()
+    }
+
     pub fn ports_of(&self, service: &str) -> impl Iterator<Item = &Port> {
         self.ports.get(service).into_iter().flatten()
     }

@@ -93,8 +93,9 @@ fn sockets_of(process: &Process) -> impl Iterator<Item = u64> {
     })
 }
 
-/// The ports of those processes that are not stopped, except ephemeral ones.
-pub fn listening_ports(pids: &[u32]) -> BTreeSet<Port> {
+/// The ports of those processes that are not stopped, except ephemeral ones. A number that is `named` somewhere is not
+/// ephemeral, although it may be in the kernel's range, as the 51820 of `WireGuard` is.
+pub fn listening_ports(pids: &[u32], named: &BTreeSet<u16>) -> BTreeSet<Port> {
     let mut namespaces = BTreeSet::new();
     let mut all = Vec::new();
     let mut sockets = BTreeSet::new();
@@ -107,7 +108,12 @@ pub fn listening_ports(pids: &[u32]) -> BTreeSet<Port> {
     }
     let ephemeral = ephemeral_ports();
     let own = all.into_iter().filter(|(inode, _)| sockets.contains(inode)).map(|(_, port)| port);
-    own.filter(|port| !ephemeral.contains(&port.number)).collect()
+    own.filter(|port| !ephemeral.contains(&port.number) || named.contains(&port.number)).collect()
+}
+
+/// The numbers in a text that could name a port.
+pub fn numbers_in(text: &str) -> impl Iterator<Item = u16> {
+    text.split(|one: char| !one.is_ascii_alphanumeric()).filter_map(|word| word.parse().ok())
 }
 
 pub fn ports_of_machine() -> Vec<Port> {
@@ -127,11 +133,20 @@ mod tests {
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port =
             Port::new([127, 0, 0, 1].into(), tcp.local_addr().unwrap().port(), Protocol::Tcp);
-        let seen = listening_ports(&[std::process::id()]);
+        let seen = listening_ports(&[std::process::id()], &BTreeSet::new());
         assert!(seen.contains(&port) && ports_of_machine().contains(&port));
         assert!(seen.iter().all(|it| it.number != client.local_addr().unwrap().port()));
         drop(tcp);
-        assert!(!listening_ports(&[std::process::id()]).contains(&port));
+        assert!(!listening_ports(&[std::process::id()], &BTreeSet::new()).contains(&port));
+    }
+
+    #[test]
+    fn a_port_in_the_ephemeral_range_is_seen_if_it_is_named() {
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let number = server.local_addr().unwrap().port();
+        let named = numbers_in(&format!("[Interface]\nListenPort={number}\n")).collect();
+        let seen = listening_ports(&[std::process::id()], &named);
+        assert!(seen.iter().any(|it| it.number == number));
     }
 
     #[test]

@@ -193,7 +193,7 @@ impl Units {
         Ok(condition.or_worse(Condition::of_ports(
             &self.main.0,
             &expected,
-            &listening_ports(&processes),
+            &listening_ports(&processes, &observed.port_numbers()),
             inquiry,
         )))
     }
