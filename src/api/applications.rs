@@ -95,6 +95,17 @@ pub trait Applications: Send + Sync {
 
     /// Connects to the instance, on another machine.
     fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
+
+    /// Stops the instance and starts it again on its machine, and waits until it is ready.
+    fn restart<'a>(&'a self, name: &'a str, time: Duration) -> Outcome<'a, ApplicationStatus>;
+
+    /// Connects to the process that runs a command inside the instance of an epoch, if the ticket is valid.
+    fn exec<'a>(
+        &'a self,
+        name: &'a str,
+        epoch: u64,
+        ticket: &'a str,
+    ) -> Outcome<'a, Box<dyn ByteStream>>;
 }
 
 /// `None`: the node has a flat mount, or LiteFS as its engine.
@@ -204,6 +215,15 @@ pub(super) async fn stop(
     act(service, &name, ApplicationAction::Stop, &query).await
 }
 
+pub(super) async fn restart(
+    service: Service,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+) -> Answer<ApplicationStatus> {
+    let time = query.read()?;
+    Ok(Json(supported(service)?.restart(&name, time).await?))
+}
+
 pub(super) async fn forget(
     service: Service,
     PathParams(name): PathParams<String>,
@@ -291,16 +311,41 @@ pub(super) async fn connect(
     let has_chunks =
         offered.to_str().is_ok_and(|all| all.split(',').any(|one| one.trim() == CHUNKED_TUNNEL));
     let wanted = TunnelRequest { epoch: query.epoch, port: query.port, has_chunks };
-    let Tunnel { mut stream, has_chunks, place } =
-        supported(service)?.connect(&name, wanted).await?;
+    let Tunnel { stream, has_chunks, place } = supported(service)?.connect(&name, wanted).await?;
+    Ok(upgrade(request, if has_chunks { CHUNKED_TUNNEL } else { "tcp" }, stream, place))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ExecQuery {
+    epoch: u64,
+    ticket: String,
+}
+
+pub(super) async fn exec(
+    service: Service,
+    PathParams(name): PathParams<String>,
+    QueryParams(ExecQuery { epoch, ticket }): QueryParams<ExecQuery>,
+    request: Request,
+) -> Result<Response, Rejection> {
+    let stream = supported(service)?.exec(&name, epoch, &ticket).await?;
+    Ok(upgrade(request, "tcp", stream, ()))
+}
+
+/// Joins the request's connection to `stream`. `kept` is dropped when they have ended.
+fn upgrade(
+    request: Request,
+    protocol: &'static str,
+    mut stream: Box<dyn ByteStream>,
+    kept: impl Send + 'static,
+) -> Response {
     tokio::spawn(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {
             // An error needs no report, because both sides see their connection end.
             let _ = copy_bidirectional(&mut TokioIo::new(client), &mut stream).await;
         }
-        drop(place);
+        drop(kept);
     });
-    let protocol = if has_chunks { CHUNKED_TUNNEL } else { "tcp" };
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }

@@ -42,5 +42,5 @@ pub use access::{TokenFileError, read_token_now};
 pub use applications::{Applications, ByteStream, Tunnel, TunnelRequest};
 pub use openapi::document;
 pub use server::{ApiError, Options, Serving, serve};
-pub use socket::{ShortPath, bind_socket};
+pub use socket::bind_socket;
 pub use transfer::POSITION;

@@ -1,55 +1,20 @@
 //! The API's Unix socket. It is created so that nobody else can open it at any moment, and its path may be longer
 //! than the system allows for sockets.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
 };
 
-/// unix(7): `sun_path` has 108 bytes, of which one ends the path.
-const PATH_MAX: usize = 107;
+use litefs_py_base::ShortPath;
 
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 128;
-
-/// A path that fits into the address of a Unix socket, and leads to the same place.
-pub struct ShortPath {
-    path: PathBuf,
-    /// The short path leads through this open directory.
-    _directory: Option<File>,
-}
-
-impl ShortPath {
-    /// Shortens `path`, if it is too long, by going through its open directory in `/proc/self/fd`.
-    ///
-    /// # Errors
-    /// The directory cannot be opened.
-    pub fn of(path: &Path) -> io::Result<Self> {
-        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
-        };
-        if path.as_os_str().len() <= PATH_MAX {
-            return Ok(Self { path: path.to_owned(), _directory: None });
-        }
-        let directory = File::options()
-            .read(true)
-            .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
-            .open(directory)?;
-        let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
-        Ok(Self { path, _directory: Some(directory) })
-    }
-
-    #[must_use]
-    pub fn as_path(&self) -> &Path {
-        &self.path
-    }
-}
 
 /// Listens on a non-blocking Unix socket of mode 0660 (authenticated-access). A socket left by an earlier process is
 /// replaced atomically. The directory is created if it is missing, because /run is empty after each boot.

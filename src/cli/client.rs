@@ -16,7 +16,8 @@ use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::{Exit, Failure};
-use litefs_py_api::{ByteStream, ShortPath};
+use litefs_py_api::ByteStream;
+use litefs_py_base::ShortPath;
 use litefs_py_mesh::http;
 
 /// How long connecting may take.

@@ -15,7 +15,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// By command. `tests/cluster/test_command_line.py` runs them. A line has at most 78 characters, so that a terminal breaks none.
-pub const EXAMPLES: [(&str, &str); 23] = [
+pub const EXAMPLES: [(&str, &str); 25] = [
     (
         "status",
         "# See the members, the applications and whether the cluster is safe
@@ -56,6 +56,14 @@ litefs-py app logs web --follow",
     ),
     ("app test", "# Prove that each standby can run the application\nlitefs-py app test web"),
     ("app move", "# Make n2 the active machine\nlitefs-py app move web --to n2"),
+    (
+        "app exec",
+        "# List its files, whichever machine runs it
+litefs-py app exec web -- ls -l /litefs/web
+# In the crontab of every machine, where it runs once
+litefs-py app exec web --if-active -- touch /litefs/web/checked",
+    ),
+    ("app restart", "# Let it read its settings again\nlitefs-py app restart web"),
     ("app stop", "# Stop it on all machines\nlitefs-py app stop web"),
     ("app start", "# Start it again\nlitefs-py app start web"),
     (

@@ -172,6 +172,9 @@ enum Command {
     /// Runs an application for `run`, and kills it when the grant runs out.
     #[command(hide = true)]
     RunWatchdog(run::WatchdogArgs),
+    /// Runs one command of `app exec` inside an application.
+    #[command(hide = true)]
+    RunExec(run::ExecArgs),
     /// Tells systemd whether a service of `run --unit` may start.
     #[command(hide = true)]
     RunPermit(run::PermitArgs),
@@ -206,6 +209,7 @@ impl Cli {
             Command::Dev(args) => dev::run(&args),
             Command::Run(args) => run::run(&args),
             Command::RunWatchdog(args) => run::run_watchdog(&args),
+            Command::RunExec(args) => run::run_exec(&args),
             Command::RunPermit(args) => run::check_permit(&args),
             Command::Cleanup(args) => run::clean_up(&args),
             Command::App(args) => app::run(&args),

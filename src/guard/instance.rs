@@ -16,8 +16,9 @@ use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_marked};
 use super::settings::Settings;
-use super::tool::NOT_INHERITED;
-use super::watchdog::{OWN_PROGRAM, SIGNAL_MAX, TERMINATE};
+use super::tool::{NOT_INHERITED, OWN_PROGRAM};
+use super::watchdog::{SIGNAL_MAX, TERMINATE};
+use litefs_py_base::applications::EXEC_SOCKET;
 
 pub struct Instance {
     /// This stream is only read. Orders are written to its clone, which needs no runtime and never blocks.
@@ -87,6 +88,9 @@ impl Instance {
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("litefs-py").arg("run-watchdog");
         command.args(open_files.map(|limit| format!("--open-files={limit}")));
+        if let Some(installed) = &settings.installation {
+            command.arg("--exec-socket").arg(installed.directory.join(EXEC_SOCKET));
+        }
         match &payload.kind {
             Kind::Command(words) if payload.is_plain() => command.arg("--").args(words),
             _ => command.arg(format!("--application={}", settings.name)),

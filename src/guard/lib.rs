@@ -4,7 +4,7 @@
 //! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
 //! and holds the floating [`address`], while a [`monitor`] checks its [`health`]. The instance runs below a [`watchdog`], a
 //! second process that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever
-//! the instance runs.
+//! the instance runs. The watchdog also lets root [`exec`] a command in what is [`running`].
 //!
 //! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
 //! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. The [`inspector`] reports
@@ -24,6 +24,7 @@ mod clock;
 pub mod compose;
 pub mod definition;
 mod error;
+pub mod exec;
 mod forwarder;
 mod gaps;
 mod health;
@@ -45,6 +46,7 @@ mod processes;
 mod proof;
 mod restarts;
 mod run;
+mod running;
 mod settings;
 mod signals;
 mod supervisor;
@@ -68,6 +70,7 @@ pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};
 pub use preflight::check_address;
 pub use run::run;
+pub use running::Running;
 pub use settings::{Installed, Settings, Workload};
 pub use systemd::{Unit, Units, is_permitted, systemctl};
 pub use tree::{Extent, remove_all, remove_directory};

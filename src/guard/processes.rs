@@ -81,21 +81,29 @@ pub fn terminate_descendants() {
     }
 }
 
-/// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants, so that no orphan
-/// writes under the next grant.
-pub fn kill_marked(marker: &str) {
+/// The processes that have this value in a variable, with their descendants.
+fn marked(variable: &str, marker: &str) -> Vec<i32> {
     let me = getpid().as_raw_nonzero().get();
-    let wanted = format!("{MARKER_VARIABLE}={marker}");
+    let wanted = format!("{variable}={marker}");
     // A zombie has no environment any more.
     let is_marked = |pid: &i32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         *pid != me && environment.split(|byte| *byte == 0).any(|one| one == wanted.as_bytes())
     };
-    kill_all(|| {
-        let parents = parents();
-        let mut found =
-            with_descendants(&parents, parents.keys().copied().filter(is_marked).collect());
-        found.retain(|pid| *pid != me);
-        found
-    });
+    let parents = parents();
+    let mut found = with_descendants(&parents, parents.keys().copied().filter(is_marked).collect());
+    found.retain(|pid| *pid != me);
+    found
+}
+
+/// Rule 56: kills the processes that have this value in [`MARKER_VARIABLE`], with their descendants, so that no orphan
+/// writes under the next grant.
+pub fn kill_marked(marker: &str) {
+    kill_all(|| marked(MARKER_VARIABLE, marker));
+}
+
+/// Signals the processes that have this value in a variable, with their descendants. Returns whether there are any.
+pub fn signal_marked(variable: &str, marker: &str, signal: Signal) -> bool {
+    let found = marked(variable, marker).into_iter().filter_map(Pid::from_raw);
+    found.filter(|pid| kill_process(*pid, signal).is_ok()).count() > 0
 }

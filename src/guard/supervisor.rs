@@ -51,6 +51,8 @@ enum Outcome {
     Unhealthy(String),
     /// Somebody has replaced its containers, so it is started again.
     Replaced(String),
+    /// An operator has asked for a restart.
+    Restart,
 }
 
 /// Runs the application on this machine for one grant, which `epoch` names.
@@ -114,7 +116,8 @@ impl Supervisor<'_> {
             let ran = self.run_instance().await;
             self.kill().await;
             let (how, ready_for) = match ran {
-                Ok(exit) => exit,
+                Ok(Some(exit)) => exit,
+                Ok(None) => continue,
                 Err(end) => return end,
             };
             if let Some(end) = self.end_by_renewal() {
@@ -151,8 +154,10 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Runs the instance until it exits. Returns how, and for how long it had been ready.
-    async fn run_instance(&self) -> Result<(String, Option<Duration>), End> {
+    /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
+    async fn run_instance(&self) -> Result<Option<(String, Option<Duration>)>, End> {
+        let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
+        self.heartbeat.note(|findings| findings.restart = restart);
         let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
         let images = checked.map_err(|error| End::Failed(error.to_string()))?;
         let settings = Arc::clone(&self.settings);
@@ -191,9 +196,11 @@ impl Supervisor<'_> {
                 ready_since = ready_since.or(is_ready.then(Instant::now));
             }));
             let mut replaced = pin!(self.watch_project());
+            let is_new = |it: &Renewal| it.answer.restart.is_some_and(|new| Some(new) != restart);
             loop {
                 tokio::select! {
                     () = instance.exited() => return Outcome::Exited,
+                    _ = self.heartbeat.until(is_new) => return Outcome::Restart,
                     why = &mut unhealthy => return Outcome::Unhealthy(why),
                     why = &mut replaced => return Outcome::Replaced(why),
                     signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
@@ -207,11 +214,15 @@ impl Supervisor<'_> {
         });
         let ready_for = ready_since.map(|at: Instant| at.elapsed());
         let end = match outcome {
-            Ok(Outcome::Exited) => return Ok((instance.outcome().await, ready_for)),
+            Ok(Outcome::Exited) => return Ok(Some((instance.outcome().await, ready_for))),
+            Ok(Outcome::Restart) => {
+                self.stop(&instance, ready_for.is_some()).await;
+                return Ok(None);
+            }
             Ok(Outcome::Replaced(why)) => {
                 self.heartbeat.refusal.send_replace(Some(why.clone()));
                 self.stop(&instance, ready_for.is_some()).await;
-                return Ok((why, ready_for));
+                return Ok(Some((why, ready_for)));
             }
             Ok(Outcome::Unhealthy(why)) => End::Failed(why),
             Err(end) => end,

@@ -10,6 +10,9 @@ use rustix::fs::{Access, access};
 /// What systemd tells the guard is not meant for its children (`sd_notify(3)`).
 pub const NOT_INHERITED: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
 
+/// This program, even if its file has been replaced by an upgrade.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
 pub fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     for variable in NOT_INHERITED {

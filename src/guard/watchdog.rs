@@ -5,6 +5,7 @@
 //! [`since_boot`], [`TERMINATE`], or a signal. When the instance has exited, the watchdog answers with a text
 //! that says how.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::io::{self, BufRead, Write};
 use std::os::fd::AsFd;
@@ -24,12 +25,14 @@ use tokio::time::{Instant, sleep, timeout};
 use super::blocking;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::Project;
+use super::exec;
 use super::health::Condition;
 use super::payload::{Kind, Payload};
 use super::processes::terminate_descendants;
+use super::running::Running;
 use super::signals::Signals;
 use super::systemd::Units;
-use super::tool;
+use super::tool::{self, OWN_PROGRAM};
 use litefs_py_base::clock::unix_ms;
 
 /// Asks the instance to stop by itself.
@@ -37,9 +40,6 @@ pub const TERMINATE: u64 = 0;
 
 /// The other numbers up to this one are signals for the main process.
 pub const SIGNAL_MAX: u64 = 64;
-
-/// This program, even if its file has been replaced by an upgrade.
-pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// How often systemd is asked about a service that has no main process to watch.
 const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,7 +50,10 @@ const LOG_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a planned stop waits for the last lines of the containers.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn run(payload: &Payload) -> io::Result<()> {
+/// With `exec_socket`, it takes the commands of `litefs-py app exec`.
+pub async fn run(payload: &Payload, exec_socket: Option<&Path>) -> io::Result<()> {
+    // The application can run without it, for example on a full disk, and `app exec` says that it is missing.
+    let commands = exec_socket.and_then(|path| exec::listen(path).ok());
     set_child_subreaper(Some(getpid()))?;
     // systemd and terminals signal all processes at once. The guard then stops the instance gracefully.
     let _ignored = Signals::new()?;
@@ -61,9 +64,15 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
     let units = payload.units();
     units.iter().try_for_each(|units| units.permit(deadline))?;
     let (pass_on, orders) = mpsc::unbounded_channel();
+    let main_pid = Cell::new(0);
+    let running = || match &payload.kind {
+        Kind::Command(_) => Running::Process(main_pid.get()),
+        Kind::Units(units) => Running::Service(units.main.clone()),
+        Kind::Compose(project) => Running::Project(project.clone()),
+    };
     let instance = async {
         match &payload.kind {
-            Kind::Command(command) => run_command(command, orders).await,
+            Kind::Command(command) => run_command(command, orders, &main_pid).await,
             Kind::Units(units) => run_units(units, orders).await,
             Kind::Compose(project) => run_project(project, orders).await,
         }
@@ -71,6 +80,7 @@ pub async fn run(payload: &Payload) -> io::Result<()> {
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
         () = obey(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
+        never = exec::serve(commands, running) => match never {},
     };
     // The guard may be gone.
     let _ = guard.write_all(how.as_bytes()).await;
@@ -119,6 +129,7 @@ fn send_signal(pid: u32, order: u64) {
 async fn run_command(
     command: &[OsString],
     mut orders: mpsc::UnboundedReceiver<u64>,
+    main_pid: &Cell<u32>,
 ) -> io::Result<String> {
     let mut child_ended = signal(SignalKind::child())?;
     let child = Command::new(OWN_PROGRAM)
@@ -127,6 +138,7 @@ async fn run_command(
         .stdin(Stdio::null())
         .process_group(0)
         .spawn()?;
+    main_pid.set(child.id());
     let main = Pid::from_child(&child);
     let mut how = None;
     let mut is_terminating = false;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::applications::{APPLICATIONS_METHOD, LogCall};
+use super::applications::{APPLICATIONS_METHOD, LogCall, RestartCall};
 use super::backup::BACKUP_METHOD;
 use super::events::EventsCall;
 use super::health::{
@@ -28,7 +28,7 @@ use litefs_py_mesh::{
 use litefs_py_raft::RaftHandlers;
 
 /// The numbers of the calls that [`answer`] answers.
-const METHODS: [u8; 13] = [
+const METHODS: [u8; 14] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
     BACKUP_METHOD,
@@ -40,6 +40,7 @@ const METHODS: [u8; 13] = [
     ConditionCall::NUMBER,
     ApprovalsCall::NUMBER,
     LogCall::NUMBER,
+    RestartCall::NUMBER,
     HealthCall::NUMBER,
     PositionsCall::NUMBER,
 ];
@@ -125,6 +126,10 @@ async fn answer(
             )
         }
         LogCall::NUMBER => LogCall::write_answer(&LogCall::read_request(request)?.answer().await),
+        RestartCall::NUMBER => {
+            let request = RestartCall::read_request(request)?;
+            RestartCall::write_answer(&services.applications.restart_here(&request).await)
+        }
         ConditionCall::NUMBER => {
             let request = ConditionCall::read_request(request)?;
             ConditionCall::write_answer(&own.condition(request.barrier).await)
@@ -194,6 +199,8 @@ mod tests {
         ApprovalsCall::assert_wire(89, approvals, br#"{"Ok":{}}"#);
         let log = br#"{"Ok":{"lines":[{"time_ms":1,"text":"up"}],"cursor":"c","is_kept":true}}"#;
         LogCall::assert_wire(91, br#"{"name":"web","request":{"after":null,"lines":5}}"#, log);
+        let restart = br#"{"name":"web","epoch":7,"time":{"secs":1,"nanos":0}}"#;
+        RestartCall::assert_wire(110, restart, br#"{"Ok":null}"#);
         let unchanged = concat!(
             r#"{"health":null,"stamp":7,"held_ms":4000,"sync_ms":1,"unix_ms":2,"witness_unix_ms":null,"#,
             r#""data":{"entry":{"term":2,"index":9},"digest":5}}"#,

@@ -19,7 +19,17 @@ USAGE = 64
 # The examples build on each other in this order. The others follow.
 ORDER = [
     *("app add", "app list", "app logs", "app test", "app move", "app stop", "app start"),
-    *("app update", "app", "app remove", "backup", "restore", "export", "import"),
+    *(
+        "app exec",
+        "app restart",
+        "app update",
+        "app",
+        "app remove",
+        "backup",
+        "restore",
+        "export",
+        "import",
+    ),
 ]
 # These run until they are interrupted.
 ENDLESS = re.compile(r"--watch|--follow")

@@ -60,6 +60,8 @@ fn actions() -> Vec<Route> {
         Route::post("/applications/{name}/start", applications::start)
             .named("start_application", "Start a stopped or failed application")
             .body::<StartBody>(),
+        Route::post("/applications/{name}/restart", applications::restart)
+            .named("restart_application", "Restart an application on its active machine"),
         Route::delete("/applications/{name}", applications::forget)
             .named("forget_application", "Forget an application, and keep its files"),
     ]
@@ -86,5 +88,10 @@ fn for_guards() -> Vec<Route> {
             .parameter(Parameter::number("epoch", "The epoch of the instance.").required())
             .parameter(Parameter::number("port", "The position among its ports, from 0."))
             .answer_with(101, "The instance has accepted the connection.", Content::Empty),
+        Route::post("/applications/{name}/commands", applications::exec)
+            .named("exec_in_application", "For litefs-py app exec: with Upgrade: tcp, turn this connection into one to a new command")
+            .parameter(Parameter::number("epoch", "The epoch of the instance.").required())
+            .parameter(Parameter::text("ticket", "The secret of a ticket that root has put into the node's data directory.").required())
+            .answer_with(101, "The instance waits for the command.", Content::Empty),
     ]
 }

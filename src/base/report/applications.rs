@@ -25,6 +25,12 @@ pub const GUARDS_DIRECTORY: &str = "/run/litefs-py-guards";
 /// This file in a guard's directory names the units whose journal is the application's log, one on each line.
 pub const LOG_UNITS_FILE: &str = "log-units";
 
+/// Each added application has a directory here on the machines that can run it. Only root can open those.
+pub const INSTALLATIONS_DIRECTORY: &str = "/var/lib/litefs-py-apps";
+
+/// While an instance runs, this socket in the application's installation takes the commands of `litefs-py app exec`.
+pub const EXEC_SOCKET: &str = "exec.sock";
+
 /// The protocol of a tunnel that carries resets too, in the header `Upgrade`.
 pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
 
@@ -221,6 +227,9 @@ pub struct GuardFindings {
     pub notes: Vec<String>,
     /// The applications that have to run on the same machine.
     pub with: BTreeSet<String>,
+    /// The last restart that had been requested when the instance was started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart: Option<u32>,
 }
 
 /// What a guard knows about the application's processes on its machine.
@@ -309,6 +318,9 @@ pub struct GuardAnswer {
     pub obstacle: Option<String>,
     /// The index of the last log entry that changed the application. No epoch so far is higher.
     pub index: u64,
+    /// A random number for the last restart that was requested in this epoch. The guard's own node adds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<u32>,
 }
 
 /// A part of an application's log on one machine.

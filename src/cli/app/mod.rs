@@ -1,8 +1,10 @@
 //! `litefs-py app`: lists and controls the applications. The subcommands that deal with definitions have their own files.
 
+mod active;
 mod add;
 mod arguments;
 mod cluster;
+mod exec;
 mod logs;
 mod neighbours;
 mod plan;
@@ -11,6 +13,7 @@ pub mod seeded;
 mod serve;
 mod settings;
 mod start;
+mod stored;
 mod trial;
 mod update;
 
@@ -22,6 +25,7 @@ use super::client::Client;
 use super::output::{json, print};
 use super::progress::Progress;
 use super::{Exit, Failure, block_on, views};
+use active::IfActive;
 use arguments::{Common, Named};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::Status;
@@ -54,6 +58,8 @@ enum Action {
     Remove(remove::Args),
     /// Print the log of an application and its guards, from all machines.
     Logs(logs::Args),
+    /// Run a command inside an added application, on its active machine.
+    Exec(exec::Args),
     /// Move an application to each standby in turn and back, and check that it works there for some seconds.
     Test(Named),
     /// Run the guards of the added applications on this machine. This is what litefs-py-apps.service does.
@@ -89,6 +95,13 @@ enum Control {
         #[arg(long)]
         reset_version: bool,
     },
+    /// Stop an application and start it again on the same machine, and wait until it is ready.
+    Restart {
+        #[command(flatten)]
+        named: Named,
+        #[command(flatten)]
+        if_active: IfActive,
+    },
     /// Remove an application whose guards have been stopped. Its files stay.
     Forget(Named),
     /// Move all applications and the leadership off a machine, for maintenance. An application returns there only if no
@@ -107,6 +120,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         Action::Update(args) => update::run(args),
         Action::Remove(args) => remove::run(args),
         Action::Logs(args) => logs::run(args),
+        Action::Exec(args) => exec::run(args),
         Action::Test(named) => trial::run(named),
         Action::Serve(args) => serve::run(args),
         Action::Guard(args) => serve::run_guard(args),
@@ -130,6 +144,14 @@ fn run_control(action: &Control) -> Result<(), Failure> {
             Control::Start { named, reset_version } => {
                 let status =
                     control(named, "start", &to_json!({ "reset_version": reset_version })).await?;
+                report(named, &status, status.state == ApplicationState::Running)
+            }
+            Control::Restart { named, if_active } => {
+                let client = named.common.target.client().await?;
+                if if_active.status(&client, &percent_encode(&named.name)).await?.is_none() {
+                    return Ok(String::new());
+                }
+                let status = control(named, "restart", &Value::Null).await?;
                 report(named, &status, status.state == ApplicationState::Running)
             }
             Control::Forget(Named { name, common }) => {

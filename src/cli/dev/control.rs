@@ -9,7 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::layout::Layout;
 use crate::{Exit, Failure, file_failure};
-use litefs_py_api::{ShortPath, bind_socket};
+use litefs_py_api::bind_socket;
+use litefs_py_base::ShortPath;
 
 /// The longest line, in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;

@@ -14,7 +14,7 @@ use super::target::Target;
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::check_name;
 use litefs_py_base::config::Config;
-use litefs_py_guard::{self as guard, GuardError, Options, Payload, Settings};
+use litefs_py_guard::{self as guard, GuardError, Options, Payload, Running, Settings};
 use node::ApiNode;
 
 #[derive(Debug, clap::Args)]
@@ -38,8 +38,20 @@ pub struct WatchdogArgs {
     /// Run what the guard of this application has installed, instead of a command.
     #[arg(long)]
     application: Option<String>,
+    #[arg(long)]
+    exec_socket: Option<PathBuf>,
     #[arg(last = true)]
     command: Vec<OsString>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ExecArgs {
+    #[arg(value_parser = from_json::<Running>)]
+    running: Running,
+}
+
+fn from_json<T: serde::de::DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+    serde_json::from_str(text)
 }
 
 #[derive(Debug, clap::Args)]
@@ -129,11 +141,19 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
             Some(name) => Payload::installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
             None => Payload::of_command(args.command.clone()),
         };
-        guard::run_watchdog(&payload).await
+        guard::run_watchdog(&payload, args.exec_socket.as_deref()).await
     };
     block_on(async {
         watch().await.map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot watch the application: {error}"))
+        })
+    })
+}
+
+pub fn run_exec(ExecArgs { running }: &ExecArgs) -> Result<(), Failure> {
+    block_on(async {
+        guard::exec::run_session(running).await.map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot run a command of app exec: {error}"))
         })
     })
 }

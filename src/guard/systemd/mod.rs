@@ -6,6 +6,7 @@
 //! their packages and settings between the machines. What systemd says about a unit is in its [`properties`].
 
 mod directories;
+mod environment;
 mod evidence;
 mod properties;
 pub mod software;

@@ -74,6 +74,8 @@ pub struct Guards {
     preparations: Mutex<HashMap<String, (u64, Preparation)>>,
     /// For each application, the last epoch whose guard was told to end it.
     ending_epochs: Mutex<HashMap<String, u64>>,
+    /// For each application, the last restart that was requested, with its epoch.
+    restarts: Mutex<HashMap<String, (u64, u32)>>,
     is_mount_ending: AtomicBool,
 }
 
@@ -94,6 +96,7 @@ impl Guards {
             by_name: Mutex::default(),
             preparations: Mutex::default(),
             ending_epochs: Mutex::default(),
+            restarts: Mutex::default(),
             is_mount_ending: AtomicBool::new(false),
         }
     }
@@ -132,6 +135,23 @@ impl Guards {
         let guards = self.by_name.lock();
         let last = &guards.get(name).filter(|guard| guard.last.instance == ready)?.last;
         last.to.iter().chain(&last.further_to).nth(port).cloned()
+    }
+
+    pub fn request_restart(&self, name: &str, epoch: u64) {
+        self.restarts.lock().insert(name.to_owned(), (epoch, rand::random()));
+    }
+
+    fn requested_restart(&self, name: &str, epoch: u64) -> Option<u32> {
+        self.restarts.lock().get(name).filter(|(of, _)| *of == epoch).map(|(_, restart)| *restart)
+    }
+
+    /// Whether an instance is ready that was started after the last request.
+    pub fn has_restarted(&self, name: &str, epoch: u64) -> bool {
+        let requested = self.requested_restart(name, epoch);
+        self.by_name.lock().get(name).is_some_and(|LocalGuard { last, .. }| {
+            last.instance == InstanceReport::Running { epoch, is_ready: true }
+                && last.findings.as_ref().and_then(|findings| findings.restart) == requested
+        })
     }
 
     pub fn port_of(&self, name: &str) -> Option<u16> {
@@ -329,6 +349,7 @@ impl Guards {
     /// old data.
     async fn prepare(&self, report: &Report, mut answer: GuardAnswer) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
+        answer.restart = self.requested_restart(&report.name, epoch);
         let databases = &self.databases;
         let loses_files =
             epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);

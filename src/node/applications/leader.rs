@@ -280,7 +280,12 @@ impl Leader {
                 Decision::Wait => None,
             };
             let is_ending = application.is_some_and(Application::is_ending);
-            return Ok(Heard::Guard(GuardAnswer { epoch, is_ending, obstacle: None, index }));
+            return Ok(Heard::Guard(GuardAnswer {
+                epoch,
+                is_ending,
+                index,
+                ..GuardAnswer::default()
+            }));
         }
         Err(keeps_changing())
     }

@@ -3,8 +3,9 @@
 //! A guard reports to the node on its machine ([`guards`]), which passes the report to the leader ([`leader`]).
 //! Operators' requests take the same way ([`service`]). [`tunnels`] carry the connections of clients to the machine
 //! that runs the application, and [`leadership`] moves Raft's leader there. [`machines`] asks the members for
-//! their logs.
+//! their logs. An [`exec`] and a [`restart`] go to the active machine.
 
+mod exec;
 mod guards;
 mod journal;
 mod leader;
@@ -13,6 +14,7 @@ mod log_file;
 mod log_limits;
 mod machines;
 mod messages;
+mod restart;
 mod service;
 mod spare_connections;
 mod status;
@@ -21,4 +23,5 @@ mod tunnels;
 pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use machines::LogCall;
 pub use messages::APPLICATIONS_METHOD;
+pub use restart::RestartCall;
 pub use service::ApplicationService;

@@ -1,6 +1,7 @@
 //! What the API and the other nodes can ask about applications.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,19 +14,21 @@ use super::leader::Leader;
 use super::leadership::follow_writes;
 use super::machines::{NamedLogRequest, read_log};
 use super::messages::{Act, Drain, Logged, unavailable};
+use super::restart::RestartRequest;
 use super::spare_connections::SpareConnections;
-use super::{status, tunnels};
+use super::{exec, status, tunnels};
 use crate::health::HealthView;
 use crate::parts::Parts;
 use crate::shared_state::{ApprovalsFile, SharedValue};
-use litefs_py_api::{self as api, Tunnel, TunnelRequest};
-use litefs_py_base::NodeId;
+use litefs_py_api::{self as api, ByteStream, Tunnel, TunnelRequest};
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
     GuardAnswer, GuardFindings, GuardReport, LogRequest,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
+use litefs_py_base::exec_ticket::ExecTicket;
+use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal};
@@ -41,6 +44,7 @@ pub struct ApplicationService {
     databases: Arc<AllDatabases>,
     approvals: SharedValue<ApprovalsFile>,
     spares: Arc<SpareConnections>,
+    data_dir: PathBuf,
     /// It is set when the mount is up.
     guards: OnceLock<Guards>,
 }
@@ -69,6 +73,7 @@ impl ApplicationService {
         Arc::new(Self {
             leader,
             spares,
+            data_dir: parts.config.data_dir.clone(),
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
             databases: Arc::clone(&parts.databases),
@@ -120,6 +125,10 @@ impl ApplicationService {
     /// Answers another node.
     pub async fn answer(&self, request: &[u8]) -> std::result::Result<Bytes, HandlerError> {
         self.leader.answer(request).await
+    }
+
+    pub async fn restart_here(&self, request: &RestartRequest) -> Result<()> {
+        request.carry_out(&self.leader, self.guards()?).await
     }
 
     fn port_of(&self, name: &str) -> Option<u16> {
@@ -266,6 +275,44 @@ impl api::Applications for ApplicationService {
         request: TunnelRequest,
     ) -> BoxedFuture<'a, Result<Tunnel>> {
         Box::pin(tunnels::open(&self.leader, &self.spares, name, request))
+    }
+
+    fn restart<'a>(
+        &'a self,
+        name: &'a str,
+        time: Duration,
+    ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + time;
+            self.peers.require(ClusterVersion::V5, "litefs-py app restart").await?;
+            let (request, node) = RestartRequest::new(&self.leader, name, time)?;
+            if node == self.peers.me() {
+                self.restart_here(&request).await?;
+            } else {
+                request.send(&self.leader, node).await?;
+            }
+            let settled = self.leader.until(|all| all.get(name).is_none_or(is_settled));
+            let all = timeout_at(deadline, settled).await;
+            self.describe(&all.unwrap_or_else(|_| self.leader.applications()), name)
+        })
+    }
+
+    fn exec<'a>(
+        &'a self,
+        name: &'a str,
+        epoch: u64,
+        ticket: &'a str,
+    ) -> BoxedFuture<'a, Result<Box<dyn ByteStream>>> {
+        let (data_dir, ticket) = (self.data_dir.clone(), ticket.to_owned());
+        Box::pin(async move {
+            let redeem = move || ExecTicket::redeem(&data_dir, &ticket);
+            if !tokio::task::spawn_blocking(redeem).await.unwrap_or(false) {
+                let why = "only root on the machine of a node can run a command; use litefs-py app exec there";
+                return Err(ApplicationError::Refused(why.to_owned()));
+            }
+            self.peers.require(ClusterVersion::V5, "litefs-py app exec").await?;
+            exec::open(&self.leader, name, epoch).await
+        })
     }
 }
 

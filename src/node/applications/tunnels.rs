@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use super::exec;
 use super::guards::Guards;
 use super::leader::Leader;
 use super::messages::unavailable;
@@ -138,6 +139,9 @@ pub async fn open(
 pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection) -> Option<()> {
     let request = timeout(SPARE_TIME * 2, connection.receiver.recv()).await.ok()?.ok()??;
     let _place = take_place().ok()?;
+    if let Some(request) = request.strip_prefix(exec::MARK) {
+        return exec::serve(leader, request, connection).await;
+    }
     let ((name, epoch), rest): ((&str, u64), _) = postcard::take_from_bytes(&request).ok()?;
     let wishes =
         if rest.is_empty() { Wishes::default() } else { postcard::from_bytes(rest).ok()? };

@@ -1,0 +1,62 @@
+//! Rule 164: `litefs-py app exec` proves with a ticket that it can write to the node's data directory, as an approval does.
+//! Access to the API is not enough to run a command, and neither is being root in a container that has the API's socket.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::{hex, unhex};
+
+const SECRET_BYTES: usize = 16;
+
+/// An empty file with a name that nobody can guess. It is removed when it is used or dropped.
+pub struct ExecTicket {
+    secret: String,
+    path: PathBuf,
+}
+
+fn path_of(data_dir: &Path, secret: &str) -> PathBuf {
+    data_dir.join(format!("exec-ticket-{secret}"))
+}
+
+impl ExecTicket {
+    pub fn issue(data_dir: &Path, random: [u8; SECRET_BYTES]) -> io::Result<Self> {
+        let secret = hex(&random);
+        let path = path_of(data_dir, &secret);
+        File::create_new(&path)?;
+        Ok(Self { secret, path })
+    }
+
+    pub fn secret(&self) -> &str {
+        &self.secret
+    }
+
+    /// Whether there was a ticket with this secret.
+    pub fn redeem(data_dir: &Path, secret: &str) -> bool {
+        unhex::<SECRET_BYTES>(secret).is_some()
+            && fs::remove_file(path_of(data_dir, secret)).is_ok()
+    }
+}
+
+impl Drop for ExecTicket {
+    fn drop(&mut self) {
+        // It is gone if the node has redeemed it.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rule 164.
+    #[test]
+    fn only_an_issued_ticket_counts_and_only_once() {
+        let data = tempfile::tempdir().unwrap();
+        let ticket = ExecTicket::issue(data.path(), [1; SECRET_BYTES]).unwrap();
+        assert!(!ExecTicket::redeem(data.path(), &hex(&[2; SECRET_BYTES])));
+        assert!(!ExecTicket::redeem(data.path(), ""));
+        assert!(ExecTicket::redeem(data.path(), ticket.secret()));
+        assert!(!ExecTicket::redeem(data.path(), ticket.secret()));
+    }
+}

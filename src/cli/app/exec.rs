@@ -1,0 +1,188 @@
+//! `litefs-py app exec`: runs a command inside an application, on whichever machine that is active.
+
+use std::io::{self, Read, Write};
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, timeout};
+
+use super::active::IfActive;
+use super::cluster::Cluster;
+use crate::client::Client;
+use crate::run::application_name;
+use crate::target::Target;
+use crate::{Exit, Failure, block_on, file_failure};
+use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::exec_ticket::ExecTicket;
+use litefs_py_guard::exec::{ExecRequest, Frame, PIECE_BYTES};
+
+/// How long the command waits for an application that is starting or moving.
+const START_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// After this much silence, the node is asked whether the instance is still there. Its machine may be frozen.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// What a shell reports for a program that SIGPIPE has ended.
+const BROKEN_PIPE: u8 = 141;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The name of the application.
+    #[arg(value_parser = application_name)]
+    name: String,
+    /// The service of a Compose project in whose container it runs. A project with one service needs none.
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    #[command(flatten)]
+    if_active: IfActive,
+    #[command(flatten)]
+    target: Target,
+    /// The command and its arguments. It gets no terminal.
+    #[arg(last = true, required = true)]
+    command: Vec<String>,
+}
+
+/// Returns the epoch of the instance, once that is ready.
+async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Result<u64, Failure> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let ApplicationStatus { name, state, index, .. } = &status;
+        if let (ApplicationState::Running, Some(epoch)) = (state, status.epoch) {
+            return Ok(epoch);
+        }
+        if *state == ApplicationState::Stopped || Instant::now() >= deadline {
+            let why = format!("{name} is {}, so the command has not run", state.word());
+            return Err(Failure::new(Exit::Unavailable, why));
+        }
+        status = client.get(&format!("/applications/{name}?after={index}")).await?;
+    }
+}
+
+/// Reads the standard input on a thread. The last piece is empty.
+fn read_input() -> mpsc::Receiver<io::Result<Vec<u8>>> {
+    let (pass_on, pieces) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        loop {
+            let mut piece = vec![0; PIECE_BYTES];
+            let read = io::stdin().read(&mut piece).map(|len| piece[..len].to_vec());
+            let is_last = !read.as_ref().is_ok_and(|piece| !piece.is_empty());
+            if pass_on.blocking_send(read).is_err() || is_last {
+                return;
+            }
+        }
+    });
+    pieces
+}
+
+/// Returns only if the input cannot be read, because the command must not take a part of it for the whole.
+async fn send_input(mut to: impl AsyncWrite + Unpin, wanted: &Notify) -> Failure {
+    let mut pieces = read_input();
+    while let Some(piece) = pieces.recv().await {
+        let piece = match piece {
+            Ok(piece) => piece,
+            Err(error) => return file_failure("read", "the input".as_ref(), &error),
+        };
+        wanted.notified().await;
+        // The reader notices a connection that has ended.
+        let _ = Frame::Input(piece).write(&mut to).await;
+    }
+    std::future::pending().await
+}
+
+fn show(mut to: impl Write, bytes: &[u8]) -> io::Result<()> {
+    to.write_all(bytes)?;
+    to.flush()
+}
+
+struct Session<'a> {
+    client: &'a Client,
+    name: &'a str,
+    epoch: u64,
+}
+
+impl Session<'_> {
+    async fn is_over(&self) -> bool {
+        let path = format!("/applications/{}", self.name);
+        self.client
+            .get::<ApplicationStatus>(&path)
+            .await
+            .is_ok_and(|it| it.epoch != Some(self.epoch))
+    }
+
+    /// Returns `None` if the connection or the instance has ended.
+    async fn next_frame(&self, from: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
+        let mut frame = pin!(Frame::read(from));
+        loop {
+            match timeout(SILENCE_MAX, &mut frame).await {
+                Ok(frame) => return frame.ok(),
+                Err(_) if self.is_over().await => return None,
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn broken(&self) -> Failure {
+        let why = format!(
+            "{} or its node has stopped while the command ran, so that may be done only in part",
+            self.name
+        );
+        Failure::new(Exit::TryAgain, why)
+    }
+
+    async fn receive(
+        &self,
+        mut from: impl AsyncRead + Unpin,
+        wanted: &Notify,
+    ) -> Result<u8, Failure> {
+        loop {
+            let shown = match self.next_frame(&mut from).await {
+                Some(Frame::WantsInput) => {
+                    wanted.notify_one();
+                    continue;
+                }
+                Some(Frame::Output(bytes)) => show(io::stdout(), &bytes),
+                Some(Frame::Errors(bytes)) => show(io::stderr(), &bytes),
+                Some(Frame::Exit(code)) => return Ok(code),
+                Some(Frame::Request(_) | Frame::Input(_)) | None => return Err(self.broken()),
+            };
+            match shown {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(BROKEN_PIPE),
+                Err(error) => return Err(file_failure("write", "the output".as_ref(), &error)),
+            }
+        }
+    }
+
+    async fn run(&self, ticket: &ExecTicket, request: ExecRequest) -> Result<u8, Failure> {
+        let Self { client, name, epoch } = self;
+        let path =
+            format!("/applications/{name}/commands?epoch={epoch}&ticket={}", ticket.secret());
+        let (stream, _) = client.upgrade(&path, "tcp").await?;
+        let (from, mut to) = tokio::io::split(stream);
+        Frame::Request(request).write(&mut to).await.map_err(|_| self.broken())?;
+        let wanted = Notify::new();
+        tokio::select! {
+            code = self.receive(from, &wanted) => code,
+            failure = send_input(to, &wanted) => Err(failure),
+        }
+    }
+}
+
+pub fn run(args: &Args) -> Result<(), Failure> {
+    let name = &args.name;
+    let cluster = Cluster::open(&args.target, name)?;
+    cluster.defined()?;
+    let code = block_on(async {
+        let client = args.target.client().await?;
+        let Some(status) = args.if_active.status(&client, name).await? else { return Ok(0) };
+        let epoch = await_instance(&client, status).await?;
+        let data_dir = &cluster.config.data_dir;
+        let ticket = ExecTicket::issue(data_dir, rand::random())
+            .map_err(|error| file_failure("write to", data_dir, &error))?;
+        let request = ExecRequest { command: args.command.clone(), service: args.service.clone() };
+        Session { client: &client, name, epoch }.run(&ticket, request).await
+    })?;
+    std::process::exit(code.into())
+}

@@ -1,0 +1,58 @@
+//! Finds the processes of an instance that runs on this machine.
+
+use serde::{Deserialize, Serialize};
+
+use super::blocking;
+use super::compose::{Container, Project};
+use super::error::GuardError;
+use super::observation::list;
+use super::systemd::Unit;
+
+/// An instance, as its watchdog knows it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Running {
+    /// The main process of a command.
+    Process(u32),
+    /// The main unit.
+    Service(Unit),
+    Project(Box<Project>),
+}
+
+/// The running container of a service. A project that runs only one service needs no name.
+pub async fn container_of(
+    project: &Project,
+    service: Option<&str>,
+) -> Result<Container, GuardError> {
+    let started = project.started().await?;
+    let running = || started.running().filter(|one| one.is_guarded());
+    let services: std::collections::BTreeSet<_> = running().map(Container::service).collect();
+    let only = services.first().copied().filter(|_| services.len() == 1);
+    let wanted = service.or(only);
+    let found = running().find(|one| Some(one.service()) == wanted).cloned();
+    found.ok_or_else(|| {
+        GuardError::Usage(format!("give --service with one of those that run: {}", list(&services)))
+    })
+}
+
+impl Running {
+    /// The main process. `service` chooses among those of a project.
+    pub(crate) async fn main_process(&self, service: Option<&str>) -> Result<u32, GuardError> {
+        match self {
+            Self::Project(project) => Ok(container_of(project, service).await?.state.pid),
+            _ if service.is_some() => {
+                Err(GuardError::Usage("--service is only for a Compose project".into()))
+            }
+            Self::Process(pid) => Ok(*pid),
+            Self::Service(unit) => {
+                let unit = unit.clone();
+                let find = move || {
+                    let shown = unit.show("MainPID").map_err(|it| unit.failure(it.to_string()))?;
+                    let main = shown.get("MainPID").parse().ok().filter(|pid| *pid != 0);
+                    let any = main.or_else(|| unit.processes().first().copied());
+                    any.ok_or_else(|| unit.failure("it has no process".into()))
+                };
+                blocking::check("ask systemd", find).await
+            }
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Carries the connection of `litefs-py app exec` to the watchdog of the instance, which runs the command.
+//!
+//! Rule 164: a node opens it only for a ticket, or for another node. Only the watchdog of an added application has the
+//! socket, so a machine that runs no definitions runs no commands either.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::io::copy_bidirectional;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::leader::Leader;
+use super::log_file::DEV_APPLICATIONS_VARIABLE;
+use super::messages::unavailable;
+use litefs_py_api::ByteStream;
+use litefs_py_base::ShortPath;
+use litefs_py_base::applications::{ApplicationError, EXEC_SOCKET, INSTALLATIONS_DIRECTORY};
+use litefs_py_mesh::{Connection, Purpose};
+
+/// The first frame begins with this. That of a client's tunnel begins with the length of a name, which is never 0.
+pub const MARK: &[u8] = &[0];
+
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+async fn open_here(leader: &Leader, name: &str, epoch: u64) -> Result<UnixStream> {
+    let me = leader.peers.me();
+    if leader.applications().holder_in(name, epoch) != Some(me) {
+        return Err(unavailable(&format!("{name} has just moved; try again")));
+    }
+    let root = std::env::var_os(DEV_APPLICATIONS_VARIABLE);
+    let root = root.map_or_else(|| INSTALLATIONS_DIRECTORY.into(), PathBuf::from);
+    let path = root.join(name).join(EXEC_SOCKET);
+    let connected = async { UnixStream::connect(ShortPath::of(&path)?.as_path()).await }.await;
+    connected.map_err(|error| {
+        ApplicationError::Refused(format!(
+            "{name} takes no commands on {} ({error}); if its guard is from before an upgrade, restart that",
+            leader.peers.name_of(me)
+        ))
+    })
+}
+
+pub async fn open(leader: &Leader, name: &str, epoch: u64) -> Result<Box<dyn ByteStream>> {
+    let holder = leader.applications().holder_in(name, epoch);
+    let Some(holder) = holder.filter(|holder| *holder != leader.peers.me()) else {
+        return Ok(Box::new(open_here(leader, name, epoch).await?));
+    };
+    let ask = async {
+        let mut connection = leader.peers.connect(holder, Purpose::Application).await.ok()?;
+        let request = [MARK, &serde_json::to_vec(&(name, epoch)).ok()?].concat();
+        connection.sender.send(request.into()).await.ok()?;
+        let answer = connection.receiver.recv().await.ok()??;
+        Some((serde_json::from_slice::<Result<()>>(&answer).ok()?, connection))
+    };
+    let Ok(Some((answer, connection))) = timeout(OPEN_TIMEOUT, ask).await else {
+        let machine = leader.peers.name_of(holder);
+        return Err(unavailable(&format!("{machine} does not answer; try again")));
+    };
+    answer?;
+    Ok(Box::new(connection.into_stream()))
+}
+
+/// Serves another node. `request` is the first frame without its mark.
+pub async fn serve(leader: &Leader, request: &[u8], mut connection: Connection) -> Option<()> {
+    let (name, epoch): (String, u64) = serde_json::from_slice(request).ok()?;
+    let opened = open_here(leader, &name, epoch).await;
+    let answer = serde_json::to_vec(&opened.as_ref().map(drop)).ok()?;
+    connection.sender.send(answer.into()).await.ok()?;
+    copy_bidirectional(&mut connection.into_stream(), &mut opened.ok()?).await.ok().map(drop)
+}

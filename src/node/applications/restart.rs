@@ -1,0 +1,75 @@
+//! Restarts an instance within its epoch, so it stays on its machine, and an interrupted command leaves nothing stopped.
+//!
+//! The active machine's node puts the request into its answers to the guard, which reports the last one that it has seen
+//! when it starts an instance.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::guards::Guards;
+use super::leader::Leader;
+use super::messages::unavailable;
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::{ApplicationError, ApplicationState};
+use litefs_py_mesh::{Call, calls};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Result<T> = std::result::Result<T, ApplicationError>;
+
+calls! {
+    /// To the active machine. It answers when the new instance is ready, or when the time has passed.
+    pub RestartCall = 110: Json<RestartRequest> => Json<Result<()>>;
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RestartRequest {
+    name: String,
+    epoch: u64,
+    time: Duration,
+}
+
+impl RestartRequest {
+    /// Returns the node that has to carry it out, too.
+    pub fn new(leader: &Leader, name: &str, time: Duration) -> Result<(Self, NodeId)> {
+        let all = leader.applications();
+        let application = all.get(name).ok_or_else(|| ApplicationError::Unknown(name.into()))?;
+        let state = application.state();
+        let Some(grant) = application.grant.filter(|_| !application.is_ending()) else {
+            let advice = if state == ApplicationState::Stopped {
+                format!("litefs-py app start {name} starts it")
+            } else {
+                "litefs-py app list shows how it continues".to_owned()
+            };
+            let why = format!("cannot restart {name}: it is {}; {advice}", state.word());
+            return Err(ApplicationError::Refused(why));
+        };
+        Ok((Self { name: name.to_owned(), epoch: grant.epoch, time }, grant.node))
+    }
+
+    pub async fn send(&self, leader: &Leader, node: NodeId) -> Result<()> {
+        let answer = RestartCall::call(&leader.peers, node, self, self.time + ANSWER_TIMEOUT).await;
+        answer.map_err(|error| unavailable(&error))?
+    }
+
+    pub async fn carry_out(&self, leader: &Leader, guards: &Guards) -> Result<()> {
+        let Self { name, epoch, time } = self;
+        let deadline = Instant::now() + *time;
+        guards.request_restart(name, *epoch);
+        while !guards.has_restarted(name, *epoch) {
+            let why = if leader.applications().holder_in(name, *epoch).is_none() {
+                "has left its machine instead of coming back"
+            } else if Instant::now() >= deadline {
+                "is not ready again yet"
+            } else {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            return Err(unavailable(&format!("{name} {why}; see litefs-py app logs {name}")));
+        }
+        Ok(())
+    }
+}
