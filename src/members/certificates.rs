@@ -99,13 +99,15 @@ impl Certificates {
         }
     }
 
-    /// Whether the certificate has to be renewed: less than a third of its time is left, or another CA than
-    /// `signing_ca` signed it.
+    /// Whether the certificate has to be renewed: it is not valid now, less than a third of its time is left, or
+    /// another CA than `signing_ca` signed it.
     pub fn is_due(&self, signing_ca: &str) -> bool {
         let now = self.current();
-        let Ok(expires) = now.identity.expires() else { return true };
-        let Ok(left) = expires.duration_since(SystemTime::now()) else { return true };
-        left < self.settings.validity / 3 || !self.is_signed_by(&now, signing_ca)
+        let Ok(dates) = certificate_dates(&now.identity.chain_pem) else { return true };
+        let time = SystemTime::now();
+        !dates.contains(&time)
+            || dates.end < time + self.settings.validity / 3
+            || !self.is_signed_by(&now, signing_ca)
     }
 
     fn is_signed_by(&self, loaded: &Loaded, ca_pem: &str) -> bool {
@@ -130,15 +132,16 @@ impl Certificates {
         self.change(mesh, &Loaded { identity, ca_pem, interim: Interim::Unused })
     }
 
-    /// Shows an interim certificate for as long as the stored one is expired. `own_cas` may sign it.
+    /// Shows an interim certificate for as long as the stored one is not valid by its dates. `own_cas` may sign it.
     pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<Root>) {
         let loaded = self.current();
         let now = SystemTime::now();
-        let has_expired = loaded.identity.expires().is_ok_and(|end| end <= now);
+        let dates = certificate_dates(&loaded.identity.chain_pem);
+        let is_out_of_date = dates.is_ok_and(|dates| !dates.contains(&now));
         let next = match &loaded.interim {
-            Interim::Unused if !has_expired => return,
-            // The clock was ahead.
-            _ if !has_expired => {
+            Interim::Unused if !is_out_of_date => return,
+            // The clock was wrong.
+            _ if !is_out_of_date => {
                 mesh.set_identity(&loaded.identity, &loaded.ca_pem).map(|()| Interim::Unused)
             }
             Interim::Shown(dates) if dates.contains(&now) => return,

@@ -1,6 +1,7 @@
 """A node whose clock is ten minutes off gets a warning, and the cluster keeps working. Only the expiry of
 certificates and tokens, and the time of the backup, depend on clocks."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -119,9 +120,9 @@ def test_clock_skew_is_reported_and_the_cluster_keeps_working(three, library, tm
     for node in three:
         node.barrier()
         assert node.sql("app.db", "SELECT n FROM counter") == [[rows]]
-    # A node whose clock is too far off cannot verify the cluster, and its error mentions the clock.
+    # A node whose clock is too far ahead cannot verify the cluster, and its error mentions the clock.
     lost = Machine(tmp_path, "lost", PROGRAM)
-    lost.environment = moved(library, -200 * 86_400)
+    lost.environment = moved(library, 4 * ABSENCE)
     refused = lost.join(token(first), first)
     assert refused.returncode == UNAVAILABLE and "compare the clocks" in refused.stderr, refused
     # A token from the node with the wrong clock is valid on other nodes.
@@ -281,7 +282,7 @@ def test_a_node_that_was_removed_or_emptied_gets_no_new_certificate(library, tmp
 
 
 def test_a_clock_that_was_far_ahead_leaves_the_certificate_as_it_was(library, tmp_path):
-    """Rule 116. A certificate with the dates of that clock would lock the node out for 200 days."""
+    """Rule 116. Only the leader's clock decides how long a stored certificate lasts."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2")]) as machines:
         form(machines)
         wrong = machines[1]
@@ -293,3 +294,44 @@ def test_a_clock_that_was_far_ahead_leaves_the_certificate_as_it_was(library, tm
         wrong.environment = {}
         wrong.start().sql("app.db", "INSERT INTO t VALUES (1)")
         assert certificate(wrong) == before
+
+
+def test_a_cluster_that_began_with_a_clock_far_ahead_works_with_the_right_time(library, tmp_path):
+    """Rule 180. The second node has a certificate of that time, and no key of the CA yet."""
+    with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as machines:
+        first, second, third = machines
+        first.environment = second.environment = moved(library, ABSENCE)
+        first.init().start()
+        second.join(token(first), first, check=True)
+        first.stop()
+        first.environment = second.environment = {}
+        first.start()
+        second.start().sql("app.db", "CREATE TABLE t(x)")
+        third.become_member(first)
+        third.barrier()
+        assert third.sql("app.db", "SELECT count(*) FROM t") == [[0]]
+
+
+def test_a_stored_certificate_that_has_not_begun_is_replaced(library, tmp_path):
+    """Rule 180. OpenSSL dates a certificate from the time of its clock."""
+    with taken_down([Machine(tmp_path, name) for name in ("n1", "n2")]) as machines:
+        first, second = machines
+        first.init().start()
+        second.become_member(first)
+        first.sql("app.db", "CREATE TABLE t(x)")
+        second.barrier()
+        second.stop()
+        own, ca = second.directory / "tls" / "node.crt", first.directory / "tls"
+        copy = ["openssl", "x509", "-copy_extensions", "copy"]
+        request = subprocess.check_output(
+            [*copy, "-x509toreq", "-in", own, "-key", own.with_suffix(".key")], text=True
+        )
+        early = subprocess.check_output(
+            [*copy, "-req", "-CA", ca / "ca.crt", "-CAkey", ca / "ca.key", "-days", "90"],
+            input=request,
+            env=os.environ | moved(library, ABSENCE),
+            text=True,
+        )
+        own.write_text(early)
+        second.start().sql("app.db", "INSERT INTO t VALUES (1)")
+        wait_for(lambda: certificate(second) != early, LONG, "the renewal")

@@ -37,7 +37,7 @@ fn certificate(name: &'static str, path: &Path) -> Check {
         return Check::wrong(
             name,
             format!("{} begins in {} days", path.display(), early.as_secs() / 86_400 + 1),
-            "this machine's clock is behind: set it (NTP); the other nodes are refused until then",
+            "if this machine's clock is behind, set it (NTP); if it is right, start the node, which renews the certificate",
         );
     }
     let ends = dates.end;

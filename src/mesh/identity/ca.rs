@@ -20,13 +20,10 @@ use super::names;
 use super::names::IdentityNameError;
 use litefs_py_base::durable;
 
-const DAY: Duration = Duration::from_hours(24);
 /// Ten years. Replacing the CA is costly, so its certificate should not expire soon.
 const CA_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 /// Two years.
 const NODE_VALIDITY: Duration = Duration::from_hours(730 * 24);
-/// Certificates are valid from a day ago, for nodes whose clocks are behind.
-const BACKDATED: Duration = DAY;
 /// The year 4000, counted from 1970: with a wrong clock, later dates could not be written in X.509.
 const LATEST: Duration = Duration::from_hours(17_794_608);
 
@@ -276,7 +273,8 @@ fn params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Er
     let now = now.min(LATEST);
     let epoch = date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
-    params.not_before = epoch + now.saturating_sub(BACKDATED);
+    // Rule 180: this clock may be ahead, and a start in the future would lock the node out until then.
+    params.not_before = epoch;
     params.not_after = epoch + now + validity;
     params.distinguished_name = DistinguishedName::new();
     // Only for people who read the certificate: nodes check the SAN. A common name has at most 64
@@ -313,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_valid_from_yesterday_for_their_lifetime() {
+    fn certificates_are_valid_from_1970_to_the_end_of_their_lifetime() {
         let ca = Ca::create("test").expect("a CA");
         let identity = ca.issue("node1").expect("an identity");
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs();
@@ -321,12 +319,12 @@ mod tests {
         let day = 24 * 60 * 60;
         for (pem, days) in [(ca.certificate_pem(), 3650), (&identity.chain_pem, 730)] {
             let (from, to) = validity(pem);
-            assert!((from - (now - day)).abs() < 100, "{from}");
+            assert_eq!(from, 0);
             assert!((to - (now + days * day)).abs() < 100, "{to}");
         }
         let expires = identity.expires().expect("a date");
         let left = expires.duration_since(SystemTime::now()).expect("in the future");
-        assert!(left + DAY > NODE_VALIDITY && left <= NODE_VALIDITY);
+        assert!(left + Duration::from_hours(24) > NODE_VALIDITY && left <= NODE_VALIDITY);
     }
 
     #[test]
