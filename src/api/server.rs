@@ -82,7 +82,9 @@ impl Options {
 /// Why the API could not begin.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    #[error("the API cannot listen on {address}: {source}; see api.listen")]
+    #[error(
+        "the API cannot listen on {address}: {source}; choose another address or port in api.listen"
+    )]
     Listen { address: SocketAddr, source: io::Error },
     #[error("the API cannot listen on the socket {}: {source}; see api.socket", .path.display())]
     Socket { path: PathBuf, source: io::Error },

@@ -3,7 +3,6 @@
 //! Both write the configuration and the certificates. They do not start the node.
 
 use std::io::{BufRead, IsTerminal, Read};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use super::backup::new_cluster::RestoreArgs;
@@ -312,7 +311,6 @@ impl NodeSetup {
                 return Err(Failure::new(Exit::CannotCreate, self.would_leave()));
             }
             config = based_on(config, load_own_config(&self.config)?);
-            listen_as(&mut config, &self.address);
         } else {
             if let Some(settings) = &self.settings {
                 config = based_on(config, Config::clone(settings));
@@ -322,7 +320,6 @@ impl NodeSetup {
             {
                 config.mesh.listen.set_port(port);
             }
-            listen_as(&mut config, &self.address);
             let tls = normalize(&self.config).with_file_name("tls");
             config.mesh.tls.ca = tls.join("ca.crt");
             config.mesh.tls.cert = tls.join("node.crt");
@@ -428,14 +425,6 @@ fn set_aside(config: &Config, files: &[(PathBuf, String, bool)]) -> Result<(), F
     }
     tell(&format!("the old certificates and keys are kept in {}", aside.display()));
     Ok(())
-}
-
-/// A node that others reach by IPv6 has to listen there.
-fn listen_as(config: &mut Config, address: &str) {
-    let is_v6 = address.starts_with('[');
-    if is_v6 && config.mesh.listen.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-        config.mesh.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
-    }
 }
 
 fn certificate(error: &CaError) -> Failure {

@@ -1,7 +1,7 @@
 //! `litefs-py witness`: runs a witness until it is told to stop.
 
 use std::io;
-use std::net::{AddrParseError, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{AddrParseError, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use sd_notify::NotifyState;
@@ -11,6 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::output::{print, tell};
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_base::config::LogSettings;
+use litefs_py_mesh::open_port;
 use litefs_py_witness::{Store, StoreError, TOKEN_FILE, serve};
 
 #[derive(Debug, clap::Args)]
@@ -20,21 +21,13 @@ pub struct Args {
     data_dir: PathBuf,
     /// Where to listen, as `IP:PORT`, or as `:PORT` for all addresses.
     #[arg(long, value_name = "ADDRESS", default_value = ":4322", value_parser = listen, env = "LITEFS_PY_WITNESS_LISTEN")]
-    listen: Listen,
+    listen: SocketAddr,
 }
 
-/// The addresses to try, in order.
-#[derive(Debug, Clone)]
-struct Listen(Vec<SocketAddr>);
-
-fn listen(text: &str) -> Result<Listen, AddrParseError> {
-    Ok(Listen(match text.strip_prefix(':').and_then(|port| port.parse::<u16>().ok()) {
-        // The kernel may have no IPv6.
-        Some(port) => {
-            vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]
-        }
-        None => vec![text.parse()?],
-    }))
+/// A port alone stands for all addresses.
+fn listen(text: &str) -> Result<SocketAddr, AddrParseError> {
+    let port = text.strip_prefix(':').and_then(|port| port.parse::<u16>().ok());
+    port.map_or_else(|| text.parse(), |port| Ok((Ipv6Addr::UNSPECIFIED, port).into()))
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -52,7 +45,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             move |error: io::Error| Failure::new(exit, format!("cannot listen {what}: {error}"))
         };
         let no_port = failed("there; choose another address with --listen", Exit::Unavailable);
-        let listener = TcpListener::bind(&args.listen.0[..]).await.map_err(no_port)?;
+        let listener = open_port(args.listen).and_then(TcpListener::from_std).map_err(no_port)?;
         let stop_signal = |kind| signal(kind).map_err(failed("for signals", Exit::OsError));
         let mut terminate = stop_signal(SignalKind::terminate())?;
         let mut interrupt = stop_signal(SignalKind::interrupt())?;

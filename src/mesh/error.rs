@@ -52,7 +52,9 @@ pub enum MeshError {
     Identity { reason: String },
     #[error(transparent)]
     Ca(#[from] CaError),
-    #[error("{address} is in use by another process; stop it, or set another port")]
+    #[error(
+        "{address} is in use by another process; stop it, or choose another port in mesh.listen"
+    )]
     PortInUse { address: String },
     #[error("cannot listen on {address}: {source}")]
     Listen { address: String, source: std::io::Error },

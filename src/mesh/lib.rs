@@ -37,6 +37,7 @@ mod identity;
 mod joining;
 mod link;
 mod listen;
+mod listener_socket;
 mod members;
 mod node;
 mod outgoing;
@@ -70,6 +71,7 @@ pub use joining::messages::{
 };
 pub use link::{PeerEvent, PeerEventKind};
 pub use listen::Listening;
+pub use listener_socket::{listening_address, open_port, open_port_with};
 pub use members::Peer;
 pub use node::{Mesh, MeshConfig};
 pub use outgoing::{agent_for, certificate_advice};

@@ -13,7 +13,7 @@ use super::calls::server;
 use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
 use super::joining::exchange;
 use super::shared::Shared;
-use super::{Handlers, LogThrottle, MeshError, Outdated, Purpose};
+use super::{Handlers, LogThrottle, MeshError, Outdated, Purpose, open_port};
 use litefs_py_base::panics;
 
 /// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
@@ -59,7 +59,11 @@ pub async fn listen(
     address: &str,
     handlers: Handlers,
 ) -> Result<Listening, MeshError> {
-    let listener = TcpListener::bind(address).await.map_err(|source| match source.kind() {
+    let opened = async {
+        let first = tokio::net::lookup_host(address).await?.next();
+        TcpListener::from_std(open_port(first.ok_or(io::ErrorKind::AddrNotAvailable)?)?)
+    };
+    let listener = opened.await.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => MeshError::PortInUse { address: address.to_owned() },
         _ => MeshError::Listen { address: address.to_owned(), source },
     })?;

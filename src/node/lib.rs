@@ -75,7 +75,7 @@ use litefs_py_members::{
     Roster, Tasks,
 };
 pub use litefs_py_members::{file_of as founding_file, known_members};
-use litefs_py_mesh::{Listening, Mesh};
+use litefs_py_mesh::{Listening, Mesh, listening_address};
 pub use litefs_py_mount::{
     BareRecord, Protection, aside_of, clear_litefs, clear_mount, end_by_force, is_fuse_mounted,
     run_mount_helper,
@@ -245,7 +245,8 @@ async fn start(
     };
     let services = Services::start(&parts, recorder, runtime_config);
     let handlers = rpc::handlers(&parts, service, services.clone());
-    let listening = mesh.listen_on(&config.mesh.listen.to_string(), handlers).await?;
+    let address = listening_address(config.mesh.listen, config.own_address());
+    let listening = mesh.listen_on(&address.to_string(), handlers).await?;
     parts.membership.check_for_duplicate().await?;
     witness::start(&parts, &services);
     spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);

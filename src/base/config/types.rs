@@ -455,6 +455,12 @@ impl Config {
         self.mount.files == Some(true) && self.engine == EngineKind::Embedded
     }
 
+    /// The address at which the other members reach this node. It is empty if `members` does not list the node.
+    pub fn own_address(&self) -> &str {
+        let own = self.members.iter().find(|member| member.id == self.node.id);
+        own.map_or("", |own| &own.address)
+    }
+
     /// A configuration with every default, for the member `id` of `members`.
     #[must_use]
     pub fn new(cluster: &str, id: u64, members: Vec<Member>) -> Self {

@@ -1,13 +1,14 @@
 //! Checks the ports, and the connections to the other members.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use crate::views::milliseconds;
 use litefs_py_base::config::Config;
 use litefs_py_base::engine::MemberStatus;
 use litefs_py_base::report::doctor::Check;
+use litefs_py_mesh::{listening_address, open_port};
 
 /// How long a member may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,14 +40,17 @@ pub fn measured(member: &MemberStatus) -> Option<Check> {
 
 /// `others`: name and address of each other member.
 pub fn inspect(config: &Config, runs: bool, others: &[(String, String)]) -> Vec<Check> {
-    let mut checks = vec![port("port of the mesh", config.mesh.listen, runs)];
-    checks.push(port("port of the API", config.api.listen, runs));
+    let mesh = listening_address(config.mesh.listen, config.own_address());
+    let mut checks = vec![
+        port("port of the mesh", "mesh.listen", mesh, runs),
+        port("port of the API", "api.listen", config.api.listen, runs),
+    ];
     checks.extend(others.iter().map(|(name, address)| reach(name, address)));
     checks
 }
 
-fn port(name: &'static str, address: SocketAddr, runs: bool) -> Check {
-    match TcpListener::bind(address) {
+fn port(name: &'static str, setting: &str, address: SocketAddr, runs: bool) -> Check {
+    match open_port(address) {
         Ok(_) if runs => Check::warning(
             name,
             format!("{address} is free, though the node runs"),
@@ -59,7 +63,10 @@ fn port(name: &'static str, address: SocketAddr, runs: bool) -> Check {
         Err(error) => Check::wrong(
             name,
             format!("{address}: {error}"),
-            "another program uses the port, or the address does not belong to this machine (ss -ltnp)",
+            format!(
+                "another program uses the port (ss -ltnp), or the address does not belong to this machine; \
+                 choose another one in {setting}"
+            ),
         ),
     }
 }
@@ -69,16 +76,18 @@ fn reach(member: &str, address: &str) -> Check {
     let name = "member";
     let found = |what: &dyn std::fmt::Display| format!("{member} at {address}: {what}");
     let resolved = match address.to_socket_addrs() {
-        Ok(mut resolved) => resolved.next(),
+        Ok(resolved) => resolved,
         Err(error) => {
             let advice = "an address has to be one that this machine can resolve: /etc/hosts, DNS";
             return Check::wrong(name, found(&error), advice);
         }
     };
-    let Some(resolved) = resolved else {
+    // A node tries each address of a name, too.
+    let attempts = resolved.map(|one| TcpStream::connect_timeout(&one, CONNECT_TIMEOUT));
+    let Some(best) = attempts.min_by_key(Result::is_err) else {
         return Check::wrong(name, found(&"no address"), "see members in the configuration");
     };
-    match TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT) {
+    match best {
         Ok(_) => Check::fine(name, format!("{member} at {address} accepts connections")),
         Err(error) => Check::warning(
             name,

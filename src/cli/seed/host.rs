@@ -1,6 +1,5 @@
 //! Answers the other machines of a seed, on a thread of its own.
 
-use std::net::{IpAddr, Ipv6Addr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -15,7 +14,7 @@ use crate::{Exit, Failure, block_on};
 use litefs_py_base::config::Config;
 use litefs_py_base::engine::MemberStatus;
 use litefs_py_base::members::{MemberChange, Told};
-use litefs_py_mesh::SharedTls;
+use litefs_py_mesh::{SharedTls, listening_address, open_port};
 use litefs_py_node::DataDirectory;
 use litefs_py_seed::exchange::{self, Host, State};
 use litefs_py_seed::{Machine, Seed};
@@ -74,16 +73,13 @@ impl OwnMachine {
 
     /// Answers until the result is dropped.
     pub fn listen(self: &Arc<Self>) -> Result<Listening, Failure> {
-        let mut address = self.settings.mesh.listen;
+        let mut address =
+            listening_address(self.settings.mesh.listen, &self.machine.mesh_address());
         address.set_port(self.machine.exchange_port());
-        if address.ip().is_unspecified() && self.machine.host.contains(':') {
-            address.set_ip(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
-        }
         let failed = move |error| {
             Failure::new(Exit::OsError, format!("cannot listen on {address}: {error}"))
         };
-        let listener = TcpListener::bind(address).map_err(failed)?;
-        listener.set_nonblocking(true).map_err(failed)?;
+        let listener = open_port(address).map_err(failed)?;
         let own = Arc::clone(self);
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
