@@ -51,7 +51,7 @@ COMPLETIONS = {
     "fish": "usr/share/fish/vendor_completions.d/litefs-py.fish",
 }
 # The administrator may edit these files, and an upgrade keeps the edits. Never change them, not even a comment: dpkg
-# would stop the upgrade to ask whose version to keep.
+# would stop the upgrade to ask whose version to keep. Only root may read them, because they can hold the keys of a bucket.
 CONFFILES = {"etc/default/litefs-py": HERE / "deb" / "default"}
 # The lowest level is for tests, and gzip is several times as fast as xz there.
 COMPRESSION = ["-Zxz" if LEVEL > 1 else "-Zgzip", f"-z{LEVEL}"]
@@ -125,7 +125,7 @@ def fill(root, full_version):
     install(HERE / "exec.conf", root, "usr/share/litefs-py/exec.conf")
     install(HERE / "deb/apparmor-fusermount3", root, "usr/share/litefs-py/apparmor-fusermount3")
     for path, source in CONFFILES.items():
-        install(source, root, path)
+        install(source, root, path, 0o600)
     # Only the program itself has the native library for its architecture.
     command = [*emulator(MACHINE), program]
     library = [*command, "native", "--to", root / "usr/lib/litefs-py/native.so"]

@@ -32,7 +32,9 @@ use super::answer::error;
 use super::request::{PathParams, QueryParams, Refusal, TimeoutQuery, read_body, read_timeout};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Engine;
-use litefs_py_base::transfer::{Export, PIECE_MAX, TransferError, Upload, UploadId};
+use litefs_py_base::transfer::{
+    Export, FilePermissions, PIECE_MAX, TransferError, Upload, UploadId,
+};
 
 /// The header with the position of an export.
 pub const POSITION: &str = "litefs-position";
@@ -60,6 +62,8 @@ pub(super) fn is_long(path: &str) -> bool {
 pub(super) struct BeginBody {
     bytes: u64,
     sha256: String,
+    /// The database's owner and mode. The default is those of the mount's settings. LiteFS ignores this.
+    permissions: Option<FilePermissions>,
 }
 
 pub(super) async fn begin(
@@ -68,9 +72,9 @@ pub(super) async fn begin(
     body: Body,
 ) -> Response {
     let asked = read_body::<BeginBody>(body).await;
-    let upload = asked.and_then(|BeginBody { bytes, sha256 }| {
+    let upload = asked.and_then(|BeginBody { bytes, sha256, permissions }| {
         let database = database(name)?;
-        Ok(Upload { database, bytes, sha256 })
+        Ok(Upload { database, bytes, sha256, permissions })
     });
     match upload {
         Ok(upload) => answer(engine.begin_upload(upload).await),

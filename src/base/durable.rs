@@ -1,8 +1,8 @@
 //! Durable changes to files and directories: they survive a power loss once the call has returned.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -68,11 +68,16 @@ pub fn take(from: &Path, to: &Path) -> io::Result<()> {
 /// Makes a directory and its parents, if they do not exist. Also syncs a directory that exists, because the process
 /// that made it may have crashed before the sync.
 pub fn make_directory(path: &Path) -> io::Result<()> {
+    make_directory_with_mode(path, 0o777)
+}
+
+/// Like [`make_directory`]. Each directory that is made gets the permissions `mode`, less the umask.
+pub fn make_directory_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let there = path.is_dir();
     if !there {
-        parent.map_or(Ok(()), make_directory)?;
-        match fs::create_dir(path) {
+        parent.map_or(Ok(()), |parent| make_directory_with_mode(parent, mode))?;
+        match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }

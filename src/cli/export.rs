@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -108,7 +109,7 @@ pub async fn fetch(
     Ok((new, position.unwrap_or("-").to_owned()))
 }
 
-/// A file that gets its name when it is complete. If this is dropped before, it is removed.
+/// A private file that gets its name when it is complete. If this is dropped before, it is removed.
 pub struct NewFile {
     path: PathBuf,
     temporary: PathBuf,
@@ -143,7 +144,8 @@ impl NewFile {
     fn begin(path: &Path, force: bool) -> Result<Self, Failure> {
         Self::check_name(path, force)?;
         let temporary = beside(path, &format!(".{}.part", std::process::id()));
-        let file = File::options().read(true).write(true).create_new(true).open(&temporary);
+        let file =
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(&temporary);
         let file = file.map_err(|error| cannot(Exit::CannotCreate, "make", &temporary, &error))?;
         let path = path.to_owned();
         Ok(Self { path, temporary, file, force, bytes: 0, is_finished: false })

@@ -5,6 +5,7 @@
 //! If an upload breaks off, the same command continues it.
 
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use super::progress::Progress;
 use super::target::Target;
 use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_base::text;
-use litefs_py_base::transfer::{Imported, Uploaded};
+use litefs_py_base::transfer::{FilePermissions, Imported, Uploaded};
 use litefs_py_base::{DatabaseName, sha256_of};
 use litefs_py_litefs::LitefsDatabase;
 use litefs_py_mesh::http::percent_encode;
@@ -127,7 +128,13 @@ async fn send(
     let progress = Progress::start(format!("reading {name}"));
     let sha256 = sha256_of(outside.reader()).map_err(unread)?;
     let begin = format!("/databases/{}/import", percent_encode(name.as_str()));
-    let body = serde_json::json!({ "bytes": outside.bytes(), "sha256": sha256 });
+    let mut body = serde_json::json!({ "bytes": outside.bytes(), "sha256": sha256 });
+    let file = path.metadata().map_err(unread)?;
+    // A private file stays private. Any other is there for all who may use the mount.
+    if file.is_file() && file.mode() & libc::S_IROTH == 0 {
+        let kept = FilePermissions { mode: file.mode() & 0o666, uid: file.uid(), gid: file.gid() };
+        body["permissions"] = serde_json::json!(kept);
+    }
     let Uploaded { upload, mut received } = client.post(&begin, Some(&body)).await?;
     let upload = format!("{begin}/{}", upload.as_str());
     while received < outside.bytes() {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
+use super::finding::{Found, find_at};
 use super::instance::Instance;
 use super::link_counts::LinkCounts;
 use super::lock_check::LockCheck;
@@ -11,7 +12,9 @@ use super::open::Change;
 use super::open_files::OpenFiles;
 use super::queue::{CommitQueue, Kind};
 use super::records::{Recorder, Scope};
-use super::tables::{Action, Entry, HOLE, NewAttributes, PIECE_BYTES, PieceId, ROOT, Tables};
+use super::tables::{
+    Action, Entry, FileId, HOLE, NewAttributes, PIECE_BYTES, PieceId, ROOT, Tables,
+};
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::file_api::DatabaseFiles;
@@ -90,6 +93,29 @@ impl Attributes {
         });
         let permissions = of_draft.or(entry.map(|entry| entry.permissions));
         permissions.map(|permissions| permissions.mode).ok_or(FileError::Errno(libc::ESTALE))
+    }
+
+    /// Rule 181: refuses to let a user remove or rename what another user has in the root directory. Once a program has
+    /// set that directory's owner or mode, those alone decide.
+    pub fn check_removal(&self, (directory, name): (FileId, &[u8]), uid: u32) -> Result<()> {
+        if directory != ROOT || [0, self.tree.defaults.uid].contains(&uid) {
+            return Ok(());
+        }
+        let is_set = self.tree.entry(ROOT)?.is_some_and(|root| root.stamp == HAS_OWN_PERMISSIONS);
+        let entry = match find_at(&self.tree, name, || self.tree.child(ROOT, name))? {
+            Found::Database(database) | Found::Companion(database, _) => {
+                self.tree.entry_at(database.as_str().as_bytes())?
+            }
+            Found::Entry(entry) => Some(entry),
+            Found::Nothing => None,
+        };
+        if is_set || entry.is_none_or(|entry| entry.permissions.let_remove(uid)) {
+            return Ok(());
+        }
+        Err(FileError::refused(
+            libc::EPERM,
+            "this name in the root directory belongs to another user",
+        ))
     }
 
     /// The entry as programs see it through this instance, with the size and the time of its draft.

@@ -68,6 +68,49 @@ impl DatabaseEntries {
         self.queue.change(Kind::Small, make).await
     }
 
+    /// Gives the entry beneath a database its permissions before the import, so that the content never has others. Returns
+    /// the entry if it is new.
+    pub async fn prepare_import(
+        &self,
+        database: &DatabaseName,
+        permissions: Permissions,
+    ) -> Result<Option<FileId>> {
+        let database = database.clone();
+        let tree = Arc::clone(&self.tree);
+        let prepare = move |tables: &Tables<'_>| {
+            if tree.databases.find(&database).is_some() {
+                return Ok(None);
+            }
+            tree.check_grant(database.as_str().as_bytes())?;
+            if let Some(deleted) = part(tables, &database, "")?.filter(Entry::is_tombstone) {
+                tables.entries().remove(&deleted, false)?;
+            }
+            let is_new = part(tables, &database, "")?.is_none();
+            let mut entry =
+                Entry { permissions, ..entry_beneath(tree.defaults, tables, &database)? };
+            tables.entries().update(&mut entry)?;
+            Ok(is_new.then_some(entry.id))
+        };
+        self.queue.change(Kind::Small, prepare).await
+    }
+
+    /// Removes the entry of [`Self::prepare_import`] after a failure, unless somebody has filled it.
+    pub async fn abandon_import(&self, database: &DatabaseName, id: FileId) -> Result<()> {
+        let database = database.clone();
+        let tree = Arc::clone(&self.tree);
+        let remove = move |tables: &Tables<'_>| match part(tables, &database, "")? {
+            Some(entry)
+                if entry.id == id
+                    && entry.size == 0
+                    && tree.databases.find(&database).is_none() =>
+            {
+                tables.entries().remove(&entry, false)
+            }
+            _ => Ok(()),
+        };
+        self.queue.change(Kind::Small, remove).await
+    }
+
     /// Makes the directories of a database that no program has created. Blocks.
     pub fn make_directory_of(&self, database: &DatabaseName) -> Result<()> {
         let directory = database.split().0.as_bytes();

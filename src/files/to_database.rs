@@ -530,9 +530,11 @@ fn drop_parts(
             tables.contents().set(&mut entry, &[], 0)?;
             tables.entries().set_ctime(entry.id, ctime_ns)?;
         } else if is_own && !is_newer && entry.parent == ROOT && entry.ctime_ns == entry.mtime_ns {
-            // The settings decide on a new database of the root directory, unless somebody has run chmod or chown.
-            entry.permissions = tree.defaults;
-            tables.entries().update(&mut entry)?;
+            // Nobody has run chmod or chown on it.
+            let permissions = entry.permissions.for_new_database(tree.defaults);
+            if permissions != entry.permissions {
+                tables.entries().update(&mut Entry { permissions, ..entry })?;
+            }
         }
     }
     let owner = taken[0].as_ref().map(|main| main.permissions.uid);

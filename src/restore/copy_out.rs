@@ -82,8 +82,7 @@ impl Assembly<'_> {
         }
         for (path, item) in self.contents.items.iter().filter(|(_, item)| item.is_directory()) {
             let place = self.place(path);
-            let mode = item.entry().map_or(0o777, |_| 0o700);
-            DirBuilder::new().mode(mode).create(&place).map_err(cannot("make", &place))?;
+            DirBuilder::new().mode(0o700).create(&place).map_err(cannot("make", &place))?;
             item.entry().map_or(Ok(()), |entry| self.set_xattrs(entry, &place))?;
         }
         Ok(())

@@ -16,7 +16,7 @@ MAKE = [sys.executable, ROOT / "images" / "packaging" / "deb.py"]
 CONFFILE_MD5_OF_0_2_0 = "2ccb098d20c817c908819c2f30d2bfed"
 # All installed files, except the man pages and the documentation.
 FILES = {
-    "/etc/default/litefs-py": "-rw-r--r--",
+    "/etc/default/litefs-py": "-rw-------",
     "/usr/bin/litefs-py": "-rwxr-xr-x",
     "/usr/lib/systemd/system/litefs-py.service": "-rw-r--r--",
     "/usr/lib/systemd/system/litefs-py-apps.service": "-rw-r--r--",

@@ -31,7 +31,7 @@ impl Partial {
     pub fn open(path: &Path, page_size: u32) -> io::Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
-        let file = options.open(path)?;
+        let file = options.mode(0o600).open(path)?;
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another restore is writing it"));
         }

@@ -1,8 +1,10 @@
 //! A directory that receives backups: another disk of this machine, or one that is mounted over the network.
+//! Only its owner can read what is stored there, whatever the umask is.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -45,7 +47,8 @@ impl Directory {
         self.check()?;
         let path = self.path(name);
         if let Some(directory) = path.parent().filter(|directory| !directory.is_dir()) {
-            durable::make_directory(directory).map_err(io_at("creating", directory))?;
+            durable::make_directory_with_mode(directory, 0o700)
+                .map_err(io_at("creating", directory))?;
         }
         Ok(path)
     }
@@ -153,7 +156,8 @@ fn write(
 ) -> io::Result<()> {
     let unfinished = path.with_file_name(format!(".{:016x}", rand::random::<u64>()));
     let write = || {
-        let mut file = File::create_new(&unfinished)?;
+        let mut file =
+            File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
         io::copy(&mut io::BufReader::with_capacity(BUFFER_BYTES, content), &mut file)?;
         if let Some(time_ms) = time_ms {
             file.set_modified(UNIX_EPOCH + Duration::from_millis(time_ms.unsigned_abs()))?;

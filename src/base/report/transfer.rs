@@ -80,6 +80,18 @@ pub struct Upload {
     pub bytes: u64,
     /// The SHA-256 of all bytes, in hexadecimal digits.
     pub sha256: String,
+    /// Without these, the database gets the owner and the mode from the mount's settings.
+    pub permissions: Option<FilePermissions>,
+}
+
+/// The owner and the mode of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FilePermissions {
+    /// Only the bits for reading and writing are used. 0600 is 384.
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
 }
 
 /// The id of an upload, in hexadecimal digits. The same content for the same database always gets the same id.

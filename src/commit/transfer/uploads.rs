@@ -301,7 +301,7 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
 
 /// The same bytes under the same name get the same id.
 fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
-    let Upload { database, bytes, sha256 } = upload;
+    let Upload { database, bytes, sha256, .. } = upload;
     let digits = hex(&Sha256::digest(format!("{database}\0{bytes}\0{sha256}"))[..16]);
     UploadId::try_from(digits).map_err(|error| TransferError::Unfit(error.to_string()))
 }

@@ -28,6 +28,22 @@ impl Permissions {
         let mode = self.mode & 0o666;
         Self { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self }
     }
+
+    /// The permissions of a new database in the root directory, whose file was created with these. The `settings` replace
+    /// them only if they share the mount with somebody, and the creator has left the mode as SQLite makes it
+    /// (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
+    pub(crate) fn for_new_database(self, settings: Self) -> Self {
+        let is_shared = (settings.uid, settings.gid, settings.mode & 0o006) != (0, 0, 0);
+        if is_shared && self.mode & 0o7777 == 0o644 { settings } else { self }
+    }
+
+    /// Whether a user other than root may remove or rename an entry with these permissions in the root directory, if it
+    /// is not the directory's owner. That is the rule of a sticky directory, except for files that others may overwrite
+    /// anyway. The bit itself would make the kernel refuse SQLite's `O_CREAT` on each database of another user
+    /// (`protected_regular` in `proc_sys_fs(5)`).
+    pub(crate) fn let_remove(self, uid: u32) -> bool {
+        self.uid == uid || (self.mode & libc::S_IFMT == libc::S_IFREG && self.mode & 0o022 != 0)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,5 +140,15 @@ mod tests {
     fn whoever_may_read_the_files_may_enter_their_directory() {
         let files = Permissions { mode: libc::S_IFREG | 0o640, uid: 1, gid: 2 };
         assert_eq!(files.for_directory(), Permissions { mode: libc::S_IFDIR | 0o750, ..files });
+    }
+
+    #[test]
+    fn the_settings_replace_only_sqlites_default_mode_and_only_on_a_shared_mount() {
+        let file = |mode, uid, gid| Permissions { mode: libc::S_IFREG | mode, uid, gid };
+        let (private, shared) = (file(0o660, 0, 0), file(0o660, 0, 33));
+        assert_eq!(file(0o644, 5, 5).for_new_database(shared), shared);
+        for (created, settings) in [(0o644, private), (0o600, shared), (0o640, shared)] {
+            assert_eq!(file(created, 5, 5).for_new_database(settings), file(created, 5, 5));
+        }
     }
 }

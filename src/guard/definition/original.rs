@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
 
 use crate::accounts::Accounts;
 use crate::compose::images::Image;
@@ -114,8 +113,8 @@ impl Original {
                 }
                 let directory = guard_directory(application);
                 std::fs::create_dir_all(&directory)?;
-                let file = Path::new("original.json");
-                durable::write(&directory.join(file), override_file)?;
+                let file = "original.json";
+                durable::write_with_mode(&directory, file, 0o600, override_file)?;
                 let mut again = invocation.clone();
                 again.files.push(directory.join(file));
                 let up = ["up", "--detach", "--pull=never", "--no-build", "--force-recreate"];

@@ -109,7 +109,10 @@ impl Call<'_> {
                 self.create(directory, name, flags, mode).await
             }
             Operation::Unlink { name } => self.unlink(directory, name).await,
-            Operation::RemoveDirectory { name } => self.remove(directory, name, true).await,
+            Operation::RemoveDirectory { name } => {
+                self.check_removal(directory, name)?;
+                self.remove(directory, name, true).await
+            }
             Operation::Rename { from, directory: other, to, flags } => {
                 self.rename((directory, from), (other, to), flags).await
             }
@@ -244,6 +247,7 @@ impl Call<'_> {
     }
 
     async fn unlink(&self, directory: FileId, name: &OsStr) -> Result<Answer> {
+        self.check_removal(directory, name)?;
         match self.files.names.find(directory, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
             Found::Database(database) => self.unless_done_before(self.delete(&database).await),
@@ -274,11 +278,16 @@ impl Call<'_> {
         let directory = directory_of(to.0)?;
         let thread = self.request.thread;
         check_name(from.0, from.1).and(check_name(directory, to.1))?;
+        self.check_removal(from.0, from.1).and(self.check_removal(directory, to.1))?;
         let from = (from.0, from.1.as_bytes());
         let to = (directory, to.1.as_bytes());
         self.unless_done_before(
             self.files.names.rename(from, to, how, (thread, process::of_thread(thread))).await,
         )
+    }
+
+    fn check_removal(&self, directory: FileId, name: &OsStr) -> Result<()> {
+        self.files.attributes.check_removal((directory, name.as_bytes()), self.request.uid)
     }
 
     /// The kernel had found the name. If it is gone when the request is resent, the previous daemon completed the

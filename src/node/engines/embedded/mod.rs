@@ -1,6 +1,7 @@
 //! The embedded engine: the node mounts the databases itself, and its Raft log carries their transactions.
 
 mod engine;
+mod import;
 mod lag_watch;
 mod mount;
 mod run;

@@ -216,7 +216,11 @@ fn start_engine(
         // It is set once.
         let _ = parts.files.set(Arc::clone(files));
     }
-    let intake: Arc<dyn Intake> = parts.databases.clone();
+    let databases = Arc::clone(&parts.databases);
+    let intake: Arc<dyn Intake> = match files.clone() {
+        Some(files) => Arc::new(super::import::TreeIntake { databases, files }),
+        None => databases,
+    };
     let uploads = Uploads::open(&parts.directory.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
     Ok(EmbeddedEngine::new(config, parts, services, uploads, files))
