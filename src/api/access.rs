@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -14,6 +15,7 @@ use sha2::{Digest, Sha256};
 
 use super::answer::error;
 use super::logins::Logins;
+use super::viewer::{Peer, Viewer};
 use litefs_py_base::text::{self, TokenTextError};
 
 /// The longest token, in bytes.
@@ -61,8 +63,10 @@ pub(super) enum Access {
     /// Whether this node is healthy, and the empty page. That reveals no data.
     Health,
     Metrics,
-    /// The node's state, and barriers, which change nothing.
+    /// The node's state, and barriers, which change nothing. The handler withholds the names that its [`Viewer`] may not learn.
     Read,
+    /// Reports that change nothing, but may name any database or file.
+    Details,
     /// Requests that change something, or return the data of a database.
     Change,
 }
@@ -92,16 +96,22 @@ fn is_for_this_machine(headers: &HeaderMap) -> bool {
 
 impl Guard {
     /// Whether a request is allowed without a token.
-    fn is_open(&self, access: Access, headers: &HeaderMap) -> bool {
+    async fn is_open(&self, access: Access, request: &Parts) -> bool {
+        let headers = &request.headers;
         match (self.listener, access) {
             (ListenerKind::Socket, _) | (_, Access::Health) => true,
+            (ListenerKind::Loopback, Access::Details) if is_for_this_machine(headers) => {
+                let Some(peer) = request.extensions.get::<Arc<Peer>>() else { return false };
+                peer.viewer().await == Viewer::Privileged
+            }
             (ListenerKind::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
             _ => access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed),
         }
     }
 
-    async fn refuse(&self, access: Access, headers: &HeaderMap) -> Option<Response> {
-        if self.is_open(access, headers)
+    async fn refuse(&self, access: Access, request: &Parts) -> Option<Response> {
+        let headers = &request.headers;
+        if self.is_open(access, request).await
             || bearer(headers).is_some_and(|token| self.logins.is_valid(&token))
         {
             return None;
@@ -129,19 +139,22 @@ impl Guard {
 /// The middleware in front of each group of routes.
 pub(super) async fn guard(
     State((guard, access)): State<(Guard, Access)>,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Response {
-    if let Some(refusal) = guard.refuse(access, request.headers()).await {
+    let (mut head, body) = request.into_parts();
+    if let Some(refusal) = guard.refuse(access, &head).await {
         return refusal;
     }
     let is_operator = access == Access::Change
         || guard.listener == ListenerKind::Socket
-        || (bearer(request.headers()).is_some()
-            && guard.refuse(Access::Change, request.headers()).await.is_none());
-    request.extensions_mut().insert(IsOperator(is_operator));
-    request.extensions_mut().insert(guard.listener);
-    next.run(request).await
+        || (bearer(&head.headers).is_some() && guard.refuse(Access::Change, &head).await.is_none());
+    if is_operator || (access == Access::Metrics && guard.expose_metrics.load(Ordering::Relaxed)) {
+        head.extensions.insert(Viewer::Privileged);
+    }
+    head.extensions.insert(IsOperator(is_operator));
+    head.extensions.insert(guard.listener);
+    next.run(Request::from_parts(head, body)).await
 }
 
 fn unauthorized(why: &str) -> Response {

@@ -16,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::answer::error;
 use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
+use super::viewer::Viewer;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
     GuardAnswer, GuardReport, LogRequest,
@@ -144,8 +145,8 @@ fn supported(Extension(service): Service) -> Result<Arc<dyn Applications>, Appli
     service.ok_or_else(|| ApplicationError::Refused(why.to_owned()))
 }
 
-pub(super) async fn list(State(engine): State<Arc<dyn Engine>>) -> Json<Vec<ApplicationStatus>> {
-    Json(engine.status().applications)
+pub(super) async fn list(State(engine): State<Arc<dyn Engine>>, viewer: Viewer) -> Response {
+    viewer.json(&engine, engine.status().applications).await
 }
 
 #[derive(Deserialize)]
@@ -159,8 +160,11 @@ pub(super) async fn watch(
     service: Service,
     PathParams(name): PathParams<String>,
     QueryParams(query): QueryParams<WatchQuery>,
-) -> Answer<ApplicationStatus> {
-    Ok(Json(supported(service)?.watch(&name, query.after, WATCH_TIME).await?))
+    State(engine): State<Arc<dyn Engine>>,
+    viewer: Viewer,
+) -> Result<Response, Rejection> {
+    let status = supported(service)?.watch(&name, query.after, WATCH_TIME).await?;
+    Ok(viewer.json(&engine, status).await)
 }
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::Extension;
+use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse, Response};
@@ -16,7 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::error;
 use super::request::QueryParams;
+use super::viewer::{Events, Viewer};
 use litefs_py_base::console::{Console, Event, EventFilter, EventStart, EventStream};
+use litefs_py_base::engine::Engine;
 use litefs_py_base::report::position_text;
 use litefs_py_base::{DatabaseName, NameError};
 
@@ -63,7 +65,12 @@ pub(super) async fn events(
     Extension(streams): Extension<Streams>,
     QueryParams(query): QueryParams<Vec<(String, String)>>,
     headers: HeaderMap,
+    State(engine): State<Arc<dyn Engine>>,
+    viewer: Viewer,
 ) -> Response {
+    if let Some(refusal) = viewer.refusal_if_unknown() {
+        return refusal;
+    }
     let last_id = headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()));
     let (start, filter) = match read_query(query, last_id.as_deref()) {
         Ok(read) => read,
@@ -73,7 +80,8 @@ pub(super) async fn events(
         let why = format!("this node has {STREAMS_MAX} streams of events already; ask another one");
         return error(StatusCode::SERVICE_UNAVAILABLE, &why);
     };
-    let frames = Frames { batches: console.events(start, filter).await, _permit: permit };
+    let batches = console.events(start, filter).await;
+    let frames = Frames { batches, engine, viewer, _permit: permit };
     let frames = stream::unfold(frames, async |mut frames| Some((frames.next().await?, frames)));
     let retry = sse::Event::default().retry(RECONNECT_DELAY);
     let frames = stream::iter([retry]).chain(frames.flat_map(stream::iter));
@@ -125,6 +133,8 @@ fn read_start(after: &str, databases: &[String]) -> Result<EventStart, QueryErro
 
 struct Frames {
     batches: EventStream,
+    engine: Arc<dyn Engine>,
+    viewer: Viewer,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -136,8 +146,9 @@ impl Frames {
         let mut cursor = None;
         while let Ok(batch) = timeout_at(deadline, self.batches.next()).await {
             let batch = batch?;
-            if !batch.events.is_empty() {
-                return Some(batch.events.iter().map(frame).collect());
+            let Events(events) = self.viewer.shown(&self.engine, Events(batch.events)).await?;
+            if !events.is_empty() {
+                return Some(events.iter().map(frame).collect());
             }
             cursor = batch.cursor.or(cursor);
         }

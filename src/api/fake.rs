@@ -19,6 +19,7 @@ use litefs_py_base::engine::{
     SwitchoverError, Unavailable, Writer,
 };
 use litefs_py_base::history::{Cause, LeaderChange};
+use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{CaStep, MemberRefusal, MemberRequest, Told};
 use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
@@ -145,6 +146,10 @@ impl Engine for FakeEngine {
             waiting: 1,
             behind: 0,
         }])
+    }
+
+    fn rights(&self, _: &LocalUser, _: &str) -> Rights {
+        Rights::None
     }
 
     fn history(&self) -> Vec<LeaderChange> {

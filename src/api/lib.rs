@@ -31,6 +31,7 @@ mod socket;
 mod status;
 mod transfer;
 mod ui;
+mod viewer;
 
 #[cfg(any(test, feature = "fake"))]
 #[allow(clippy::unwrap_used, clippy::missing_panics_doc)]

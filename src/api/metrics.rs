@@ -17,6 +17,7 @@ use prometheus_client::registry::Registry;
 
 use super::answer::error;
 use super::process::{Process, to_float};
+use super::viewer::Viewer;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, Engine, Latency, RaftRole, Role, Safety, SafetyArea,
@@ -32,10 +33,15 @@ const TEXT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const DATABASES_MAX: usize = 1000;
 
 /// Answers in `OpenMetrics` if the client accepts it, as Prometheus does, else in the older text format.
-pub(super) async fn metrics(State(engine): State<Arc<dyn Engine>>, headers: HeaderMap) -> Response {
+pub(super) async fn metrics(
+    State(engine): State<Arc<dyn Engine>>,
+    headers: HeaderMap,
+    viewer: Viewer,
+) -> Response {
     let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
     let open = accept.is_some_and(|accept| accept.contains(OPENMETRICS));
-    match encode(engine) {
+    let encoded = tokio::task::spawn_blocking(move || encode(engine, viewer)).await;
+    match encoded.unwrap_or(Err(fmt::Error)) {
         Ok(text) if open => ([(header::CONTENT_TYPE, OPENMETRICS_TYPE)], text).into_response(),
         Ok(text) => ([(header::CONTENT_TYPE, TEXT_TYPE)], older(&text)).into_response(),
         Err(fmt::Error) => {
@@ -44,9 +50,9 @@ pub(super) async fn metrics(State(engine): State<Arc<dyn Engine>>, headers: Head
     }
 }
 
-fn encode(engine: Arc<dyn Engine>) -> Result<String, fmt::Error> {
+fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error> {
     let mut ours = Registry::with_prefix("litefs_py");
-    ours.register_collector(Box::new(Snapshot(engine)));
+    ours.register_collector(Box::new(Snapshot(engine, viewer)));
     let mut standard = Registry::default();
     standard.register_collector(Box::new(Standard));
     let mut text = String::new();
@@ -80,7 +86,7 @@ fn older(text: &str) -> String {
     lines.join("\n")
 }
 
-struct Snapshot(Arc<dyn Engine>);
+struct Snapshot(Arc<dyn Engine>, Viewer);
 
 impl Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -93,7 +99,7 @@ impl Collector for Snapshot {
         let to = &mut encoder;
         numbers(to, self.0.as_ref())?;
         cluster(to, self.0.as_ref())?;
-        databases(to, self.0.as_ref())
+        databases(to, self.0.as_ref(), &self.1)
     }
 }
 
@@ -305,15 +311,17 @@ fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus
     )
 }
 
-fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
+fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine, viewer: &Viewer) -> fmt::Result {
     // A missing series says that the value is unknown.
-    let Ok(all) = engine.databases() else { return Ok(()) };
+    let Ok(mut all) = engine.databases() else { return Ok(()) };
     gauge(
         to,
         "databases",
         "Databases here",
         all.iter().filter(|d| !d.name.is_tree()).count() as u64,
     )?;
+    let mut may_learn = viewer.sight(engine);
+    all.retain(|database| may_learn(database.name.as_str()));
     let mut each = |name, help, number: fn(&DatabaseStatus) -> u64| {
         let told = all.iter().take(DATABASES_MAX);
         let numbers = told.map(|d| ([("database", d.name.as_str())], number(d)));

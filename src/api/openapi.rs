@@ -69,7 +69,7 @@ pub fn document() -> Value {
 fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
     let (tag, security) = match route.access {
         Access::Health => ("health", json!([])),
-        Access::Metrics | Access::Read => ("look", json!([{}, {"token": []}])),
+        Access::Metrics | Access::Read | Access::Details => ("look", json!([{}, {"token": []}])),
         Access::Change => ("change", json!([{"token": []}])),
     };
     let mut operation = json!({

@@ -12,6 +12,8 @@ use axum::extract::{Extension, Request};
 use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
+use hyper::body::Incoming;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, UnixListener};
@@ -23,6 +25,7 @@ use super::access::{Guard, ListenerKind, guard};
 use super::applications::{Applications, ByteStream};
 use super::events::{STREAMS_MAX, Streams};
 use super::socket::bind_socket;
+use super::viewer::Peer;
 use super::{answer, openapi, transfer};
 use litefs_py_base::config::ApiSettings;
 use litefs_py_base::console::Console;
@@ -211,14 +214,15 @@ enum Listener {
 }
 
 impl Listener {
-    async fn accept(&self) -> io::Result<Box<dyn ByteStream>> {
+    async fn accept(&self) -> io::Result<(Box<dyn ByteStream>, Option<Arc<Peer>>)> {
         match self {
             Listener::Tcp(listener) => {
-                let (stream, _) = listener.accept().await?;
+                let (stream, client) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                Ok(Box::new(stream))
+                let peer = Peer::new(client, stream.local_addr()?);
+                Ok((Box::new(stream), Some(peer)))
             }
-            Listener::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+            Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
         }
     }
 }
@@ -235,12 +239,12 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
         };
         match stream {
             // With too many connections, a new one is closed at once: the client sees that and can retry.
-            Ok(stream) => {
+            Ok((stream, peer)) => {
                 if let Ok(place) = room.clone().try_acquire_owned() {
                     let router = router.clone();
                     let stop = stop.clone();
                     connections.spawn(async move {
-                        connection(stream, router, stop).await;
+                        connection(stream, peer, router, stop).await;
                         drop(place);
                     });
                 }
@@ -258,13 +262,25 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
     while connections.join_next().await.is_some() {}
 }
 
-async fn connection(stream: Box<dyn ByteStream>, router: Router, stop: CancellationToken) {
+async fn connection(
+    stream: Box<dyn ByteStream>,
+    peer: Option<Arc<Peer>>,
+    router: Router,
+    stop: CancellationToken,
+) {
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
-    let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        if let Some(peer) = &peer {
+            request.extensions_mut().insert(Arc::clone(peer));
+        }
+        router.call(request)
+    });
+    let connection = http.serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection.with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,

@@ -10,11 +10,12 @@ use serde::Deserialize;
 
 use super::answer::error;
 use super::request::QueryParams;
-use litefs_py_base::engine::{Engine, Status};
+use super::viewer::Viewer;
+use litefs_py_base::engine::Engine;
 use litefs_py_base::history::LeaderChange;
 
-pub(super) async fn cluster(State(engine): State<Arc<dyn Engine>>) -> Json<Status> {
-    Json(engine.status())
+pub(super) async fn cluster(State(engine): State<Arc<dyn Engine>>, viewer: Viewer) -> Response {
+    viewer.json(&engine, engine.status()).await
 }
 
 #[derive(Deserialize)]
@@ -27,11 +28,17 @@ pub(super) struct DatabasesQuery {
 pub(super) async fn databases(
     State(engine): State<Arc<dyn Engine>>,
     QueryParams(query): QueryParams<DatabasesQuery>,
+    viewer: Viewer,
 ) -> Response {
+    if let Some(refusal) = viewer.refusal_if_unknown() {
+        return refusal;
+    }
     // Listing thousands of databases would block this thread for longer than Raft can wait.
     let listed = tokio::task::spawn_blocking(move || match engine.databases() {
         Ok(mut databases) => {
             databases.retain(|database| query.tree || !database.name.is_tree());
+            let mut may_learn = viewer.sight(&*engine);
+            databases.retain(|database| may_learn(database.name.as_str()));
             Json(databases).into_response()
         }
         Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, &why.0),

@@ -20,6 +20,7 @@ pub use super::report::safety::*;
 pub use super::report::status::*;
 use super::report::transfer::Transfers;
 use crate::DatabaseName;
+use crate::local_user::{LocalUser, Rights};
 
 /// The replication engine of this node.
 ///
@@ -30,6 +31,9 @@ pub trait Engine: Transfers {
 
     /// All databases, sorted by name. This fails while the disk hangs.
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable>;
+
+    /// What a user may do with the file or the directory at a path of the mount. The empty path is the top directory. Blocks.
+    fn rights(&self, user: &LocalUser, path: &str) -> Rights;
 
     /// The last leaders, the newest one last.
     fn history(&self) -> Vec<LeaderChange>;

@@ -17,6 +17,7 @@ pub mod exec_ticket;
 mod hex;
 mod ids;
 mod journal_mode;
+pub mod local_user;
 pub mod not_added;
 pub mod panics;
 pub mod parallel;

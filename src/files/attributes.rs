@@ -13,7 +13,7 @@ use super::open_files::OpenFiles;
 use super::queue::{CommitQueue, Kind};
 use super::records::{Recorder, Scope};
 use super::tables::{
-    Action, Entry, FileId, HOLE, NewAttributes, PIECE_BYTES, PieceId, ROOT, Tables,
+    Action, Entry, FileId, HOLE, NewAttributes, PIECE_BYTES, Permissions, PieceId, ROOT, Tables,
 };
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
@@ -93,6 +93,15 @@ impl Attributes {
         });
         let permissions = of_draft.or(entry.map(|entry| entry.permissions));
         permissions.map(|permissions| permissions.mode).ok_or(FileError::Errno(libc::ESTALE))
+    }
+
+    /// The permissions of what is at a path, if that is there and the tree can be read.
+    pub fn permissions_at(&self, path: &str) -> Option<Permissions> {
+        if !path.is_empty() {
+            return Some(self.tree.entry_at(path.as_bytes()).ok()??.permissions);
+        }
+        let own = self.tree.entry(ROOT).ok()?.filter(|root| root.stamp == HAS_OWN_PERMISSIONS);
+        Some(own.map_or(self.tree.defaults.for_directory(), |root| root.permissions))
     }
 
     /// Rule 181: refuses to let a user remove or rename what another user has in the root directory. Once a program has

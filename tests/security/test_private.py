@@ -1,8 +1,13 @@
 """authenticated-access: what one local user stores is kept from the others, with the default settings."""
 
+import json
 import os
+import re
 import stat
+import subprocess
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -11,9 +16,13 @@ from harness import PROGRAM, Machine, run, taken_down
 SHOP, BLOG, STRANGER, GROUP = 61001, 61002, 61003, 61000
 
 
-def as_user(user, *command, groups=(GROUP,)):
+def setpriv(user, groups):
     groups = f"--groups={','.join(map(str, groups))}" if groups else "--clear-groups"
-    return run("setpriv", f"--reuid={user}", f"--regid={user}", groups, *command, check=False)
+    return ["setpriv", f"--reuid={user}", f"--regid={user}", groups]
+
+
+def as_user(user, *command):
+    return run(*setpriv(user, [GROUP]), *command, check=False)
 
 
 def create(path, user=0, umask="022"):
@@ -109,3 +118,57 @@ def test_backups_and_exports_are_readable_only_by_their_owner(node, tmp_path):
     stored = [tmp_path / "export.db", *target.rglob("*")]
     assert len(stored) > 10
     assert [path for path in stored if path.exists() and permissions(path)[0] & 0o077] == []
+
+
+def ask(node, user, path, *options):
+    return as_user(user, "curl", "--silent", *options, node.api + path).stdout
+
+
+def read_as(user, groups, url):
+    """Returns an answer. A stream of events is read up to its first keep-alive."""
+    command = [*setpriv(user, groups), "curl", "--silent", "--no-buffer", url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as curl:
+        answer = ""
+        for line in curl.stdout:
+            answer += line
+            if re.search(r"\n\n(id: \d+|:.*)\n\n$", answer[-80:]):
+                break
+        curl.kill()
+    return answer
+
+
+def test_without_a_token_a_user_learns_only_the_names_that_it_could_list(node):
+    """Rule 182. The owner of a directory needs no rights to the top one, as an added application has none."""
+    for directory, mode, user in (("patients", 0o700, SHOP), ("public", 0o755, 0)):
+        (node.mount / directory).mkdir(mode)
+        os.chown(node.mount / directory, user, user)
+    names = {"patients/ann.db", "public/news.db"}
+    start = node.answer("status")["applied_index"]
+    for name in sorted(names):
+        create(node.mount / name)
+    node.barrier()
+    for user, groups, expected in (
+        (0, (), names),
+        (SHOP, (GROUP,), names),
+        (SHOP, (), {"patients/ann.db"}),
+        (BLOG, (GROUP,), {"public/news.db"}),
+        (STRANGER, (), set()),
+    ):
+        paths = ["/databases", "/metrics", "/events", f"/events?after={start}"]
+        with ThreadPoolExecutor(len(paths)) as threads:
+            urls = [node.api + path for path in paths]
+            answers = list(threads.map(partial(read_as, user, groups), urls))
+        for path, answer in zip(paths, answers, strict=True):
+            assert answer, (user, path)
+            assert {name for name in names if name in answer} == expected, (user, groups, path)
+
+
+def test_reports_that_may_name_any_file_are_for_root(node):
+    """Rule 182."""
+    code = ["--output", "/dev/null", "--write-out", "%{http_code}"]
+    for path in ("/nodes", "/doctor", "/restore", "/diverged", "/members/n1/can-stop"):
+        assert [ask(node, user, path, *code) for user in (0, BLOG)] == ["200", "403"], path
+    own, other = (json.loads(ask(node, user, "/cluster"))["safety"] for user in (0, BLOG))
+    assert own["level"] == other["level"] == "at_risk"
+    assert [one["kind"] for one in own["problems"]] == [one["kind"] for one in other["problems"]]
+    assert all("only root" in one["text"] for one in other["problems"])

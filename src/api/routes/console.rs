@@ -28,7 +28,7 @@ pub fn routes() -> Vec<Route> {
             .shows::<Vec<Check>>(),
         Route::get("/members/{name}/can-stop", console::can_stop)
             .named("can_stop", "Whether the cluster can do without a member now")
-            .access(Access::Read)
+            .access(Access::Details)
             .parameter(Parameter::flag("wipe", wipe))
             .answer::<StopCheck>(200, "The answer, which may be no.")
             .error(404, "There is no such member."),

@@ -23,18 +23,22 @@ fn reading() -> Vec<Route> {
     vec![
         Route::get("/cluster", status::cluster)
             .named("cluster", "This node, and the cluster as it sees it")
-            .shows::<Status>(),
+            .shows::<Status>()
+            .access(Access::Read),
         Route::get("/databases", status::databases)
             .named("databases", "The databases, as this node has applied them")
             .parameter(Parameter::flag("tree", tree))
             .shows::<Vec<DatabaseStatus>>()
+            .access(Access::Read)
             .error(503, "The node's disk hangs."),
         Route::get("/history", status::history)
             .named("history", "The changes of leader with their causes, oldest first")
-            .shows::<Vec<LeaderChange>>(),
+            .shows::<Vec<LeaderChange>>()
+            .access(Access::Read),
         Route::get("/config", config::config)
             .named("config", "The running configuration, and where its values come from")
-            .shows::<ConfigView>(),
+            .shows::<ConfigView>()
+            .access(Access::Read),
         Route::get("/metrics", metrics::metrics)
             .named("metrics", "Metrics for Prometheus, in OpenMetrics if the client accepts it")
             .access(Access::Metrics)

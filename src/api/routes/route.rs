@@ -131,6 +131,6 @@ impl Route {
 
     /// Makes it a route that only gives information, as a `T`.
     pub fn shows<T: JsonSchema>(self) -> Self {
-        self.access(Access::Read).answer::<T>(200, INFORMATION)
+        self.access(Access::Details).answer::<T>(200, INFORMATION)
     }
 }

@@ -9,7 +9,7 @@ use litefs_py_base::transfer::{Diverged, Imported, Uploaded};
 pub fn routes() -> Vec<Route> {
     let list = Route::get("/diverged", transfer::diverged)
         .named("diverged", "The databases that were set aside on this node")
-        .access(Access::Read)
+        .access(Access::Details)
         .answer::<Vec<Diverged>>(200, "The sets of databases.");
     let upload = "/databases/{name}/import/{upload}";
     let offset = Parameter::number("offset", "The offset of the piece in the file.").required();

@@ -21,6 +21,7 @@ use litefs_py_base::engine::{
     SwitchoverError, Unavailable, Writer,
 };
 use litefs_py_base::history::LeaderChange;
+use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
@@ -353,6 +354,11 @@ impl Engine for EmbeddedEngine {
 
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
         self.inspect(Self::list_databases)
+    }
+
+    fn rights(&self, user: &LocalUser, path: &str) -> Rights {
+        let found = self.files.as_ref().and_then(|files| files.attributes.permissions_at(path));
+        found.map_or(Rights::None, |found| user.rights(found.mode, found.uid, found.gid))
     }
 
     fn history(&self) -> Vec<LeaderChange> {

@@ -25,6 +25,7 @@ use litefs_py_base::engine::{
     Unavailable,
 };
 use litefs_py_base::history::LeaderChange;
+use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
@@ -164,6 +165,11 @@ impl Engine for LitefsEngine {
             })
         };
         Ok(self.litefs.seen().positions.into_iter().filter_map(one).collect())
+    }
+
+    /// LiteFS shows its databases to every user.
+    fn rights(&self, _: &LocalUser, _: &str) -> Rights {
+        Rights::Reader
     }
 
     fn history(&self) -> Vec<LeaderChange> {

@@ -1,0 +1,284 @@
+//! Who asks without a token, and which names of the mount they may learn (Rule 182).
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use tokio::sync::OnceCell;
+
+use super::answer::error;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::applications::ApplicationStatus;
+use litefs_py_base::console::{Event, EventData};
+use litefs_py_base::engine::{Engine, SafetyProblem, Status};
+use litefs_py_base::local_user::{LocalUser, Rights};
+
+/// It stands in place of a text that may name a file.
+const WITHHELD: &str = "only root, or a client with the token, is told the details";
+
+/// The two ends of a TCP connection. Its user is looked up once, by the first request that depends on it.
+pub(super) struct Peer {
+    client: SocketAddr,
+    server: SocketAddr,
+    user: OnceCell<Arc<LocalUser>>,
+}
+
+impl Peer {
+    pub fn new(client: SocketAddr, server: SocketAddr) -> Arc<Self> {
+        Arc::new(Self { client, server, user: OnceCell::new() })
+    }
+
+    pub async fn viewer(&self) -> Viewer {
+        let (client, server) = (self.client, self.server);
+        let look_up = async || {
+            let found =
+                tokio::task::spawn_blocking(move || LocalUser::of_connection(client, server));
+            found.await.ok().flatten().map(Arc::new).ok_or(())
+        };
+        match self.user.get_or_try_init(look_up).await {
+            Ok(user) if [0, rustix::process::geteuid().as_raw()].contains(&user.uid) => {
+                Viewer::Privileged
+            }
+            Ok(user) => Viewer::User(Arc::clone(user)),
+            Err(()) => Viewer::Unknown,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Viewer {
+    /// Root, the node's own user, or a client with the token or the socket.
+    Privileged,
+    User(Arc<LocalUser>),
+    /// No socket of this machine is the other end, as when a firewall has translated the address.
+    Unknown,
+}
+
+impl<S: Sync> FromRequestParts<S> for Viewer {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
+        Ok(match (parts.extensions.get::<Self>(), parts.extensions.get::<Arc<Peer>>()) {
+            (Some(viewer), _) => viewer.clone(),
+            (None, Some(peer)) => peer.viewer().await,
+            (None, None) => Self::Unknown,
+        })
+    }
+}
+
+impl Viewer {
+    /// The answer in place of a list that would be empty only because the user is not known.
+    pub fn refusal_if_unknown(&self) -> Option<Response> {
+        let why =
+            "the node cannot tell which user asks: send the token, or ask through the Unix socket";
+        (*self == Self::Unknown).then(|| error(StatusCode::FORBIDDEN, why))
+    }
+
+    /// A test of whether the viewer may learn a path. It blocks, and remembers what it has read.
+    pub fn sight<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
+        let mut directories = HashMap::new();
+        move |path| match self {
+            Self::Privileged => true,
+            Self::Unknown => false,
+            Self::User(user) => {
+                let rights = |directory: &str| {
+                    let known = directories.entry(directory.to_owned());
+                    *known.or_insert_with(|| engine.rights(user, directory))
+                };
+                is_listed(path, rights) || engine.rights(user, path) == Rights::Owner
+            }
+        }
+    }
+
+    /// Takes from an answer what the viewer may not learn. That reads the tree, so it runs on a thread that may block.
+    pub async fn shown<T: Naming>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
+        if *self == Self::Privileged {
+            return Some(answer);
+        }
+        let (viewer, engine) = (self.clone(), Arc::clone(engine));
+        let withheld = tokio::task::spawn_blocking(move || {
+            answer.withhold(&mut viewer.sight(&*engine));
+            answer
+        });
+        withheld.await.ok()
+    }
+
+    /// Like [`Self::shown`], as the answer to a request.
+    pub async fn json(
+        &self,
+        engine: &Arc<dyn Engine>,
+        answer: impl Naming + Serialize,
+    ) -> Response {
+        match self.shown(engine, answer).await {
+            Some(answer) => Json(answer).into_response(),
+            None => error(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping"),
+        }
+    }
+}
+
+/// Whether a user comes upon a path by listing directories, from the top or from one that they own. An application reaches
+/// its own directory through a bind mount, without rights to those above.
+fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
+    let directories = path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain([""]);
+    directories.map(&mut rights).find(|rights| *rights != Rights::Reader) != Some(Rights::None)
+}
+
+/// An answer that can name databases and files. The implementations list every field and variant, so that a new one does not
+/// compile before somebody has decided on it.
+pub(super) trait Naming: Send + 'static {
+    /// Removes the paths that fail the test, and the texts that may name any.
+    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
+}
+
+fn withhold_text(text: &mut Option<String>) {
+    if let Some(text) = text {
+        WITHHELD.clone_into(text);
+    }
+}
+
+impl<T: Naming> Naming for Vec<T> {
+    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+        for one in self {
+            one.withhold(may_learn);
+        }
+    }
+}
+
+impl Naming for Status {
+    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+        let Self {
+            indeterminate,
+            snapshots,
+            backups,
+            unpublished_files,
+            blocks,
+            data_differences,
+            catch_up_failures,
+            applications,
+            safety,
+            stuck: _,
+            cluster: _,
+            id: _,
+            name: _,
+            version: _,
+            cluster_version: _,
+            unfinished_upgrade: _,
+            uptime_seconds: _,
+            role: _,
+            raft_role: _,
+            term: _,
+            leader: _,
+            quorum: _,
+            applied_index: _,
+            committed_index: _,
+            lag_ms: _,
+            serving: _,
+            not_ready: _,
+            members: _,
+            unpublished_age_ms: _,
+            webhooks: _,
+            config_differences: _,
+            drained: _,
+            witness: _,
+        } = self;
+        indeterminate.retain(|one| may_learn(one.database.as_str()));
+        snapshots.retain(|one| may_learn(one.database.as_str()));
+        unpublished_files.retain(|path| may_learn(path));
+        blocks.unreadable_files.retain(|path| may_learn(path));
+        for difference in data_differences {
+            difference.databases.retain(|name| may_learn(name.as_str()));
+        }
+        for backup in backups {
+            withhold_text(&mut backup.failure);
+            withhold_text(&mut backup.drill_failure);
+        }
+        for failure in catch_up_failures {
+            WITHHELD.clone_into(&mut failure.why);
+        }
+        applications.withhold(may_learn);
+        safety.problems.withhold(may_learn);
+    }
+}
+
+impl Naming for SafetyProblem {
+    fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
+        let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
+        *self = Self::new(self.kind, &self.subject, text.trim_start()).with_level(self.level);
+    }
+}
+
+impl Naming for ApplicationStatus {
+    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+        let Self {
+            failure,
+            options,
+            machines,
+            name,
+            state: _,
+            node: _,
+            epoch: _,
+            grants: _,
+            guards: _,
+            standbys: _,
+            version: _,
+            port: _,
+            index: _,
+            proven_on: _,
+        } = self;
+        withhold_text(failure);
+        if options.directory != *name && !may_learn(&options.directory) {
+            options.directory.clear();
+        }
+        for findings in machines.values_mut() {
+            withhold_text(&mut findings.trouble);
+            findings.notes.clear();
+        }
+    }
+}
+
+/// The events of one batch.
+pub(super) struct Events(pub Vec<Event>);
+
+impl Naming for Events {
+    fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
+        let mut may_learn = |name: &DatabaseName| may_learn(name.as_str());
+        self.0.retain_mut(|event| match &mut event.data {
+            EventData::State(state) => {
+                state.databases.retain(|one| may_learn(&one.database));
+                true
+            }
+            EventData::Position(one) => may_learn(&one.database),
+            EventData::Deleted { database, .. } => may_learn(database),
+            EventData::Leader { .. }
+            | EventData::Members { .. }
+            | EventData::Health(_)
+            | EventData::Application(_) => true,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_needs_every_directory_above_it_up_to_one_that_the_user_owns() {
+        use Rights::{None, Owner, Reader};
+        for (top, a, b, expected) in [
+            (Reader, Reader, Reader, true),
+            (None, Reader, Reader, false),
+            (Reader, None, Reader, false),
+            (None, Owner, Reader, true),
+            (Reader, Owner, None, false),
+        ] {
+            let rights = HashMap::from([("", top), ("a", a), ("a/b", b)]);
+            assert_eq!(is_listed("a/b/db", |path| rights[path]), expected, "{rights:?}");
+        }
+    }
+}
