@@ -31,7 +31,12 @@ let
   );
   # `given` has the definitions as they were written. Nix checks the type of an option only when its value is used.
   typed = {
-    inherit (cfg.settings) backup webhooks;
+    inherit (cfg.settings)
+      backup
+      heartbeat
+      notify
+      webhooks
+      ;
     inherit (cfg.settings.mount) exec files;
   };
   hasOverrides = !cfg.declarative && builtins.deepSeq typed (given != { });

@@ -15,12 +15,22 @@ let
     lib.listToAttrs (lib.imap0 pair (lib.defaultTo [ ] entries));
   targetFiles = filesOf "backup.targets" (settings.backup.targets or null);
   webhookFiles = filesOf "webhooks" settings.webhooks;
+  receiverFiles = filesOf "notify" settings.notify;
+  # The program also takes the URLs themselves here, but they would be in the store.
+  urlFiles =
+    receiverFiles "ntfy"
+    // receiverFiles "slack"
+    // receiverFiles "json"
+    // {
+      "settings.heartbeat" = settings.heartbeat;
+    };
   # Files that hold secrets, by the option that names them.
   secrets =
     lib.mapAttrs' (name: lib.nameValuePair "credentials.${name}") cfg.credentials
     // targetFiles "credentials"
     // targetFiles "key_file"
     // webhookFiles "secret_file"
+    // urlFiles
     // {
       inherit (cfg) seedFile environmentFile;
       "join.tokenFile" = cfg.join.tokenFile or null;
@@ -55,10 +65,15 @@ in
   };
 
   config = mkIf cfg.enable {
-    assertions = lib.mapAttrsToList (option: file: {
-      assertion = !inStore file && !isCopied option file;
-      message = "services.litefs-py.${option} is in the Nix store, which everyone can read: name a file outside, as text.";
-    }) secrets;
+    assertions =
+      lib.mapAttrsToList (option: file: {
+        assertion = !inStore file && !isCopied option file;
+        message = "services.litefs-py.${option} is in the Nix store, which everyone can read: name a file outside, as text.";
+      }) secrets
+      ++ lib.mapAttrsToList (option: file: {
+        assertion = file == null || lib.hasPrefix "/" file;
+        message = "services.litefs-py.${option} is a secret, and everyone can read the Nix store: name a file that holds the URL.";
+      }) urlFiles;
 
     systemd.services.litefs-py.serviceConfig = {
       EnvironmentFile = mkIf (cfg.environmentFile != null) cfg.environmentFile;

@@ -44,12 +44,20 @@ let
     "members"
     "health"
     "application"
+    "incident"
   ];
   webhook = section {
     url = option types.str "Where events are posted. Every local user can read it.";
     secret_file = text "File with the key that signs requests; not in the store.";
     databases = texts "Only events of these databases. `*` stands for any characters.";
     types = optional (types.listOf eventType) "Only events of these types.";
+  };
+  receiver = section {
+    ntfy = text "File with the URL of a topic of ntfy; not in the store.";
+    slack = text "File with the URL of a webhook in Slack's format; not in the store.";
+    json = text "File with a URL that takes JSON; not in the store.";
+    command = texts "A program and its arguments. It gets each message as a mail.";
+    after = text "How long a problem lasts before it is told, such as `30s`.";
   };
   node = types.submodule {
     options.id = option types.ints.positive "Its number, never used again.";
@@ -71,6 +79,8 @@ section {
   data_dir = string "/var/lib/litefs-py" "The directory in which the node stores its data.";
   backup = optional backup "Continuous backup (docs/operate/backup.md).";
   webhooks = optional (types.listOf webhook) "Where events go (docs/reference/events.md).";
+  notify = optional (types.listOf receiver) "Who is told of problems (docs/operate/monitoring.md).";
+  heartbeat = text "File with a URL that is called while all is safe; not in the store.";
   mount = part "Where applications find the databases." {
     path = string "/litefs" "The mount point.";
     owner = string "root" "Owner of the files.";

@@ -14,7 +14,7 @@ use axum::response::Response;
 use sha2::{Digest, Sha256};
 
 use super::answer::error;
-use super::logins::Logins;
+use super::logins::{Logins, bearer};
 use super::viewer::{Peer, Viewer};
 use litefs_py_base::text::{self, TokenTextError};
 
@@ -161,14 +161,6 @@ fn unauthorized(why: &str) -> Response {
     let mut response = error(StatusCode::UNAUTHORIZED, why);
     response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     response
-}
-
-/// RFC 6750, 2.1; the scheme's case does not matter (RFC 9110, 11.1).
-fn bearer(headers: &HeaderMap) -> Option<String> {
-    let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    // A script may have copied quotes from the token file, which are removed here.
-    let token = text::token(token.as_bytes()).unwrap_or_default();
-    scheme.eq_ignore_ascii_case("bearer").then_some(token)
 }
 
 /// The token in a file.

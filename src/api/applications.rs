@@ -271,20 +271,25 @@ pub(super) async fn report(
 pub(super) struct LogQuery {
     node: Option<String>,
     after: Option<String>,
+    before: Option<String>,
     lines: Option<usize>,
 }
 
 pub(super) async fn log(
     service: Service,
     PathParams(name): PathParams<String>,
-    QueryParams(LogQuery { node, after, lines }): QueryParams<LogQuery>,
+    QueryParams(LogQuery { node, after, before, lines }): QueryParams<LogQuery>,
 ) -> Answer<ApplicationLog> {
     let lines = lines.unwrap_or(LOG_LINES_DEFAULT);
     if !(1..=LOG_LINES_MAX).contains(&lines) {
         let why = format!("lines has to be between 1 and {LOG_LINES_MAX}");
         return Err(Rejection(StatusCode::BAD_REQUEST, why));
     }
-    Ok(Json(supported(service)?.log(&name, node.as_deref(), LogRequest { after, lines }).await?))
+    if after.is_some() && before.is_some() {
+        return Err(Rejection(StatusCode::BAD_REQUEST, "give either after or before".to_owned()));
+    }
+    let request = LogRequest { after, before, lines };
+    Ok(Json(supported(service)?.log(&name, node.as_deref(), request).await?))
 }
 
 pub(super) async fn approvals(service: Service) -> Answer<Approvals> {

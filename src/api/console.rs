@@ -1,4 +1,4 @@
-//! The reports of all members, the doctor's findings, and restores from the backup.
+//! The reports of all members, the history, test messages, the doctor's findings, and restores from the backup.
 
 use std::sync::Arc;
 
@@ -10,15 +10,32 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 
 use super::answer::error;
-use super::request::{PathParams, QueryParams, TimeoutQuery, read};
+use super::request::{PathParams, QueryParams, TimeoutQuery, read, read_body};
 use litefs_py_base::console::{
-    Console, ContentsRequest, ReportedNode, RestoreRequest, RestoreStatus,
+    Console, ContentsRequest, Incident, ReportedNode, RestoreNote, RestoreRequest, RestoreStatus,
+    TestDelivery,
 };
 
 type Shared = Extension<Arc<dyn Console>>;
 
 pub(super) async fn nodes(Extension(console): Shared) -> Json<Vec<ReportedNode>> {
     Json(console.nodes().await)
+}
+
+pub(super) async fn incidents(Extension(console): Shared) -> Json<Vec<Incident>> {
+    Json(console.incidents())
+}
+
+pub(super) async fn note_restore(Extension(console): Shared, body: Body) -> Response {
+    match read_body::<Option<RestoreNote>>(body).await {
+        Ok(Some(note)) => Json(console.note_restore(note)).into_response(),
+        Ok(None) => error(StatusCode::BAD_REQUEST, "the body names no path"),
+        Err((code, why)) => error(code, &why),
+    }
+}
+
+pub(super) async fn test_notify(Extension(console): Shared) -> Json<Vec<TestDelivery>> {
+    Json(console.test_notify().await)
 }
 
 #[derive(Deserialize)]

@@ -10,7 +10,8 @@ use futures::{StreamExt, stream};
 use litefs_py_base::config::{ChangeError, ConfigView, Overlay, example};
 use litefs_py_base::console::{
     BackupContents, Check, Console, ContentsRequest, Event, EventBatch, EventData, EventFilter,
-    EventStart, EventStream, ReportedNode, RestoreRequest, RestoreStatus, RestoreUnderWay,
+    EventStart, EventStream, Incident, IncidentKind, ReportedNode, RestoreNote, RestoreRequest,
+    RestoreStatus, RestoreUnderWay, TestDelivery,
 };
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
@@ -294,6 +295,18 @@ impl Console for FakeEngine {
     }
 
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        self.history().iter().map(LeaderChange::incident).collect()
+    }
+
+    fn note_restore(&self, note: RestoreNote) -> Incident {
+        Incident::new(IncidentKind::Restore, &note.path, &note.text, 0, "n1").momentary()
+    }
+
+    fn test_notify(&self) -> BoxedFuture<'_, Vec<TestDelivery>> {
         Box::pin(async { Vec::new() })
     }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::answer::error;
 use super::request::{QueryParams, Refusal};
 use litefs_py_base::config::parse_duration;
-use litefs_py_base::engine::{Engine, Role, Status};
+use litefs_py_base::engine::{Engine, Role, SafetyLevel, Status};
 
 type Shared = State<Arc<dyn Engine>>;
 
@@ -161,6 +161,13 @@ pub(super) async fn health(State(engine): Shared) -> Response {
     let status = engine.status();
     let reason = status.stuck.as_deref().or(not_serving(&status));
     answer(&status, reason)
+}
+
+/// 200 if the whole cluster is known to be safe. The problems are left out, because their texts name data.
+pub(super) async fn safe(State(engine): Shared) -> Response {
+    let status = engine.status();
+    let level = status.safety.level;
+    answer(&status, (level != SafetyLevel::Safe).then(|| level.words()))
 }
 
 /// 503 if the process should be restarted.

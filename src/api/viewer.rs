@@ -255,6 +255,7 @@ impl Naming for Events {
             }
             EventData::Position(one) => may_learn(&one.database),
             EventData::Deleted { database, .. } => may_learn(database),
+            EventData::Incident(_) => false,
             EventData::Leader { .. }
             | EventData::Members { .. }
             | EventData::Health(_)

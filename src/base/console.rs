@@ -6,6 +6,7 @@ use super::boxed_future::BoxedFuture;
 use super::report::actions::Unavailable;
 pub use super::report::doctor::*;
 pub use super::report::events::*;
+pub use super::report::incident::*;
 pub use super::report::nodes::*;
 pub use super::report::restore::*;
 use super::report::safety::StopCheck;
@@ -20,6 +21,15 @@ pub trait Console: Send + Sync {
 
     /// Asks all members whether the cluster can do without this one. Returns `None` if there is no such member.
     fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>>;
+
+    /// The cluster's history as this node knows it, oldest first.
+    fn incidents(&self) -> Vec<Incident>;
+
+    /// Adds a restore to the history.
+    fn note_restore(&self, note: RestoreNote) -> Incident;
+
+    /// Has every member send a test message to each of its receivers.
+    fn test_notify(&self) -> BoxedFuture<'_, Vec<TestDelivery>>;
 
     /// What `litefs-py doctor` finds on this machine.
     fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>>;

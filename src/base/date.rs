@@ -55,6 +55,17 @@ pub fn utc_seconds(seconds: u64) -> String {
     format!("{} UTC", whole_seconds(clock_at(ms, Offset::UTC), ' '))
 }
 
+/// A duration in its two largest units, such as `1m 30s`.
+#[must_use]
+pub fn time(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        3600..86400 => format!("{}h {}m", seconds / 3600, seconds % 3600 / 60),
+        _ => format!("{}d {}h", seconds / 86400, seconds % 86400 / 3600),
+    }
+}
+
 /// Formats milliseconds since 1970 as `2026-11-28 23:43:37.123 +01:00`. A whole second has no fraction.
 #[must_use]
 pub fn with_offset(ms: i64, offset: Offset) -> String {

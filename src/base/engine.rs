@@ -77,8 +77,7 @@ pub trait Engine: Transfers {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
 
-    /// Like [`Self::change_config`], and changes the settings of the backup and the webhooks on all nodes. An engine that
-    /// has neither changes this node alone.
+    /// Like [`Self::change_config`], and changes the shared settings on all nodes. By default, there is only this node.
     fn change_config_everywhere(
         &self,
         patch: serde_json::Value,

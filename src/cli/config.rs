@@ -12,7 +12,7 @@ use super::config_file::{load_config, read_file};
 use super::output::{json, print, table, tell};
 use super::target::{ConfigFile, Target};
 use super::{CONFIG_PATH, Exit, Failure, block_on, named_files};
-use litefs_py_base::config::{self, ConfigView, flat, is_shared, patch_of};
+use litefs_py_base::config::{self, ConfigView, SecretUrl, flat, is_shared, patch_of};
 use litefs_py_base::engine::Status;
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_litefs::{ImportOptions, import_config};
@@ -35,8 +35,8 @@ enum What {
     },
     /// Print a configuration file with all defaults filled in.
     Show(File),
-    /// Change a setting of the running node; backup.* and webhooks change on all nodes. The change survives restarts, and
-    /// `null` undoes it.
+    /// Change a setting of the running node; backup.*, webhooks, notify and heartbeat change on all nodes. The change
+    /// survives restarts, and `null` undoes it.
     Set {
         #[command(flatten)]
         target: Target,
@@ -189,6 +189,10 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
         "backup.exclude" => serde_json::json!([value]),
         _ => value.into(),
     });
+    let value = match value {
+        Value::String(url) if key == "notify" => receiver_at(&SecretUrl(url))?,
+        value => value,
+    };
     let client = target.client().await?;
     let patch = patch_of(key, value).to_string();
     let path = if everywhere { "/config?everywhere=true" } else { "/config" };
@@ -209,6 +213,19 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
         }
     }
     diff(target, false).await
+}
+
+/// The value of `notify` for a single URL, if its host says which format it takes.
+fn receiver_at(url: &SecretUrl) -> Result<Value, Failure> {
+    let format = match url.origin().unwrap_or_default().1.as_str() {
+        host if host.starts_with("ntfy.") => "ntfy",
+        "hooks.slack.com" => "slack",
+        _ => {
+            let why = "notify: say which format the receiver takes: '[{ntfy: URL}]', '[{slack: URL}]' or '[{json: URL}]'";
+            return Err(Failure::new(Exit::Usage, why));
+        }
+    };
+    Ok(serde_json::json!([{ format: url }]))
 }
 
 /// A value as `config set` takes it. The entries of a list, such as backup targets, show only what is set.

@@ -9,7 +9,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
     ("Everyday commands", &["status", "app", "backup", "restore", "top", "login", "doctor", "dev"]),
     ("Set up a cluster", &["init", "token", "join", "seed", "node", "witness", "config"]),
     ("Work with databases", &["databases", "export", "import", "check", "barrier"]),
-    ("Maintain a cluster", &["member", "upgrade", "switchover", "history", "ca"]),
+    ("Maintain a cluster", &["member", "upgrade", "switchover", "history", "notify", "ca"]),
     ("Repair and convert", &["recover", "diverged", "unmount", "unpack", "convert", "files"]),
     ("Other commands", &["run", "native", "openapi", "completions"]),
 ];

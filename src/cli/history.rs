@@ -1,17 +1,23 @@
-//! `litefs-py history`: shows who led when, and why that changed.
+//! `litefs-py history`: shows what has happened in the cluster.
 
-use super::output::{json, or_dash, print, table, utc};
+use std::fmt::Write as _;
+
+use super::output::{json, print, table, time, utc};
 use super::target::Target;
 use super::{Failure, block_on};
+use litefs_py_base::console::Incident;
 use litefs_py_base::history::LeaderChange;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
     target: Target,
-    /// Print JSON.
+    /// Print the changes of the leader as JSON.
     #[arg(long)]
     json: bool,
+    /// With --json, print all incidents instead.
+    #[arg(long, requires = "json")]
+    all: bool,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -19,20 +25,32 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub async fn report(args: &Args) -> Result<String, Failure> {
-    let history: Vec<LeaderChange> = args.target.client().await?.get("/history").await?;
-    if args.json {
-        return json(&history);
+    let client = args.target.client().await?;
+    if args.json && !args.all {
+        return json(&client.get::<Vec<LeaderChange>>("/history").await?);
     }
-    let rows: Vec<_> = history.iter().map(row).collect();
-    Ok(table([">TERM", "LEADER", "SINCE", ">NO LEADER", "WHY"], &rows))
+    let incidents: Vec<Incident> = client.get("/incidents").await?;
+    if args.json {
+        return json(&incidents);
+    }
+    let rows: Vec<_> = incidents.iter().map(row).collect();
+    let mut text = table(["SINCE", "LASTED", "SEEN BY", "WHAT"], &rows);
+    for Incident { text: what, next_step, .. } in incidents.iter().filter(|one| one.is_open()) {
+        if let Some(next_step) = next_step {
+            let _ = write!(text, "\n{what}\n  next: {next_step}\n");
+        }
+    }
+    Ok(text)
 }
 
-fn row(change: &LeaderChange) -> [String; 5] {
-    [
-        change.term.to_string(),
-        change.leader.clone(),
-        utc(change.since_ms),
-        or_dash(change.without_leader_ms.map(|ms| format!("{ms} ms"))),
-        change.to_string(),
-    ]
+fn row(incident: &Incident) -> [String; 4] {
+    let lasted = match incident.until_ms {
+        None => "not over".to_owned(),
+        Some(_) if incident.is_momentary() => "-".to_owned(),
+        Some(until_ms) => time(until_ms.abs_diff(incident.since_ms).div_ceil(1000)),
+    };
+    let undo = incident.next_step.as_ref().filter(|_| incident.is_momentary());
+    let what =
+        undo.map_or_else(|| incident.text.clone(), |step| format!("{}; {step}", incident.text));
+    [utc(incident.since_ms), lasted, incident.seen_by.clone(), what]
 }

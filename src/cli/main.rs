@@ -37,6 +37,7 @@ mod mount_path;
 mod named_files;
 mod native;
 mod node;
+mod notify;
 mod output;
 mod progress;
 mod recover;
@@ -120,8 +121,10 @@ enum Command {
     Login(login::Args),
     /// List the databases with their positions.
     Databases(databases::Args),
-    /// Show the history of leaders, with the reason for each change.
+    /// Show past problems, leaders, failovers, releases and restores.
     History(history::Args),
+    /// Test the messages that tell you of problems.
+    Notify(notify::Args),
     /// Make another node the leader, without failing a transaction.
     Switchover(switchover::Args),
     /// Wait until this node shows all that was committed so far.
@@ -218,6 +221,7 @@ impl Cli {
             Command::Login(args) => login::run(&args),
             Command::Databases(args) => databases::run(&args),
             Command::History(args) => history::run(&args),
+            Command::Notify(args) => notify::run(&args),
             Command::Switchover(args) => switchover::run(&args),
             Command::Barrier(args) => barrier::run(&args),
             Command::Check(args) => check::run(&args),

@@ -47,6 +47,11 @@ pub fn secrets(config: &Config) -> Vec<Check> {
         };
         checks.push(file("webhooks: secret_file", path, read));
     }
+    for (key, url) in config.secret_urls() {
+        checks.extend(
+            url.file().map(|path| file(key, path, || litefs_py_node::read_url(url).map(drop))),
+        );
+    }
     checks.extend(config.litefs.binary.iter().map(|path| readable("litefs.binary", path)));
     checks
 }

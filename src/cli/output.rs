@@ -7,6 +7,7 @@ use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
 use super::{Exit, Failure};
+pub use litefs_py_base::date::time;
 pub use litefs_py_base::date::utc;
 pub use litefs_py_base::report::size;
 
@@ -119,16 +120,6 @@ pub fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
         text.push('\n');
     }
     text
-}
-
-/// A duration in its two largest units, such as `1m 30s`.
-pub fn time(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
-        3600..86400 => format!("{}h {}m", seconds / 3600, seconds % 3600 / 60),
-        _ => format!("{}d {}h", seconds / 86400, seconds % 86400 / 3600),
-    }
 }
 
 /// A value, or a dash.

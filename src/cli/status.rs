@@ -5,10 +5,11 @@ use std::time::Duration;
 use super::output::{json, print};
 use super::target::Target;
 use super::{Exit, Failure, block_on, views, watch};
-use litefs_py_base::engine::{DatabaseStatus, Status};
+use litefs_py_base::engine::{DatabaseStatus, Safety, SafetyLevel, Status};
 
 const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -23,6 +24,10 @@ pub struct Args {
     /// Fail unless the node has mounted, so that programs can read its databases. That needs no quorum.
     #[arg(long, conflicts_with = "watch")]
     serving: bool,
+    /// Fail unless the cluster is safe, and print only its problems. The exit code is 75 if it is at risk or that is
+    /// unknown, and 69 if it is failing or the node does not answer.
+    #[arg(long, conflicts_with_all = ["watch", "json"])]
+    check: bool,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -40,6 +45,9 @@ pub async fn report(args: &Args) -> Result<String, Failure> {
         let message = format!("{} does not serve its databases{reasons}", status.name);
         return Err(Failure::new(Exit::Unavailable, message));
     }
+    if args.check {
+        return check(&status.safety);
+    }
     if args.json {
         return json(&status);
     }
@@ -47,4 +55,16 @@ pub async fn report(args: &Args) -> Result<String, Failure> {
     let databases = tokio::time::timeout(DATABASES_TIMEOUT, client.get("/databases")).await;
     let databases: Vec<DatabaseStatus> = databases.ok().and_then(Result::ok).unwrap_or_default();
     Ok(views::cluster(&status) + &views::long_holds(&databases))
+}
+
+fn check(safety: &Safety) -> Result<String, Failure> {
+    let verdict = format!("safety: {}", safety.level.words());
+    let exit = match safety.level {
+        SafetyLevel::Safe => return Ok(verdict + "\n"),
+        SafetyLevel::Unknown | SafetyLevel::AtRisk => Exit::TryAgain,
+        SafetyLevel::Failing => Exit::Unavailable,
+    };
+    let lines: Vec<_> =
+        [verdict].into_iter().chain(safety.problems.iter().map(ToString::to_string)).collect();
+    Err(Failure::new(exit, lines.join("\n")))
 }

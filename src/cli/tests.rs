@@ -175,8 +175,8 @@ async fn history_with_the_reasons() {
     let text = says(&["history", "--api", &node.url()]).await.unwrap();
     assert_eq!(
         text,
-        "TERM  LEADER  SINCE                     NO LEADER  WHY\n\
-         \u{20}  7  n1      2023-11-14 22:13:20.123Z      31 ms  the process of n2 died\n"
+        "SINCE                     LASTED  SEEN BY  WHAT\n\
+         2023-11-14 22:13:20.123Z  -       n1       n1 leads: the process of n2 died; no leader for 31 ms\n"
     );
     let json = says(&["history", "--json", "--api", &node.url()]).await.unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap()[0]["cause"], "died");

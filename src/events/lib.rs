@@ -4,11 +4,15 @@
 //! its id. All nodes apply the same entries, so a client can go on at any node after the last id that it got. Each node
 //! keeps the newest events in its [`Backlog`], in memory and in a file. For a webhook the cluster is that client: its
 //! [`Cursors`] say how far each [`Webhook`] has acknowledged.
+//!
+//! The [`incidents`] are the cluster's history for people, and [`messages`] tell them of it.
 #![forbid(unsafe_code)]
 
 mod backlog;
 mod backlog_file;
 mod cursors;
+pub mod incidents;
+pub mod messages;
 mod record;
 mod webhook;
 

@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
 use super::endpoints::{HandOverCall, Handover, HistoryCall, Report};
-use super::leader_history::LeaderHistory;
+use super::history::History;
 use super::roster::Roster;
 use super::tasks::Tasks;
 use litefs_py_base::NodeId;
@@ -48,9 +48,7 @@ pub struct Leaders {
     confirmed_term: AtomicU64,
     raft: Arc<RaftNode>,
     mesh: Mesh,
-    history: Mutex<LeaderHistory>,
-    /// Held while the history's file is written.
-    saving: tokio::sync::Mutex<()>,
+    pub history: Arc<History>,
     /// The last announced handover: which node announced it, and when.
     handover: Mutex<Option<(NodeId, Handover, Instant)>>,
     changes: AtomicU64,
@@ -72,7 +70,7 @@ impl Leaders {
         me: NodeId,
         roster: Arc<Roster>,
         election_timeout: Duration,
-        history: LeaderHistory,
+        history: History,
         raft: Arc<RaftNode>,
         mesh: Mesh,
         tasks: Tasks,
@@ -89,17 +87,11 @@ impl Leaders {
             confirmed_term: AtomicU64::new(0),
             raft,
             mesh,
-            history: Mutex::new(history),
-            saving: tokio::sync::Mutex::default(),
+            history: Arc::new(history),
             handover: Mutex::default(),
             changes: AtomicU64::new(0),
             tasks,
         })
-    }
-
-    /// The changes of the leader, oldest first.
-    pub fn history(&self) -> Vec<LeaderChange> {
-        self.history.lock().changes().to_vec()
     }
 
     /// How many leaders this process has seen.
@@ -157,7 +149,7 @@ impl Leaders {
     pub(super) fn report(&self) -> Report {
         let leadership = *self.raft.leadership().borrow();
         let leading = leadership.me_leading.then_some(leadership.term);
-        Report { leading, changes: self.history() }
+        Report { leading, changes: self.history.changes() }
     }
 
     /// Runs until the node stops.
@@ -232,7 +224,7 @@ impl Leaders {
 
     async fn leader_changed(self: &Arc<Self>, leader: NodeId, term: u64, observed: &Observed) {
         self.changes.fetch_add(1, Ordering::Relaxed);
-        let known = self.history.lock().last().filter(|last| last.term >= term).cloned();
+        let known = self.history.last_change().filter(|last| last.term >= term);
         match known {
             // It has led since before this process started, or another node has already reported it.
             Some(known) if known.is_first_hand() => {
@@ -250,8 +242,8 @@ impl Leaders {
             _ => {}
         }
         let change = self.explain(leader, term, observed);
-        if self.history.lock().merge(vec![change.clone()]) {
-            self.save().await;
+        if self.history.merge_changes([change.clone()]) {
+            self.history.save().await;
         }
         if leader == self.me {
             log(&change);
@@ -278,10 +270,10 @@ impl Leaders {
             (None, Some(_), Some((_, true))) => Cause::Died,
             (None, Some(_), _) => Cause::Silent,
             (None, None, _) if leader != self.me => Cause::Unseen,
-            (None, None, _) if self.new_log && self.history.lock().last().is_none() => Cause::First,
+            (None, None, _) if self.new_log && self.history.last_change().is_none() => Cause::First,
             (None, None, _) => Cause::NoQuorum,
         };
-        let known = self.history.lock().last().map(|last| last.leader.clone());
+        let known = self.history.last_change().map(|last| last.leader);
         let before = predecessor.map(|(id, _)| self.name(id)).or(known);
         // The others notice a silent leader only after an election timeout.
         let silence = if cause == Cause::Silent { self.election_timeout } else { Duration::ZERO };
@@ -291,7 +283,9 @@ impl Leaders {
             (None, None) if cause == Cause::Silent => Some(silence),
             (None, None) => None,
         };
-        let since = since.filter(|_| !matches!(cause, Cause::First | Cause::Unseen));
+        // A process that has seen no leader does not know how long there had been none before its start.
+        let since = since
+            .filter(|_| predecessor.is_some() && !matches!(cause, Cause::First | Cause::Unseen));
         LeaderChange {
             term,
             leader: self.name(leader),
@@ -335,26 +329,13 @@ impl Leaders {
         if let Some(term) = leading {
             self.confirmed_term.store(term, Ordering::Relaxed);
         }
-        if self.history.lock().merge(changes.clone()) {
-            self.save().await;
+        if self.history.merge_changes(changes.clone()) {
+            self.history.save().await;
         }
         changes
-    }
-
-    async fn save(&self) {
-        let _saving = self.saving.lock().await;
-        let history = self.history.lock().clone();
-        let written = tokio::task::spawn_blocking(move || {
-            history.write().map_err(|error| (history.path().to_owned(), error))
-        });
-        if let Ok(Err((path, error))) = written.await {
-            tracing::warn!(path = %path.display(), %error, "cannot write the history of leaders");
-        }
     }
 }
 
 fn log(change: &LeaderChange) {
-    let pause = change.without_leader_ms;
-    let pause = pause.map(|ms| format!("; no leader for {ms} ms")).unwrap_or_default();
-    tracing::info!(term = change.term, "{} leads: {change}{pause}", change.leader);
+    tracing::info!(term = change.term, "{}", change.describe());
 }

@@ -1,6 +1,6 @@
 //! The members of the cluster: who belongs to it, who leads it, and how both change.
 //!
-//! [`Roster`] is this node's list of the members, and [`Leaders`] tracks who leads. [`NodeGroup`] presents both to the
+//! [`Roster`] is this node's list of the members, and [`Leaders`] notes in the [`History`] who leads. [`NodeGroup`] presents both to the
 //! write path. [`Peers`] is how the rest of the node reaches the members. [`Membership`] changes them: it carries out
 //! operators' requests, admits new nodes and renews certificates. Background work runs as [`Tasks`].
 //!
@@ -19,8 +19,8 @@ mod commit_pause;
 mod endpoints;
 mod founding;
 mod group;
+mod history;
 mod lag_meter;
-mod leader_history;
 mod leaders;
 mod membership;
 mod mesh;
@@ -45,7 +45,7 @@ pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tel
 pub use certificates::Certificates;
 pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
 pub use group::NodeGroup;
-pub use leader_history::LeaderHistory;
+pub use history::History;
 pub use leaders::Leaders;
 pub use membership::{LateFiles, Membership};
 pub use mesh::make_mesh;

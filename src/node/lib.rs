@@ -24,6 +24,7 @@ mod error;
 mod events;
 mod fd_store;
 mod health;
+mod incidents;
 mod machine;
 mod parts;
 mod recovery;
@@ -69,9 +70,10 @@ use litefs_py_base::NodeId;
 use litefs_py_base::config::{Config, LogLevel};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
+pub use litefs_py_events::messages::read_url;
 pub use litefs_py_litefs::run_guard as run_litefs_guard;
 use litefs_py_members::{
-    self as members, Certificates, FirstStep, LeaderHistory, Leaders, Membership, NodeGroup, Peers,
+    self as members, Certificates, FirstStep, History, Leaders, Membership, NodeGroup, Peers,
     Roster, Tasks,
 };
 pub use litefs_py_members::{file_of as founding_file, known_members};
@@ -207,7 +209,7 @@ async fn start(
         me,
         Arc::clone(&roster),
         config.raft.election_timeout_max,
-        LeaderHistory::open(directory.part("history")),
+        History::open(directory.part("history")),
         Arc::clone(&raft),
         mesh.clone(),
         tasks.clone(),

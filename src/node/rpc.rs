@@ -12,6 +12,7 @@ use super::events::EventsCall;
 use super::health::{
     ConditionCall, HealthCall, PositionsCall, ReportCall, StandingCall, own_report,
 };
+use super::incidents::{IncidentsCall, NotifyTestCall};
 use super::parts::Parts;
 use super::scrub::{CheckCall, PageCall};
 use super::services::Services;
@@ -28,7 +29,7 @@ use litefs_py_mesh::{
 use litefs_py_raft::RaftHandlers;
 
 /// The numbers of the calls that [`answer`] answers.
-const METHODS: [u8; 14] = [
+const METHODS: [u8; 16] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
     BACKUP_METHOD,
@@ -41,6 +42,8 @@ const METHODS: [u8; 14] = [
     ApprovalsCall::NUMBER,
     LogCall::NUMBER,
     RestartCall::NUMBER,
+    IncidentsCall::NUMBER,
+    NotifyTestCall::NUMBER,
     HealthCall::NUMBER,
     PositionsCall::NUMBER,
 ];
@@ -134,6 +137,13 @@ async fn answer(
             let request = ConditionCall::read_request(request)?;
             ConditionCall::write_answer(&own.condition(request.barrier).await)
         }
+        IncidentsCall::NUMBER => {
+            services.incidents.merge(IncidentsCall::read_request(request)?);
+            IncidentsCall::write_answer(&())
+        }
+        NotifyTestCall::NUMBER => {
+            NotifyTestCall::write_answer(&services.incidents.notifier.test().await)
+        }
         HealthCall::NUMBER => {
             HealthCall::write_answer(&own.answer(HealthCall::read_request(request)?).await)
         }
@@ -206,6 +216,16 @@ mod tests {
             r#""data":{"entry":{"term":2,"index":9},"digest":5}}"#,
         );
         HealthCall::assert_wire(92, br#"{"Change":7}"#, unchanged.as_bytes());
+        let incidents = concat!(
+            r#"[{"incident":{"kind":"member_lost","subject":"b","level":"at_risk","text":"t","next_step":"n","#,
+            r#""since_ms":1,"until_ms":null,"seen_by":"a"},"described_ms":0,"told":{"0f":{"begun":"at_risk"}}}]"#,
+        );
+        IncidentsCall::assert_wire(120, incidents.as_bytes(), b"null");
+        NotifyTestCall::assert_wire(
+            121,
+            b"null",
+            br#"[{"node":"a","receiver":"r","failure":null}]"#,
+        );
         PositionsCall::assert_wire(93, b"", b"\x09\x01\x04a.db\x03\x02\x07\x80\x20\x01\x08");
     }
 

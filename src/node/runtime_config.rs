@@ -97,7 +97,7 @@ impl RuntimeConfig {
                 serde_json::to_vec_pretty(&overlay).map_err(|error| failed(error.into()))?;
             durable::write(&self.path, &bytes).map_err(failed)?;
             let mut changes = patch.clone();
-            hide_tokens(changes.get_mut("webhooks"));
+            hide_tokens(changes.as_object_mut().into_iter().flatten());
             tracing::info!(%changes, "the configuration was changed");
             if let Some(apply) = self.apply.get() {
                 apply(&config);

@@ -6,6 +6,7 @@ use super::applications::ApplicationService;
 use super::backup::Backups;
 use super::events::{EventSource, Recorder, Webhooks};
 use super::health::{HealthExchange, HealthView, OwnHealth};
+use super::incidents::IncidentService;
 use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
@@ -19,6 +20,7 @@ pub struct Services {
     pub events: Arc<EventSource>,
     pub health: Arc<HealthView>,
     pub exchange: Arc<HealthExchange>,
+    pub incidents: Arc<IncidentService>,
     pub webhooks: Arc<Webhooks>,
     pub scrubber: Scrubber,
     pub shared: SharedState,
@@ -32,9 +34,10 @@ impl Services {
         recorder: Arc<Recorder>,
         runtime_config: Arc<RuntimeConfig>,
     ) -> Self {
-        let events = EventSource::new(parts, recorder);
         let shared = SharedState::open(parts, &runtime_config);
         let health = HealthView::start(parts);
+        let incidents = IncidentService::start(parts, &health, &runtime_config, &recorder);
+        let events = EventSource::new(parts, recorder);
         let applications = ApplicationService::start(parts, &health, &shared.approvals);
         let settings = &shared.settings.kind;
         let own = OwnHealth::new(parts, &health, &runtime_config, settings, &applications);
@@ -47,6 +50,7 @@ impl Services {
             applications,
             events,
             health,
+            incidents,
             shared,
             runtime_config,
         }

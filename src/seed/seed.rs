@@ -19,7 +19,7 @@ use litefs_py_base::{date, durable, text};
 use litefs_py_guard::address_bits;
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 
-/// Where the files that the backup's settings name are put.
+/// Where the files that the settings name are put.
 pub const SECRETS_DIRECTORY: &str = "/etc/litefs-py";
 
 /// It has secrets, so it does not implement `Debug`.

@@ -75,6 +75,7 @@ fn each_mistake_has_its_line_and_its_cause() {
         ("ssh_keys:\n  - ~/.ssh/id.pub", 7, "not a whole public key"),
         (&format!("ssh_keys:\n  - {}", &KEY[..60]), 7, "not a whole public key"),
         ("ssh_keys: [\"-----BEGIN OPENSSH PRIVATE KEY-----\"]", 6, "a private key"),
+        ("notify: [{ntfy: ntfy.sh/topic}]", 6, "notify: write http://"),
         ("backup: {url: /mnt/backup}", 6, "not a valid target"),
         ("backup: {url: \"s3://b/p\"}", 6, "needs credentials"),
         ("backup: {url: \"s3://b/p\", credentials: cluster.yml}", 6, "aws_access_key_id"),
@@ -423,4 +424,15 @@ async fn only_a_machine_with_the_same_valid_seed_gets_an_answer() {
     // A certificate is still valid during its last second.
     let expiry = async { while ask(&expired, &expired, "n1").await.1.is_ok() {} };
     tokio::time::timeout(Duration::from_secs(30), expiry).await.unwrap();
+}
+
+#[test]
+fn the_urls_of_receivers_go_into_files_and_not_into_the_configuration() {
+    let seed =
+        with("notify: [{ntfy: 'https://h/a'}, {slack: /run/url}]\nheartbeat: https://h/b").unwrap();
+    let settings = seed.settings().unwrap();
+    let urls: Vec<_> = settings.secret_urls().map(|(_, url)| url.0.as_str()).collect();
+    assert_eq!(urls, ["/etc/litefs-py/notify-1", "/run/url", "/etc/litefs-py/heartbeat"]);
+    assert_eq!(seed.secrets["notify-1"].0, b"https://h/a");
+    assert_eq!(seed.secrets["heartbeat"].0, b"https://h/b");
 }

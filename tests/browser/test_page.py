@@ -1,6 +1,5 @@
 """What an operator sees and does on the page."""
 
-import json
 import re
 import shlex
 import signal
@@ -153,17 +152,20 @@ def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tm
 
         guards[1].stop()
         changes = [
-            f"failed over from {second.name} to {first.name}",
-            f"went down on {second.name}",
+            f"moved from {second.name} to {first.name}",
             f"moved from {first.name} to {second.name}",
             f"started on {first.name}",
         ]
         expect(part(card, "entries").locator("span")).to_have_text(changes)
-        expect(part(card, "problems")).to_contain_text("shop has no standby")
+        expect(part(card, "problems")).to_contain_text(
+            "shop has no standby that is readyWhat to do: "
+        )
         assert page.locator("html").evaluate("html => html.scrollWidth") <= 360
         page.reload()
         expect(part(card, "entries").locator("span")).to_have_text(changes)
-        expect(part(card, "entries").locator("small").first).to_contain_text("between")
+        expect(part(card, "entries").locator("small").first).to_have_text(
+            re.compile(r"^[\d :-]+ UTC$")
+        )
 
         expect(ask(page, "Stop shop")).to_have_text("shop is stopped.")
         assert status_of(first, "shop")["state"] == "stopped"
@@ -175,6 +177,7 @@ def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tm
             before = moment()
             assert guards[0].get("/count")["count"] == 2
             expect(ask(page, "Restore shop", at=before)).to_contain_text("take that back")
+            expect(visit(first).locator("#last-restore")).to_contain_text("take that back")
         assert guards[0].get("/count")["count"] == 2
     expect(page.locator("#applications-section")).to_be_hidden()
 
@@ -213,33 +216,6 @@ def test_a_card_has_the_link_and_the_problems_of_its_application(cluster, visit)
         guard.stop()
         expect(page.locator("#problems")).to_contain_text("web is not running on any machine")
         expect(part(card, "problems")).to_contain_text("web is not running on any machine")
-
-
-def test_a_timeline_begins_where_the_backlog_does(cluster, visit):
-    """The test plays a node that has dropped its oldest events, which takes 100,000 commits."""
-    node = cluster.leader()
-    place = {"application": "wiki", "state": "starting", "node": "n2", "epoch": 1}
-
-    def answer(route):
-        after = int(dict(parse_qsl(urlsplit(route.request.url).query))["after"])
-        if after < 190_000:
-            event = {"id": 200_000, "type": "state", "missed": True, "applications": []}
-        elif after < 195_000:
-            event = {"id": 195_000, "type": "application", **place}
-        else:
-            event = {"id": 200_000, "type": "leader", "term": 1}
-        route.fulfill(body=f"id: {event['id']}\ndata: {json.dumps(event)}\n\n")
-
-    page = visit(node)
-    indexes = {"applied_index": 200_000, "committed_index": 200_000}
-    page.route("**/events?*", answer)
-    page.route("**/cluster", lambda route: route.fulfill(json=node.ask("/cluster")[1] | indexes))
-    with running(node, "wiki"):
-        card = page.get_by_role("article", name="wiki")
-        card.get_by_text("Timeline").click()
-        expect(part(card, "entries")).to_contain_text("started on n2 before")
-        expect(part(card, "gap")).to_be_visible()
-        page.unroute_all(behavior="wait")
 
 
 def test_the_log_merges_the_journals_and_stays_where_it_is_read(cluster, visit):
@@ -283,6 +259,90 @@ def test_the_log_merges_the_journals_and_stays_where_it_is_read(cluster, visit):
         assert log.evaluate("log => [log.scrollTop, String(getSelection())]") == [0, "line 0"]
 
 
+def test_the_log_has_each_line_of_a_burst_and_loads_earlier_ones(cluster, visit):
+    """The test writes the file that `litefs-py dev` keeps in the place of a journal."""
+    node = cluster.leader()
+    (directory := node.directory / "apps" / "chatty").mkdir(parents=True)
+
+    def write(numbers):
+        with (directory / "log").open("a") as log:
+            log.writelines(f"{number + 1}000 line {number}\n" for number in numbers)
+
+    write(range(300))
+    with running(node, "chatty"):
+        page = visit(node)
+        page.get_by_role("button", name="Log in").click()
+        log_in(page)
+        card = page.get_by_role("article", name="chatty")
+        card.get_by_text("Log", exact=True).click()
+        lines = card.get_by_role("log").locator("bdi")
+        expect(lines).to_have_count(200)
+        write(range(300, 2500))
+        expect(lines).to_have_count(2400)
+        card.get_by_role("button", name="Load earlier lines").click()
+        expect(lines).to_have_count(2500)
+        assert lines.all_text_contents() == [f"line {number}" for number in range(2500)]
+
+
+def test_a_hidden_page_and_an_old_one_do_not_say_safe(cluster, visit):
+    """The test changes the node's answers, and plays the browser that hides the page and stops its timers."""
+    node, safety = cluster.leader(), {"level": "safe", "problems": []}
+    page = visit(node)
+    page.route(
+        "**/cluster", lambda it: it.fulfill(json=node.ask("/cluster")[1] | {"safety": safety})
+    )
+    verdict = page.locator("#verdict")
+    expect(verdict).to_contain_text("Safe. ")
+    silent = [{"name": "n9", "error": "it has not reported its condition", "report": None}]
+    page.route("**/nodes", lambda route: route.fulfill(json=silent))
+    expect(verdict).to_contain_text("Safety unknown. ")
+    page.route("**/nodes", lambda route: route.fulfill(json=[]))
+    expect(page).to_have_title(re.compile(r"^\w"))
+
+    page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")
+    safety.update(level="failing")
+    expect(page).to_have_title(re.compile(r"^\(!\) "))
+    safety.update(level="safe")
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+    expect(verdict).to_contain_text("Safe. ")
+    after_an_hour = """() => {
+        view.answeredMs -= 3600e3;
+        document.dispatchEvent(new Event("visibilitychange"));
+        return byId("verdict").textContent;
+    }"""
+    assert "What you see is from" in page.evaluate(after_an_hour)
+    page.unroute_all(behavior="wait")
+
+
+def test_a_wrong_link_is_refused_and_logging_out_ends_a_right_one(cluster, visit):
+    node, other, _ = cluster.nodes
+    link, foreign = (
+        cluster.command("login", "--config", one.config).stdout.strip() for one in (node, other)
+    )
+    page = visit(node)
+    log_out = page.get_by_role("button", name="Log out")
+    page.goto(f"{page.url}#{urlsplit(foreign).fragment}")
+    expect(page.locator("#login-error")).to_contain_text("only on the node that made it")
+    page.get_by_role("button", name="Cancel").click()
+    expect(page.get_by_role("button", name="Log in")).to_be_visible()
+    expect(log_out).to_be_hidden()
+    page.goto(link)
+    with page.expect_navigation():
+        log_out.click()
+    expect(page.get_by_role("button", name="Log in")).to_be_visible()
+    page.goto(link)
+    expect(page.locator("#login-error")).to_contain_text("until you log out")
+    expect(log_out).to_be_hidden()
+
+
+def test_forms_refuse_what_cannot_work(cluster, visit):
+    page = visit(cluster.leader())
+    expect(ask(page, "Add a member", name="n2", address="h:1")).to_contain_text("a member already")
+    expect(ask(page, "Add a member", name="n4", address="h:99999")).to_contain_text("65535")
+    expect(ask(page, "Restore", database="app.db", name=" ")).to_be_hidden()
+    expect(page.locator("#fields [name=name]:invalid")).to_be_focused()
+
+
 def test_the_open_page_shows_nodes_that_die(cluster, visit):
     leader, node = cluster.leader(), cluster.followers()[0]
     page = visit(node)
@@ -291,7 +351,9 @@ def test_the_open_page_shows_nodes_that_die(cluster, visit):
     cluster.kill(leader)
     expect(row(page, "members", leader.name)).to_contain_text("unreachable")
     expect(page.locator("#problems")).to_contain_text(f"{leader.name}: it cannot be reached")
-    expect(page.locator("#history")).to_contain_text(leader.name)
+    expect(page.locator("#problems")).to_contain_text(f"member remove {leader.name}")
+    lost = row(page, "history", f"{leader.name}: it cannot be reached").first
+    expect(lost).to_contain_text("not over")
     expect(verdict).to_contain_text(f"{cluster.leader().name} leads, 2 of 3")
     cluster.pause(node)
     expect(verdict).to_contain_text("The node does not answer. What you see is from")
@@ -299,6 +361,7 @@ def test_the_open_page_shows_nodes_that_die(cluster, visit):
     node.paused = False
     cluster.heal()
     expect(verdict).to_contain_text("3 of 3")
+    expect(lost).not_to_contain_text("not over")
     for other in cluster.nodes:
         if other is not node:
             cluster.kill(other, signal.SIGKILL)
@@ -314,7 +377,7 @@ def test_a_switchover_works_with_the_keyboard_alone(cluster, visit):
     leader = cluster.leader()
     page, term = visit(leader), leader.term()
     expect(page.locator("#verdict")).to_contain_text("3 of 3")
-    for key in ("Tab", "Enter"):
+    for key in ("Tab", "Tab", "Enter"):
         page.keyboard.press(key)
     expect(page.get_by_role("dialog", name="Hand the leadership over?")).to_be_visible()
     page.keyboard.press("Escape")
@@ -326,7 +389,7 @@ def test_a_switchover_works_with_the_keyboard_alone(cluster, visit):
         page.keyboard.press(key)
     expect(page.get_by_label("Token")).to_be_focused()
     log_in(page, "wrong")
-    expect(page.locator("#login-error")).to_have_text("this is not the token")
+    expect(page.locator("#login-error")).to_contain_text("does not accept that")
     assert leader.term() == term, "nothing happens before the answer and the token"
     log_in(page)
     expect(page.locator("#outcome")).to_have_text(f"{chosen} leads now.")

@@ -14,6 +14,7 @@ from harness import LOG_SCHEMA, LONG, PROGRAM, Machine, Writer, taken_down, toke
 from harness.applications import Program
 from harness.backups import Target, back_up, backing_up
 from harness.exit_codes import CONFIG, TRY_AGAIN, UNAVAILABLE
+from harness.notifications import Inbox
 from harness.witness import Witness, wait_until_vote_is_free
 
 OFF = 600
@@ -193,6 +194,11 @@ def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witne
             )
             refused = n2.ask_cli("member", "can-stop", "n1", check=False)
             assert refused.returncode == TRY_AGAIN and "the clock of the witness" in refused.stderr
+            with Inbox(n1) as inbox, inbox.incident("clocks_differ") as message:
+                message()
+                witness.stop()
+                witness.inside = ()
+                witness.start()
 
             witness.stop()
             witness.inside = []

@@ -75,6 +75,7 @@ ELSEWHERE = {
     "DATABASES = ": "a test below compares it with the page on Django, which has its own tests",
     "litefs-py witness": "wants a cluster of two nodes; test_witness.py runs these commands",
     "nas:/backup": "wants a NAS",
+    "litefs-py config set notify https": "wants ntfy.sh; test_notify.py runs a server of its own",
     "ssh -L": "wants a machine with a browser",
     "backend writes": "wants HAProxy",
     "scrape_configs:": "wants Prometheus",

@@ -10,6 +10,7 @@ from harness import LONG, PROGRAM, Machine, isolation, run, taken_down, wait_for
 from harness.backups import Target, back_up, backing_up
 from harness.exit_codes import SOFTWARE, TRY_AGAIN
 from harness.network import Network, between
+from harness.notifications import Inbox
 from harness.small_disk import SmallDisk
 from harness.witness import Witness, witness_of
 
@@ -153,9 +154,11 @@ def test_a_database_from_another_history_than_its_log_is_failing(tmp_path):
         assert [node.sql("app.db", "SELECT x FROM t") for node in nodes] == [[], [], [["lost"]]]
         assert "other data" in refusal_to_stop(n1, n2)
 
-        n3.stop()
-        shutil.rmtree(n3.data)
-        n3.start()
+        with Inbox(n1) as inbox, inbox.incident("data_differs", "n3") as message:
+            message()
+            n3.stop()
+            shutil.rmtree(n3.data)
+            n3.start()
         wait_until_it_may_stop(n1, n2)
         assert n3.sql("app.db", "SELECT x FROM t") == []
 

@@ -90,7 +90,7 @@ def test_each_change_has_its_reason(cluster):
         wait_for(lambda node=node: told(node)[: len(before)] == before, 10, f"{node}'s history")
 
     shown = run(cluster.program, "history", "--dir", cluster.directory).stdout
-    assert shown.splitlines()[0].split() == ["TERM", "LEADER", "SINCE", "NO", "LEADER", "WHY"]
-    assert {change["leader"] for change in before} <= set(shown.split())
+    assert shown.splitlines()[0].split() == ["SINCE", "LASTED", "SEEN", "BY", "WHAT"]
+    assert all(f"{change['leader']} leads: " in shown for change in before)
     said = json.loads(run(cluster.program, "history", "--json", "--dir", cluster.directory).stdout)
     assert said[: len(before)] == before

@@ -101,20 +101,25 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
     assert nodes[0].ask("POST", "/restore", {"database": db}) == 412
     assert nodes[0].ask("GET", "/backup/contents") == 412
     assert nodes[0].ask("POST", "/logins") == 200
+    assert nodes[0].ask("DELETE", "/logins/current") == 200
+    assert nodes[0].ask("POST", "/notify/test") == 200
+    assert nodes[0].ask("POST", "/incidents/restores", {"path": db, "text": "a note"}) == 200
     with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         wait_for(lambda: nodes[0].ask("POST", "/backup", {"take_over": False}) == 200, 30)
         assert nodes[0].ask("GET", "/backup/contents") == 200
+        for method in ("GET", "HEAD", "OPTIONS"):
+            wait_for(lambda method=method: nodes[0].ask(method, "/safe") == 200, 30)
         assert nodes[0].ask("POST", "/restore?timeout=1ms", {"database": db}) == 202
         wait_for(lambda: nodes[0].ask("GET", "/restore") and nodes[0].answer["restored"], 30)
     databases_in_and_out(nodes[0], db)
-    with Subscriber([nodes[0].node]) as subscriber:
+    types = set(document["components"]["schemas"]["EventType"]["enum"])
+    with Subscriber([nodes[0].node], type=sorted(types)) as subscriber:
         nodes[0].node.sql("gone.db", "CREATE TABLE t(x)")
         run("rm", nodes[0].node.db("gone.db"))
         applications(nodes[0], cluster)
         witness(nodes[0], tmp_path)
         members_and_tokens(nodes[0], cluster)
         cluster.command("switchover", "--dir", cluster.directory)
-        types = set(document["components"]["schemas"]["EventType"]["enum"])
         wait_for(lambda: {event["type"] for event in subscriber.events} == types, 30, "all types")
     # An event joins the fields of two schemas, so only the whole is strict.
     schema = {**nodes[0].components["schemas"]["Event"], "components": document["components"]}

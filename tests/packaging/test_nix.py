@@ -251,6 +251,10 @@ WRONG = {
         '{ settings.backup.targets = [ { url = "a"; credentials = "/nix/store/x"; } ]; }',
         "settings.backup.targets.0.credentials is in the Nix store",
     ),
+    "a receiver's URL in the store": (
+        '{ settings.notify = [ { ntfy = "https://ntfy.sh/a"; } ]; }',
+        "settings.notify.0.ntfy is a secret",
+    ),
     "a webhook's secret in the store": (
         '{ settings.webhooks = [ { url = "a"; secret_file = "/nix/store/x"; } ]; }',
         "settings.webhooks.0.secret_file is in the Nix store",
@@ -353,6 +357,8 @@ def test_backup_webhooks_and_files_reach_the_program_as_they_were_set(evaluate, 
             ],
         },
         "webhooks": [{"url": "https://a.example", "secret_file": "/run/s", "types": ["leader"]}],
+        "notify": [{"ntfy": "/run/n", "after": "1m"}, {"command": ["/bin/sendmail", "me"]}],
+        "heartbeat": "/run/h",
     }
     settings = f"settings = builtins.fromJSON ''{json.dumps(wanted)}'';"
     for besides, options in (("", ""), (f"imports = [ {DECLARATIVE} ];", "declarative = true;")):

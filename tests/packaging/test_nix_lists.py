@@ -236,7 +236,11 @@ def options():
 
 
 def test_the_typed_options_are_settings_of_the_program():
-    typed = {name for name in settings() if name.startswith(("backup", "webhooks"))}
+    typed = {
+        name
+        for name in settings()
+        if name.startswith(("backup", "webhooks", "notify", "heartbeat"))
+    }
     typed |= {"mount.files", "mount.exec"}
     assert typed <= set(options())
     assert set(options()) <= set(settings())

@@ -17,6 +17,7 @@
 #     go      Go and its LTX module, for the test that exchanges LTX files with it
 #     litefs  LiteFS in target/tools, built by Go, for the packages and the tests of that engine
 #     s3      MinIO in target/tools/minio, for the tests of the backup; needs micromamba
+#     ntfy    its server in target/tools, for the tests of the messages; needs micromamba
 #     static  the target of static programs, and a C compiler for it
 #     aarch64  the same for that machine, by Zig of PyPI in target/tools/zig
 #     packages  what packages are built and tried with
@@ -48,6 +49,7 @@ CARGO_DENY=0.19.0
 NEXTEST=0.9.132
 MINIO_SERVER=2025.01.20.14.49.07
 MINIO_CLIENT=2025.08.13.08.35.41
+NTFY=2.21.0
 ACTIONLINT=1.7.12
 DEADNIX=1.3.1
 NIXFMT=0.5.3
@@ -318,6 +320,14 @@ setup_s3() {
     fi
 }
 
+setup_ntfy() {
+    if has micromamba; then
+        cached_program ntfy "$NTFY" conda_into "ntfy=$NTFY"
+    elif ! has ntfy; then
+        say "missing: ntfy. Install micromamba, or put ntfy on PATH."
+    fi
+}
+
 # Prints the Debian package of each missing command that the tests of the packages need.
 trying_missing() {
     local pair
@@ -514,7 +524,7 @@ setup_applications() {
     prometheus_program prometheus
 }
 
-(($# > 0)) || set -- system rust lints python uv nextest web restic go litefs s3 static packages deny nix actions
+(($# > 0)) || set -- system rust lints python uv nextest web restic go litefs s3 ntfy static packages deny nix actions
 for part in "$@"; do
     declare -F "setup_$part" >/dev/null || fail "there is no part '$part'; see the head of this file"
     # These parts only say what is missing, and need nothing but bash for that.

@@ -18,7 +18,7 @@ from fenced import API, MESH, TOKEN
 
 HEALTH = ["/", "/primary", "/replica", "/read-only", "/health", "/liveness", "/readiness"]
 DATA = [("GET", path) for path in ("/cluster", "/databases", "/metrics")]
-DATA += [("GET", path) for path in ("/nodes", "/restore", "/applications")]
+DATA += [("GET", path) for path in ("/nodes", "/incidents", "/restore", "/applications")]
 DATA += [("GET", path) for path in ("/approvals", "/applications/web/log")]
 DATA += [
     ("POST", f"/applications/web/{verb}") for verb in ("stop", "reports", "connections?epoch=1")

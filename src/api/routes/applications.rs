@@ -44,6 +44,10 @@ fn reading() -> Vec<Route> {
             .named("application_log", "The log of an application and its guard on one machine")
             .parameter(Parameter::text("node", node))
             .parameter(Parameter::text("after", cursor))
+            .parameter(Parameter::text(
+                "before",
+                "The first_cursor of an earlier answer, to read backwards.",
+            ))
             .parameter(Parameter::number("lines", lines))
             .answer::<ApplicationLog>(200, "The lines."),
     ]

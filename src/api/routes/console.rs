@@ -5,9 +5,11 @@ use serde_json::json;
 use super::parameter::Parameter;
 use super::route::{Content, INFORMATION, Route};
 use crate::access::Access;
+use crate::logins::LoginState;
 use crate::{console, events, logins, ui};
 use litefs_py_base::console::{
-    BackupContents, Check, EventType, Login, ReportedNode, RestoreRequest, RestoreStatus,
+    BackupContents, Check, EventType, Incident, Login, ReportedNode, RestoreNote, RestoreRequest,
+    RestoreStatus, TestDelivery,
 };
 use litefs_py_base::engine::StopCheck;
 
@@ -23,6 +25,19 @@ pub fn routes() -> Vec<Route> {
         Route::get("/nodes", console::nodes)
             .named("nodes", "The report of each member about itself")
             .shows::<Vec<ReportedNode>>(),
+        Route::get("/incidents", console::incidents)
+            .named(
+                "incidents",
+                "The cluster's problems, failovers, releases and restores, oldest first",
+            )
+            .shows::<Vec<Incident>>(),
+        Route::post("/incidents/restores", console::note_restore)
+            .named("note_restore", "Add a restore to the history, as litefs-py restore does")
+            .body::<RestoreNote>()
+            .answer::<Incident>(200, "The new incident."),
+        Route::post("/notify/test", console::test_notify)
+            .named("test_notify", "Have every node send a test message to each receiver")
+            .answer::<Vec<TestDelivery>>(200, "The outcomes, which may be failures."),
         Route::get("/doctor", console::doctor)
             .named("doctor", "What litefs-py doctor finds on this machine")
             .shows::<Vec<Check>>(),
@@ -58,19 +73,25 @@ pub fn routes() -> Vec<Route> {
         Route::post("/logins", logins::create)
             .named("create_login", "Create a temporary token for this node")
             .answer::<Login>(200, "The new token."),
+        Route::get("/logins/current", logins::current)
+            .named("current_login", "Check the token of this request")
+            .answer::<LoginState>(200, "The token is valid."),
+        Route::delete("/logins/current", logins::end)
+            .named("end_login", "Revoke the token of this request, if it is a temporary one")
+            .answer::<LoginState>(200, "A temporary token is no longer valid."),
         event_stream(),
     ]
 }
 
 fn event_stream() -> Route {
     let databases = "Send only the events of these databases. * matches any characters.";
-    let types = "Send only events of these types. A state event is always sent.";
+    let types = "Send only events of these types. A state event is always sent, and incident events only if they are named.";
     let after = "The id of the last event that the client has. If exactly one database is selected, it may also be a position.";
     let meaning = "Server-sent events. The data of each is an Event.";
     Route::get("/events", events::events)
         .named(
             "events",
-            "Follow transactions, leaders, members, applications and this node's health",
+            "Follow transactions, leaders, members, applications, incidents and this node's health",
         )
         .access(Access::Read)
         .parameter(Parameter::new(

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::parameter::Parameter;
 use super::route::{Content, Route};
 use crate::access::Access;
-use crate::health::{Health, health, liveness, primary, read_only, readiness, replica};
+use crate::health::{Health, health, liveness, primary, read_only, readiness, replica, safe};
 use crate::ui::redirect_browsers;
 use litefs_py_base::engine::Engine;
 
@@ -41,6 +41,7 @@ pub fn routes() -> Vec<Route> {
         check("/read-only", read_only, "read_only", "Whether this node serves reads, in any role")
             .map(with_lag),
         check("/health", health, "health", "Whether this node's mount is up"),
+        check("/safe", safe, "safe", "Whether the whole cluster is safe, for monitors"),
         check("/liveness", liveness, "liveness", "Whether this process works; restart it on 503"),
         check("/readiness", readiness, "readiness", "Whether this node is ready for requests")
             .map(with_lag),

@@ -56,8 +56,7 @@ fn reading() -> Vec<Route> {
 }
 
 fn changing() -> Vec<Route> {
-    let everywhere =
-        "Change backup.* and webhooks on all nodes, also on those that are down or join later.";
+    let everywhere = "Change backup.*, webhooks, notify and heartbeat on all nodes, also on those that are down or join later.";
     let merge_patch = Content::Json(|_| {
         json!({
             "type": "object",

@@ -78,11 +78,12 @@ const ACTIONS = {
     fields: (path = "", time = "") => [
       databaseInput("Path", true, path),
       input("Time or position (empty: the newest state)", "state", { placeholder: TIME_EXAMPLES, value: time }),
-      input("New name (empty: replace it)", "name"),
+      // Blanks must not be taken for an empty field, which replaces the data.
+      input("New name (empty: replace it)", "name", { pattern: ".*\\S.*", title: "A path, or nothing" }),
     ],
     run({ database, state, name }, say) {
       const moment = state.trim();
-      const request = { database, new_name: name || null };
+      const request = { database, new_name: name.trim() || null };
       // "2d" is two days.
       const isPosition = /^[0-9a-f]+(\/[0-9a-f]+)?$/i.test(moment) && !/^\d{1,3}d$/.test(moment);
       if (moment) request[isPosition ? "position" : "at"] = withZone(moment);
@@ -115,6 +116,10 @@ const ACTIONS = {
       select("Role", "role", [["voter", "voter"], ["learner", "learner: it only reads"]]),
     ],
     async run({ name, address, role }) {
+      const port = Number(address.split(":").at(-1));
+      if (port < 1 || port > 65535) throw new Error("The port has to be from 1 to 65535.");
+      const taken = view.status.members.find((member) => member.name === name || member.address === address);
+      if (taken) throw new Error(`${taken.name} is a member already, at ${taken.address}. To replace its machine, remove it first.`);
       const { token } = await askAsOperator("tokens", { learner: role === "learner" });
       const servers = view.status.members.filter((member) => member.reachable);
       const words = [token, ...servers.map((member) => `--server=${member.address}`), `--name=${name}`, `--address=${address}`];

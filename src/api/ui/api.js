@@ -14,22 +14,50 @@ class Refusal extends Error {
 // The node has no api.token_file if it answers 403, and takes a token of `litefs-py login` all the same.
 const wantsToken = (error) => error.code === 401 || error.code === 403;
 
-// The link of `litefs-py login` has the token in its fragment, which a browser sends to nobody.
-function takeTokenFromLink() {
-  if (!location.hash.startsWith("#token=")) return;
-  sessionStorage.setItem(TOKEN_KEY, location.hash.slice("#token=".length));
-  history.replaceState(null, "", location.pathname);
+const BAD_TOKEN = "This node does not accept that. A link works only on the node that made it, for 12 hours, and until " +
+  "you log out or the node restarts. Run litefs-py login there for a new one.";
+
+function setToken(token) {
+  if (token) sessionStorage.setItem(TOKEN_KEY, token);
+  else sessionStorage.removeItem(TOKEN_KEY);
+  [byId("log-in").hidden, byId("log-out").hidden] = [Boolean(token), !token];
+}
+
+// Keeps the token if the node accepts it, and otherwise says why not.
+async function tryToken(token) {
+  try {
+    if (!/^[ -~]+$/.test(token)) throw new Refusal(401, BAD_TOKEN);
+    await ask("logins/current", undefined, token);
+  } catch (error) {
+    logIn();
+    return setText(byId("login-error"), wantsToken(error) ? BAD_TOKEN : error.message);
+  }
+  setToken(token);
+  byId("token").value = "";
   if (byId("login").open) byId("login").close("yes");
 }
-takeTokenFromLink();
-addEventListener("hashchange", takeTokenFromLink);
+
+// The link of `litefs-py login` has the token in its fragment, which a browser sends to nobody.
+async function checkLogin() {
+  const stored = sessionStorage.getItem(TOKEN_KEY);
+  setToken(stored);
+  if (location.hash.startsWith("#token=")) {
+    const token = location.hash.slice("#token=".length);
+    history.replaceState(null, "", location.pathname);
+    await tryToken(token);
+  } else if (stored) {
+    // A refusal makes `ask` forget the token.
+    await ask("logins/current").catch(() => {});
+  }
+}
+addEventListener("hashchange", checkLogin);
 
 const authorization = (token = sessionStorage.getItem(TOKEN_KEY)) => (token ? { authorization: `Bearer ${token}` } : {});
 
 // Paths are relative, so that the page works below a proxy's prefix. With a body it is a POST.
-async function ask(path, body, token) {
+async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY), method = body ? "POST" : "GET") {
   const response = await fetch(path, {
-    method: body ? "POST" : "GET",
+    method,
     headers: authorization(token),
     body: body && JSON.stringify(body),
     cache: "no-store",
@@ -39,7 +67,9 @@ async function ask(path, body, token) {
   });
   const answer = await response.json().catch(() => undefined);
   if (response.ok && answer !== undefined) return answer;
-  throw new Refusal(response.status, answer?.error ?? `The node's answer (${response.status}) cannot be read.`);
+  const refusal = new Refusal(response.status, answer?.error ?? `The node's answer (${response.status}) cannot be read.`);
+  if (wantsToken(refusal) && token === sessionStorage.getItem(TOKEN_KEY)) setToken(null);
+  throw refusal;
 }
 
 // Resolves to whether the operator has logged in.
@@ -60,29 +90,25 @@ async function askAsOperator(path, body) {
   try {
     return await ask(path, body);
   } catch (error) {
-    if (wantsToken(error) && (await logIn())) return ask(path, body);
-    throw error;
+    if (!wantsToken(error)) throw error;
+    if (await logIn()) return ask(path, body);
+    throw new Error("Nothing was done, because you have not logged in.");
   }
 }
 
-byId("login-form").addEventListener("submit", async (event) => {
+byId("login-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  const token = byId("token").value.trim().replace(/^http.*#token=/, "");
-  try {
-    if (/[^ -~]/.test(token)) throw new Refusal(401, "this is not the token");
-    // This route needs the token also on loopback, and no leader.
-    await ask("tokens?timeout=1ms", undefined, token).catch((error) => {
-      if (error.code !== 503) throw error;
-    });
-  } catch (error) {
-    return setText(byId("login-error"), error.message);
-  }
-  sessionStorage.setItem(TOKEN_KEY, token);
-  byId("token").value = "";
-  byId("login").close("yes");
+  tryToken(byId("token").value.trim().replace(/^http.*#token=/, ""));
 });
+byId("login-cancel").addEventListener("click", () => byId("login").close());
+byId("log-in").addEventListener("click", logIn);
 
-byId("log-out").addEventListener("click", () => {
-  sessionStorage.removeItem(TOKEN_KEY);
+byId("log-out").addEventListener("click", async () => {
+  try {
+    await ask("logins/current", undefined, undefined, "DELETE");
+  } catch (error) {
+    if (!wantsToken(error)) return setText(byId("log-out-error"), `You are still logged in. ${error.message}`);
+  }
+  setToken(null);
   location.reload();
 });

@@ -31,9 +31,9 @@ function stateOf({ state, node }) {
 
 function problemsOf({ name, failure, machines }) {
   const own = view.status.safety.problems.filter(({ application }) => application === name);
-  const problems = own.map(({ level, text }) => [text.replace(`${name}: `, ""), level === "failing" ? "bad" : "warn"]);
-  for (const [node, { notes }] of Object.entries(machines ?? {})) problems.push(...notes.map((note) => [`On ${node}, ${note}`, "quiet"]));
-  return failure ? [...problems, [`Last failure: ${failure}`, "warn"]] : problems;
+  const problems = own.map(({ level, text, next_step }) => [text.replace(`${name}: `, ""), next_step, level === "failing" ? "bad" : "warn"]);
+  for (const [node, { notes }] of Object.entries(machines ?? {})) problems.push(...notes.map((note) => [`On ${node}, ${note}`, null, "quiet"]));
+  return failure ? [...problems, [`Last failure: ${failure}`, null, "warn"]] : problems;
 }
 
 // Resolves only if the application has reached the wanted state.
@@ -108,7 +108,9 @@ function showCard(card, application) {
   const named = (member) => (isUp(member) ? member : `${member} (unreachable)`);
   setText(part(card, "machine"), node ? named(node) : "none", node && !isUp(node) ? "bad" : "");
   setText(part(card, "standbys"), standbys.map(named).join(", ") || "none", standbys.some(isUp) ? "" : "warn");
-  setText(part(card, "proven"), application.proven_on?.join(", ") ?? "no machine yet");
+  // Each machine knows only of itself.
+  const hasAllAnswers = application.guards.every((guard) => application.machines?.[guard]) && view.status.members.every((one) => one.reachable);
+  setText(part(card, "proven"), application.proven_on?.join(", ") ?? (hasAllAnswers ? "no machine yet" : "unknown"));
   const ties = new Set(Object.values(application.machines ?? {}).flatMap((findings) => findings.with));
   setText(part(card, "ties"), [...ties].join(", "));
   part(card, "ties").parentElement.hidden = !ties.size;
@@ -116,8 +118,7 @@ function showCard(card, application) {
   setText(part(card, "version"), version ?? "");
   part(card, "version").parentElement.hidden = !version;
 
-  const problems = problemsOf(application);
-  resize(part(card, "problems"), problems.length, () => element("li")).forEach((item, at) => setText(item, ...problems[at]));
+  showProblems(part(card, "problems"), problemsOf(application));
 
   // A button with the attribute `disabled` would lose the focus.
   for (const [verb, { obstacle }] of Object.entries(applicationActions(application))) {
@@ -125,7 +126,7 @@ function showCard(card, application) {
     button.setAttribute("aria-disabled", Boolean(obstacle));
     button.title = obstacle || "";
   }
-  showTimeline(name, part(card, "timeline"));
+  showTimeline(application, part(card, "timeline"));
 }
 
 function showApplications() {

@@ -4,9 +4,11 @@ const LOG_INTERVAL_MS = 2e3;
 const LOG_TAIL_LINES = 200;
 // The most that a node sends at once.
 const LOG_PAGE_LINES = 1000;
-// Older lines are dropped, but less readily while somebody has scrolled up to them.
-const LOG_LINES_KEPT = 1000;
-const LOG_LINES_KEPT_MAX = 5000;
+// A longer backlog is read in several rounds.
+const LOG_PAGES_AT_ONCE = 10;
+// Older pages are put away, but less readily while somebody has scrolled up to them. They can be loaded again.
+const LOG_LINES_KEPT = 5000;
+const LOG_LINES_KEPT_MAX = 50_000;
 
 // Removes the control sequences and commands of ECMA-48, and other control characters.
 const withoutEscapes = (text) => text.replace(/\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(\x07|\x1b\\)|\x1b[ -/]*[0-~]|[\0-\b\v-\x1f\x7f]/g, "");
@@ -16,62 +18,96 @@ function logLine(node, { time_ms, text }) {
   return { node, time_ms, row: element("div", {}, origin, " ", element("bdi", {}, withoutEscapes(text))) };
 }
 
-// Reads what is new on one member into `log`. Returns what keeps its lines from being shown, or null.
-async function readJournal(name, log, { name: node, reachable }) {
-  if (!reachable) return `${node} is unreachable, so its lines may be missing.`;
-  const after = log.cursors.get(node);
-  const query = new URLSearchParams(after ? { node, after, lines: LOG_PAGE_LINES } : { node, lines: LOG_TAIL_LINES });
-  // After a failure, and if the application writes faster than this reads, it begins again with the last lines.
-  log.cursors.delete(node);
-  try {
-    const { lines, cursor, is_kept } = await ask(`applications/${name}/log?${query}`);
-    if (lines.length === LOG_PAGE_LINES) return await readJournal(name, log, { name: node, reachable });
-    const kept = after ? log.lines : log.lines.filter((line) => line.node !== node);
-    log.lines = [...kept, ...lines.map((line) => logLine(node, line))].sort((a, b) => a.time_ms - b.time_ms);
-    log.cursors.set(node, cursor);
+// What the page has of one member's journal: consecutive pages, each with its lines and the cursor of its first one.
+const newJournal = () => ({ pages: [], cursor: null, hasEarlier: false });
+
+async function readPage(name, node, query) {
+  const answer = await ask(`applications/${name}/log?${new URLSearchParams({ node, ...query })}`);
+  return { ...answer, lines: answer.lines.map((line) => logLine(node, line)) };
+}
+
+// Reads what is new on one member. Returns what keeps its lines from being shown, or null.
+async function readNewer(name, node, journal) {
+  for (let count = 0; count < LOG_PAGES_AT_ONCE; count += 1) {
+    const after = journal.cursor;
+    const page = await readPage(name, node, after ? { after, lines: LOG_PAGE_LINES } : { lines: LOG_TAIL_LINES });
     const hasGuard = applicationNamed(name)?.guards.includes(node);
-    return !is_kept && hasGuard ? `${node} keeps no log, because its guard is no systemd service.` : null;
-  } catch (error) {
-    if (wantsToken(error)) throw error;
-    return `${node}: ${error.message}`;
+    if (!page.is_kept && hasGuard) return `${node} keeps no log, because its guard is no systemd service.`;
+    if (!page.lines.length) return null;
+    journal.pages.push(page);
+    journal.cursor = page.cursor;
+    journal.hasEarlier ||= !after;
+  }
+  return `${node} has written more lines, which are being read.`;
+}
+
+async function readEarlier(name, node, journal) {
+  if (!journal.hasEarlier) return null;
+  const page = await readPage(name, node, { before: journal.pages[0].first_cursor, lines: LOG_PAGE_LINES });
+  if (page.lines.length) journal.pages.unshift(page);
+  journal.hasEarlier = page.lines.length > 0;
+  return null;
+}
+
+// Each journal keeps its last page, from which the others can be found again.
+function putAwayOldest(journals, linesMax) {
+  const pages = journals.flatMap((journal) => journal.pages.slice(0, -1).map((page) => ({ journal, page })));
+  let count = journals.flatMap(({ pages }) => pages).reduce((sum, { lines }) => sum + lines.length, 0);
+  for (const { journal } of pages.sort((a, b) => a.page.lines[0].time_ms - b.page.lines[0].time_ms)) {
+    if (count <= linesMax) return;
+    count -= journal.pages.shift().lines.length;
+    journal.hasEarlier = true;
   }
 }
 
-function showLog(log, place, notes) {
-  const lines = part(place, "lines");
-  const isAtEnd = lines.scrollHeight - lines.scrollTop - lines.clientHeight < 4;
-  log.lines = log.lines.slice(isAtEnd ? -LOG_LINES_KEPT : -LOG_LINES_KEPT_MAX);
-  lines.hidden = !log.lines.length;
-  arrange(lines, log.lines.map(({ row }) => row));
-  if (isAtEnd) lines.scrollTop = lines.scrollHeight;
-  setText(part(place, "notes"), notes.join("\n") || (log.lines.length ? "" : "The log is empty."), notes.length ? "warn" : "quiet");
+function showLog(journals, place, notes) {
+  const box = part(place, "lines");
+  const isAtEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 4;
+  putAwayOldest(journals, isAtEnd ? LOG_LINES_KEPT : LOG_LINES_KEPT_MAX);
+  const lines = journals.flatMap(({ pages }) => pages.flatMap((page) => page.lines)).sort((a, b) => a.time_ms - b.time_ms);
+  box.hidden = !lines.length;
+  arrange(box, lines.map(({ row }) => row));
+  if (isAtEnd) box.scrollTop = box.scrollHeight;
+  part(place, "earlier").hidden = !journals.some(({ hasEarlier }) => hasEarlier);
+  setText(part(place, "notes"), notes.join("\n") || (lines.length ? "" : "The log is empty."), notes.length ? "warn" : "quiet");
 }
 
 function attachLog(name, place) {
-  const log = { lines: [], cursors: new Map(), isFollowed: false };
+  const journals = new Map();
   const button = part(place, "log-in");
+  let [isFollowed, reading] = [false, Promise.resolve()];
 
-  async function read() {
+  async function readAll(readOne) {
     const notes = [];
-    try {
-      // One at a time, because a browser has only six connections to a node.
-      for (const member of view.status.members) notes.push(await readJournal(name, log, member));
-      button.hidden = true;
-    } catch {
-      notes.push("The log needs the token.");
-      button.hidden = false;
+    // One at a time, because a browser has only six connections to a node.
+    for (const { name: node, reachable } of view.status.members) {
+      if (!journals.has(node)) journals.set(node, newJournal());
+      try {
+        notes.push(reachable ? await readOne(name, node, journals.get(node)) : `${node} is unreachable, so its lines may be missing.`);
+      } catch (error) {
+        notes.push(wantsToken(error) ? "The log needs the token." : `${node}: ${error.message}`);
+        if (wantsToken(error)) break;
+      }
     }
-    showLog(log, place, notes.filter(Boolean));
+    button.hidden = !notes.includes("The log needs the token.");
+    showLog([...journals.values()], place, notes.filter(Boolean));
   }
 
+  // Two readings at once would get the same page twice.
+  const read = (readOne) => (reading = reading.then(() => readAll(readOne)));
+
   place.addEventListener("toggle", async () => {
-    if (log.isFollowed) return;
-    log.isFollowed = true;
+    if (isFollowed) return;
+    isFollowed = true;
     while (place.open && place.isConnected) {
-      if (!document.hidden) await read();
+      if (!document.hidden) await read(readNewer);
       await pause(LOG_INTERVAL_MS);
     }
-    log.isFollowed = false;
+    isFollowed = false;
+  });
+  part(place, "earlier").addEventListener("click", () => {
+    part(place, "lines").scrollTop = 0;
+    read(readEarlier);
   });
   button.addEventListener("click", async () => {
     if (await logIn()) place.querySelector("summary").focus();

@@ -1,17 +1,24 @@
-// Polls the node while the page is visible.
+// Polls the node, also while the page is hidden, because the title of its tab shows the verdict.
 
 const REFRESH_INTERVAL_MS = 1e3;
+// That of a hidden page, and the longest one of a visible page.
+const SLOW_INTERVAL_MS = 10e3;
 // A frozen node does not refuse requests. The page says so after this time.
 const SILENCE_MAX_MS = 4e3;
+
+// Ends the present pause.
+let refreshNow = () => {};
 
 // Returns how long the node took for its databases.
 async function refresh() {
   const began = performance.now();
-  const [status, withTree, histogram] = await Promise.all([ask("cluster"), ask("databases?tree=true"), askHistogram()]);
+  const [withTree, histogram] = await Promise.all([ask("databases?tree=true"), askHistogram()]);
   const tree = withTree.find(({ name }) => name === ".litefs-files");
   const databases = withTree.filter((database) => database !== tree);
   const listed = performance.now();
-  const [nodes, history, restore] = await Promise.all([ask("nodes"), ask("history"), ask("restore")]);
+  const [nodes, incidents, restore] = await Promise.all([ask("nodes"), ask("incidents"), ask("restore")]);
+  // The verdict is asked for last, because a member that is frozen delays the reports by seconds.
+  const status = await ask("cluster");
   const before = new Map(view?.databases.map((database) => [database.name, database]));
   for (const database of databases) {
     const old = before.get(database.name);
@@ -21,7 +28,7 @@ async function refresh() {
   // The doctor syncs the disk and connects to the members, so it runs only when there is a reason.
   const reach = (members) => members?.map((member) => [member.name, member.reachable]).join();
   const needsDoctor = reach(view?.status.members) !== reach(status.members);
-  view = { status, databases, tree, nodes, history, restore, listed, answeredMs: Date.now() };
+  view = { status, databases, tree, nodes, incidents, restore, listed, answeredMs: Date.now() };
   takeSample(databases.reduce((sum, { rate }) => sum + rate, 0), histogram);
   byId("cluster").className = "";
   showAll();
@@ -36,26 +43,42 @@ function showSilence(why) {
   document.title = "(!) litefs-py";
 }
 
+// A browser slows the timers of a hidden page to one a minute, and stops them in a frozen page or a sleeping machine.
+function doubtOldView() {
+  const isShownAsCurrent = !byId("cluster").hidden && !byId("cluster").className;
+  if (isShownAsCurrent && Date.now() - view.answeredMs > SLOW_INTERVAL_MS + SILENCE_MAX_MS) showSilence("Asking the node…");
+}
+
 async function follow() {
-  for (;;) {
+  for (let hasOfferedLogin = false; ; ) {
     let tookMs = 0;
     const silence = setTimeout(showSilence, SILENCE_MAX_MS, "The node does not answer.");
     try {
-      if (!document.hidden || !view) tookMs = await refresh().finally(() => clearTimeout(silence));
+      tookMs = await refresh();
     } catch (error) {
       if (wantsToken(error)) {
         byId("cluster").hidden = true;
         setText(byId("verdict"), "Log in to see the cluster.", "");
-        if (await logIn()) continue;
+        document.title = "(?) litefs-py";
+        if (!hasOfferedLogin) logIn().then(() => refreshNow());
+        hasOfferedLogin = true;
       } else {
         showSilence(error.message);
       }
     }
     clearTimeout(silence);
     // With very many databases, the page takes at most a fifth of the node's time.
-    await pause(Math.min(10e3, Math.max(REFRESH_INTERVAL_MS, 4 * tookMs)));
+    const pauseMs = document.hidden ? SLOW_INTERVAL_MS : Math.min(SLOW_INTERVAL_MS, Math.max(REFRESH_INTERVAL_MS, 4 * tookMs));
+    await Promise.race([pause(pauseMs), new Promise((resolve) => (refreshNow = resolve))]);
   }
 }
+
+document.addEventListener("visibilitychange", () => {
+  doubtOldView();
+  refreshNow();
+});
+document.addEventListener("freeze", () => (document.title = "(?) litefs-py"));
+setInterval(() => document.hidden || doubtOldView(), REFRESH_INTERVAL_MS);
 
 for (const id of ["find", "order"]) {
   byId(id).addEventListener("input", () => {
@@ -68,5 +91,4 @@ byId("more").addEventListener("click", () => {
   showDatabases();
 });
 byId("doctor-again").addEventListener("click", showDoctor);
-follow();
-followEvents();
+checkLogin().then(follow);

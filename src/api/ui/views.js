@@ -1,8 +1,7 @@
-// Shows what the node has answered. `view` has its last answers: status, nodes, databases, history and restore.
+// Shows what the node has answered. `view` has its last answers: status, nodes, databases, incidents and restore.
 
 const DAY_MS = 86400e3;
 const DATABASES_PER_PAGE = 50;
-const CHANGES_SHOWN = 8;
 // A backup or a webhook that is further behind is a problem.
 const BEHIND_MAX_MS = 60e3;
 
@@ -18,43 +17,63 @@ const bytes = (database) => database.pages * database.page_size;
 const expiresSoon = (seconds) => seconds * 1e3 - Date.now() < 14 * DAY_MS;
 const isDiskLow = (report) => report.disk_bytes && report.disk_free_bytes < Math.max(2 ** 30, report.disk_bytes / 20);
 
-// The problems that make the cluster unsafe come first. The others need attention, but put nothing at risk yet.
-function findProblems() {
-  const problems = view.status.safety.problems.map(({ text }) => text);
-  const add = (condition, text) => condition && problems.push(text);
-  for (const { name, report, error } of view.nodes) {
-    add(error, `${name}: ${error}`);
-    if (!report) continue;
-    add(isDiskLow(report), `${name} has only ${size(report.disk_free_bytes)} of free disk`);
+// What needs attention, but puts nothing at risk yet. Each is [text, next step], as a problem is.
+function findWarnings() {
+  const warnings = new Map();
+  const add = (condition, text, nextStep) => condition && warnings.set(text, nextStep);
+  for (const { name, report } of view.nodes.filter((node) => node.report)) {
+    add(isDiskLow(report), `${name} has only ${size(report.disk_free_bytes)} of free disk`, "make room there");
     for (const [which, seconds] of Object.entries(report.certificates_expire_seconds)) {
-      add(expiresSoon(seconds), `${name}: the certificate "${which}" is valid until ${utc(seconds * 1e3)}`);
+      add(expiresSoon(seconds), `${name}: the certificate "${which}" is valid until ${utc(seconds * 1e3)}`, `run litefs-py doctor on ${name}`);
     }
-    for (const path of report.status.unpublished_files) problems.push(`only ${name} has the newest content of ${isolated(path)}`);
+    for (const path of report.status.unpublished_files) {
+      add(path, `only ${name} has the newest content of ${isolated(path)}`, `read in the log of ${name} why it was refused`);
+    }
+    for (const { node, why } of report.status.catch_up_failures) add(why, `${node} cannot catch up: ${why}`, `run litefs-py doctor on ${node}`);
   }
   for (const target of webhooks()) {
     const why = target.failure ?? (target.behind_ms > BEHIND_MAX_MS && `${duration(target.behind_ms)} behind`);
-    add(why, `${target.url}: ${why}`);
+    add(why, `${target.url}: ${why}`, "repair the webhook, or remove it from the setting webhooks");
   }
-  for (const { key, nodes } of view.status.config_differences) problems.push(`${key} differs on ${nodes.join(" and ")}`);
-  const failures = reports().flatMap((report) => report.status.catch_up_failures);
-  for (const [node, why] of new Map(failures.map(({ node, why }) => [node, why]))) problems.push(`${node} cannot catch up: ${why}`);
-  for (const node of view.status.drained) problems.push(`${node} is drained, and runs no applications`);
-  return [...new Set(problems)];
+  for (const { kind, until_ms, text, next_step } of view.incidents) add(kind === "notify_failing" && until_ms === null, text, next_step);
+  for (const { key, nodes } of view.status.config_differences) {
+    add(!key.startsWith("backup"), `${key} differs on ${nodes.join(" and ")}`, "give all nodes the same value");
+  }
+  for (const node of view.status.drained) add(node, `${node} is drained, and runs no applications`, `litefs-py app undrain ${node} ends that`);
+  return [...warnings];
+}
+
+// The node takes some seconds to give up a member that is frozen. One that has not answered the page is not known to be fine.
+function safetyOf({ level, problems }) {
+  const isNamed = ({ name }) => problems.some(({ subject }) => subject === name);
+  const silent = view.nodes.filter((node) => node.error && !isNamed(node));
+  const more = silent.map(({ name, error }) => [`${name}: ${error}`, `see whether ${name} runs`]);
+  return [level === "safe" && silent.length ? "unknown" : level, [...problems.map(({ text, next_step }) => [text, next_step]), ...more]];
+}
+
+// Each is [text, next step, class].
+function showProblems(list, problems) {
+  resize(list, problems.length, () => element("li", {}, element("span"), element("small"))).forEach((item, at) => {
+    const [text, nextStep, tone = ""] = problems[at];
+    setText(item.firstChild, text, tone);
+    setText(item.lastChild, nextStep ? `What to do: ${nextStep}` : "");
+  });
 }
 
 function showVerdict() {
   const { cluster, name, leader, term, quorum, members, safety } = view.status;
-  const problems = findProblems();
+  const [[level, problems], warnings] = [safetyOf(safety), findWarnings()];
   const up = `${members.filter((member) => member.reachable).length} of ${counted(members.length, "member")} up`;
-  const level = { safe: "Safe", unknown: "Safety unknown", at_risk: "At risk", failing: "Failing" }[safety.level];
+  const word = { safe: "Safe", unknown: "Safety unknown", at_risk: "At risk", failing: "Failing" }[level];
   const state = leader && quorum.ok ? `${leader} leads` : "Writes wait";
-  const text = `${level}. ${state}, ${up}.${problems.length ? ` ${counted(problems.length, "problem")}:` : ""}`;
-  const tone = safety.level === "failing" ? "bad" : problems.length ? "warn" : "good";
+  const counts = [problems.length && counted(problems.length, "problem"), warnings.length && counted(warnings.length, "warning")].filter(Boolean);
+  const text = `${word}. ${state}, ${up}.${counts.length ? ` ${counts.join(" and ")}:` : ""}`;
+  const tone = level === "failing" ? "bad" : counts.length ? "warn" : "good";
   setText(byId("verdict"), text, tone);
   setText(byId("title"), `Cluster ${cluster}`);
   setText(byId("seen-from"), `as ${name} sees it, term ${term}`);
   document.title = `${tone === "good" ? "" : "(!) "}${cluster} · litefs-py`;
-  resize(byId("problems"), problems.length, () => element("li")).forEach((item, at) => setText(item, problems[at]));
+  showProblems(byId("problems"), [...problems, ...warnings]);
 }
 
 function showMembers() {
@@ -162,30 +181,13 @@ function showTargets() {
   const backups = view.status.backups.map((one) => [one.url, state(one), time(one.restorable_from_ms), time(one.stored_ms), proven(one)]);
   const columns = ["Target", "State", "Restorable from", "Newest state", "Last test restore"];
   showTable("backups", columns, backups, "There is no backup: backup.targets is empty.");
-  byId("last-restore").hidden = !view.restore;
-  if (view.restore) setText(byId("last-restore"), describeRestore(view.restore));
+  // Only the node that was asked knows a restore that is under way or has failed. The history has the others.
+  const last = view.incidents.findLast(({ kind }) => kind === "restore");
+  const done = last && `${utc(last.since_ms)}: ${[last.text, last.next_step].filter(Boolean).join("; ")}.`;
+  setText(byId("last-restore"), view.restore && !view.restore.restored ? describeRestore(view.restore) : done ?? "");
+  byId("last-restore").hidden = !byId("last-restore").textContent;
   byId("webhooks-section").hidden = !webhooks().length;
   showTable("webhooks", ["URL", "State"], webhooks().map((one) => [one.url, state(one)]));
-}
-
-function showHistory() {
-  const why = ({ cause, before, asked }) => {
-    const old = before ?? "the leader before";
-    return {
-      first: "the cluster began",
-      died: `the process of ${old} died`,
-      silent: `${old} was silent`,
-      switchover: `switchover from ${old}, asked for by ${asked ?? "somebody"}`,
-      stopped: `${old} was stopped`,
-      "no-quorum": "there had been no quorum",
-      unseen: "no running node saw it",
-    }[cause] ?? cause;
-  };
-  const rows = view.history.slice(-CHANGES_SHOWN).reverse().map((change) => [
-    utc(change.since_ms), change.term, change.leader, why(change),
-    change.without_leader_ms == null ? null : duration(change.without_leader_ms),
-  ]);
-  showTable("history", ["When", "Term", "Leader", "Why", "No leader for"], rows, "No node has led yet.");
 }
 
 function showDiverged() {
@@ -217,7 +219,6 @@ async function showDoctor() {
 
 function showAll() {
   byId("cluster").hidden = false;
-  byId("log-out").hidden = !sessionStorage.getItem(TOKEN_KEY);
   const parts = [showVerdict, showApplications, showGraphs, showMembers, showDatabases, showFiles, showTargets, showHistory, showDiverged];
   for (const show of parts) show();
 }

@@ -47,6 +47,7 @@ impl Config {
         check_litefs(self, &mut problems);
         check_backup(self, &mut problems);
         check_webhooks(self, &mut problems);
+        check_notify(self, &mut problems);
         problems.unless(
             self.mesh.listen.port() != 0 && self.api.listen.port() != 0,
             "mesh.listen and api.listen need a port other than 0",
@@ -225,6 +226,7 @@ fn check_paths(config: &Config, problems: &mut Problems) {
     }
     let secrets = config.webhooks.iter().filter_map(|webhook| webhook.secret_file.as_deref());
     paths.extend(secrets.map(|path| ("webhooks.secret_file", path)));
+    paths.extend(config.secret_urls().filter_map(|(key, url)| Some((key, url.file()?))));
     let mount = config.mount.path.as_path();
     problems
         .unless(mount.is_absolute(), format!("mount.path: {} is not absolute", mount.display()));
@@ -301,6 +303,34 @@ fn check_webhooks(config: &Config, problems: &mut Problems) {
             format!("webhooks: {url:?} is not a URL: write http://HOST/PATH or https://HOST/PATH"),
         );
         problems.unless(urls.insert(url), format!("webhooks: {url} is named twice"));
+    }
+}
+
+/// No message shows a URL.
+fn check_notify(config: &Config, problems: &mut Problems) {
+    let mut ids = BTreeSet::new();
+    for receiver in &config.notify {
+        let Some(channel) = receiver.channel() else {
+            problems.unless(
+                false,
+                "notify: each receiver needs exactly one of ntfy, slack, json and command",
+            );
+            continue;
+        };
+        problems.unless(ids.insert(channel.id()), format!("notify: {channel} is named twice"));
+        problems.unless(
+            receiver
+                .command
+                .as_ref()
+                .is_none_or(|words| words.first().is_some_and(|it| it.starts_with('/'))),
+            "notify: a command begins with the absolute path of its program",
+        );
+    }
+    for (key, url) in config.secret_urls() {
+        problems.unless(
+            url.file().is_some() || url.origin().is_some(),
+            format!("{key}: write http://HOST/PATH, https://HOST/PATH, or the absolute path of a file with such a URL"),
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN, TIMEOUT_PATTERN
 use super::{Config, LIVE, Member, show};
 
 /// The sections of the file in their order; the empty name is the top.
-const SECTIONS: [&str; 13] = [
+const SECTIONS: [&str; 14] = [
     "",
     "node",
     "members",
@@ -22,6 +22,7 @@ const SECTIONS: [&str; 13] = [
     "backup",
     "backup.targets",
     "webhooks",
+    "notify",
 ];
 
 const LAST_SECTION: &str = "log";
@@ -57,7 +58,7 @@ pub fn manual() -> String {
          - `litefs-py config check` checks a file, and opens the secrets that it names.\n\
          - `litefs-py config show` prints it with all defaults, and `litefs-py config schema` prints its JSON schema.\n\
          - `litefs-py config set KEY VALUE` changes a setting while the node runs. `null` undoes the change.\n  \
-         `backup.*` and `webhooks` change on all nodes, unless you add `--local`.\n\
+         `backup.*`, `webhooks`, `notify` and `heartbeat` change on all nodes, unless you add `--local`.\n\
          - `litefs-py config diff` shows what differs from the file.\n\n\
          `config set` and `PATCH /config` can change LIVE. Such a change is stored in the data directory and survives \
          restarts. The configuration file is never rewritten.\n\n\

@@ -9,6 +9,7 @@ mod check;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod manual;
+mod notify;
 mod overlay;
 mod parse;
 mod shared;
@@ -17,6 +18,7 @@ mod units;
 
 pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN, Reach, check_address, check_member};
 pub use manual::{example, manual, schema};
+pub use notify::{Channel, Receiver, SecretUrl};
 pub use overlay::{ChangeError, ConfigView, LIVE, Overlay, flat};
 pub use parse::{
     ConfigError, Problem, parse, parse_documents, parse_unchecked, parse_value, parse_yaml, show,

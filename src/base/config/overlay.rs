@@ -16,7 +16,7 @@ use super::parse::{ConfigError, nearest, parse_unchecked};
 use super::shared::hide_tokens;
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
-pub const LIVE: [&str; 14] = [
+pub const LIVE: [&str; 16] = [
     "api.expose_metrics",
     "backup.drill_changed_interval",
     "backup.drill_interval",
@@ -24,7 +24,9 @@ pub const LIVE: [&str; 14] = [
     "backup.interval",
     "backup.keep",
     "backup.targets",
+    "heartbeat",
     "log.level",
+    "notify",
     "raft.log_purge_bytes",
     "wal_warn_bytes",
     "webhooks",
@@ -86,9 +88,9 @@ pub enum SettingError {
 impl ConfigView {
     /// Hides secrets from a client that has only read access.
     pub fn hide_tokens(&mut self) {
-        hide_tokens(self.file.get_mut("webhooks"));
-        hide_tokens(self.running.get_mut("webhooks"));
-        hide_tokens(self.changed.0.get_mut("webhooks"));
+        let trees =
+            [&mut self.file, &mut self.running].into_iter().filter_map(Value::as_object_mut);
+        hide_tokens(trees.flatten().chain(&mut self.changed.0));
     }
 }
 
@@ -106,6 +108,12 @@ impl Overlay {
                 Ok(_) => problems.push(format!("{key} cannot be changed while the node runs")),
                 Err(why) => problems.push(why.to_string()),
             }
+        }
+        // Rule 178: the node runs the command, usually as root, and a change needs only the socket or a token.
+        let is_in_file =
+            |command| file.notify.iter().any(|own| own.command.as_ref() == Some(command));
+        if !config.notify.iter().filter_map(|receiver| receiver.command.as_ref()).all(is_in_file) {
+            problems.push("notify: only the configuration file can name a command".to_owned());
         }
         if let Err(ConfigError(wrong)) = config.check() {
             problems.extend(wrong.into_iter().map(|problem| problem.message));
@@ -314,7 +322,9 @@ mod tests {
                 "drill_interval": "1h", "exclude": ["cache*"], "interval": "5s", "keep": "1h",
                 "targets": [{"url": "file:///mnt/backup"}],
             },
+            "heartbeat": "https://hc.example/ping",
             "log": {"level": "trace"},
+            "notify": [{"ntfy": "https://ntfy.example/topic"}],
             "raft": {"log_purge_bytes": "2MiB"},
             "wal_warn_bytes": "1GiB",
             "webhooks": [{"url": "http://127.0.0.1:8000/hook"}],
@@ -350,6 +360,36 @@ mod tests {
         let both = invalid(&json!({"mount": {"pth": 1}, "log": {"level": 1}}));
         assert_eq!(both.matches("; did you").count(), 1);
         assert!(both.contains("log.level: "), "{both}");
+    }
+
+    #[test]
+    fn rule_178_a_change_cannot_make_the_node_run_a_command() {
+        let run = |argument: &str| json!({"notify": [{"command": ["/bin/echo", argument]}]});
+        assert_eq!(invalid(&run("a")), "notify: only the configuration file can name a command");
+        let notify = serde_json::from_value(run("a")["notify"].take()).unwrap();
+        let file = Config { notify, ..example() };
+        assert!(Overlay::default().patched(&file, &run("a")).is_ok());
+        assert!(Overlay::default().patched(&file, &run("b")).is_err());
+    }
+
+    #[test]
+    fn neither_a_view_nor_an_error_shows_the_url_of_a_receiver() {
+        let patch =
+            json!({"notify": [{"slack": "https://h/SECRET"}], "heartbeat": "https://h/SECRET"});
+        let (overlay, running) = patched(&patch).unwrap();
+        let mut view = overlay.view(&running, &running).unwrap();
+        view.hide_tokens();
+        assert_eq!(json!(view).to_string().matches("https://h/***").count(), 6);
+        let url = "https://h/SECRET";
+        for (notify, why) in [
+            (json!([{"ntfy": "h/SECRET"}]), "write http://"),
+            (json!([{"ntfy": url}, {"json": url}]), "named twice"),
+            (json!([{"ntfy": url, "json": url}]), "exactly one"),
+            (json!([{"ntfy": "/litefs/url"}]), "inside the mount"),
+        ] {
+            let said = invalid(&json!({ "notify": notify }));
+            assert!(said.contains(why) && !said.contains("SECRET"), "{said}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::Config;
+use super::{Config, SecretUrl};
 use crate::hex;
 
 /// A part of a URL's path that is at least this long is taken for a token.
@@ -13,7 +13,7 @@ const TOKEN_BYTES_MIN: usize = 16;
 
 /// Whether the leader acts on this setting or section for the whole cluster.
 pub fn is_shared(key: &str) -> bool {
-    matches!(key.split('.').next(), Some("backup" | "webhooks"))
+    matches!(key.split('.').next(), Some("backup" | "webhooks" | "notify" | "heartbeat"))
 }
 
 /// A digest of each setting that has to be equal on all nodes. The paths of secrets may differ.
@@ -32,6 +32,8 @@ pub fn shared_digests(config: &Config) -> BTreeMap<String, String> {
         ("backup.drill_interval", json!(backup.drill_interval)),
         ("backup.drill_changed_interval", json!(backup.drill_changed_interval)),
         ("webhooks", webhooks.collect()),
+        ("notify", json!(config.notify)),
+        ("heartbeat", json!(config.heartbeat)),
         ("mount.files", json!(config.has_files())),
     ];
     let digest = |(key, value): (&str, Value)| {
@@ -61,11 +63,23 @@ pub fn without_tokens(url: &str) -> String {
     if shown == url { shown } else { format!("{shown}#{}", hex(&Sha256::digest(url)[..2])) }
 }
 
-/// Hides the tokens in the `webhooks` of a configuration.
-pub fn hide_tokens(webhooks: Option<&mut Value>) {
-    let webhooks = webhooks.and_then(Value::as_array_mut).into_iter().flatten();
-    for url in webhooks.filter_map(|webhook| webhook.get_mut("url")) {
-        *url = without_tokens(url.as_str().unwrap_or_default()).into();
+/// Hides the secrets in the URLs among these settings, which are those at the top of a configuration.
+pub fn hide_tokens<'a>(settings: impl IntoIterator<Item = (&'a String, &'a mut Value)>) {
+    for (key, value) in settings {
+        match (key.as_str(), value) {
+            ("webhooks" | "notify", Value::Array(entries)) => {
+                hide_tokens(entries.iter_mut().filter_map(Value::as_object_mut).flatten());
+            }
+            ("url", Value::String(url)) => *url = without_tokens(url),
+            ("heartbeat" | "ntfy" | "slack" | "json", Value::String(url)) => {
+                *url = SecretUrl(url.clone()).to_string();
+            }
+            // Its arguments may have a password.
+            ("command", Value::Array(words)) => {
+                words.iter_mut().skip(1).for_each(|word| *word = "***".into())
+            }
+            _ => {}
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::notify::{Receiver, SecretUrl};
 use super::units::{self, DurationText, Mode, SizeText, TimeoutText};
 use crate::DatabaseName;
 use crate::patterns::fits;
@@ -72,6 +73,12 @@ pub struct Config {
     /// The URLs to which the leader posts [events](events.md#webhooks). Use the same list on every node.
     #[serde(default, deserialize_with = "section")]
     pub webhooks: Vec<WebhookSettings>,
+    /// Who is [told of problems](../operate/monitoring.md#messages). Use the same list on every node.
+    #[serde(default, deserialize_with = "section")]
+    pub notify: Vec<Receiver>,
+    /// A URL that is called once a minute while all is safe, or the path of a file that holds it.
+    #[serde(default)]
+    pub heartbeat: Option<SecretUrl>,
     /// The node's log messages.
     #[serde(default, deserialize_with = "section")]
     pub log: LogSettings,
@@ -381,8 +388,8 @@ pub struct WebhookSettings {
     /// Send only the events of these databases. `*` matches any characters. An empty list means all databases.
     #[serde(default, deserialize_with = "section")]
     pub databases: Vec<String>,
-    /// Send only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. An empty
-    /// list means all types.
+    /// Send only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`,
+    /// `incident`. An empty list means all but the last.
     #[serde(default, deserialize_with = "section")]
     pub types: Vec<EventType>,
     /// A file whose only line is the key with which each request is signed.
@@ -461,6 +468,12 @@ impl Config {
         own.map_or("", |own| &own.address)
     }
 
+    /// The URLs of `notify` and `heartbeat`, each with the name of its setting.
+    pub fn secret_urls(&self) -> impl Iterator<Item = (&'static str, &SecretUrl)> {
+        let receivers = self.notify.iter().flat_map(Receiver::urls).map(|url| ("notify", url));
+        receivers.chain(self.heartbeat.iter().map(|url| ("heartbeat", url)))
+    }
+
     /// A configuration with every default, for the member `id` of `members`.
     #[must_use]
     pub fn new(cluster: &str, id: u64, members: Vec<Member>) -> Self {
@@ -483,6 +496,8 @@ impl Config {
             litefs: LitefsSettings::default(),
             backup: BackupSettings::default(),
             webhooks: Vec::new(),
+            notify: Vec::new(),
+            heartbeat: None,
             log: LogSettings::default(),
         }
     }

@@ -330,6 +330,9 @@ pub struct ApplicationLog {
     pub lines: Vec<LogLine>,
     /// Give this as `after` to get the lines that follow.
     pub cursor: Option<String>,
+    /// Give this as `before` to get the lines that precede. It is null if the answer has no lines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_cursor: Option<String>,
     /// Whether the journal of that machine has the application's log. It does if the guard is a systemd service.
     pub is_kept: bool,
 }
@@ -346,6 +349,9 @@ pub struct LogLine {
 pub struct LogRequest {
     /// Without a cursor, the answer has the last lines.
     pub after: Option<String>,
+    /// The answer has the last lines before this cursor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<String>,
     pub lines: usize,
 }
 

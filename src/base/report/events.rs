@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationState;
+use super::incident::Incident;
 use super::position_text::{self, PositionText};
 use super::status::{Role, Status};
 use crate::patterns::fits;
@@ -14,7 +15,7 @@ use crate::{DatabaseName, Incarnation, Position};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Event {
     /// The index of the event's entry in the Raft log. It grows with each event, and is the same on all nodes. It is
-    /// null for `health` events, and with LiteFS as the engine.
+    /// null for `health` and `incident` events, and with LiteFS as the engine.
     pub id: Option<u64>,
     #[serde(flatten)]
     pub data: EventData,
@@ -37,6 +38,8 @@ pub enum EventData {
     Health(NodeHealth),
     /// An application has changed its state, or its node.
     Application(ApplicationPlace),
+    /// An incident has begun, changed or ended.
+    Incident(Incident),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -116,6 +119,7 @@ pub enum EventType {
     Members,
     Health,
     Application,
+    Incident,
 }
 
 impl EventType {
@@ -129,6 +133,7 @@ impl EventType {
             Self::Members => "members",
             Self::Health => "health",
             Self::Application => "application",
+            Self::Incident => "incident",
         }
     }
 }
@@ -143,12 +148,13 @@ impl EventData {
             Self::Members { .. } => EventType::Members,
             Self::Health(_) => EventType::Health,
             Self::Application(_) => EventType::Application,
+            Self::Incident(_) => EventType::Incident,
         }
     }
 }
 
-/// Which events somebody wants. An empty list means all. `state` always passes, because it may say that events were
-/// missed.
+/// Which events somebody wants. An empty list means all, except `incident`. `state` always passes, because it may say
+/// that events were missed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventFilter {
     /// Patterns in which `*` matches any characters. The tree of files matches only its exact name.
@@ -166,7 +172,9 @@ impl EventFilter {
     }
 
     pub fn has_type(&self, event_type: EventType) -> bool {
-        self.types.is_empty() || event_type == EventType::State || self.types.contains(&event_type)
+        (self.types.is_empty() && event_type != EventType::Incident)
+            || event_type == EventType::State
+            || self.types.contains(&event_type)
     }
 }
 

@@ -8,6 +8,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::incident::{Incident, IncidentKind};
+
 /// A node became the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeaderChange {
@@ -56,6 +58,18 @@ impl LeaderChange {
     #[must_use]
     pub fn is_first_hand(&self) -> bool {
         self.told_by == self.leader
+    }
+
+    /// Who leads, and why.
+    pub fn describe(&self) -> String {
+        let pause = self.without_leader_ms.map(|ms| format!("; no leader for {ms} ms"));
+        format!("{} leads: {self}{}", self.leader, pause.unwrap_or_default())
+    }
+
+    pub fn incident(&self) -> Incident {
+        let Self { leader, since_ms, told_by, .. } = self;
+        Incident::new(IncidentKind::LeaderChanged, leader, &self.describe(), *since_ms, told_by)
+            .momentary()
     }
 }
 

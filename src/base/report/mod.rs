@@ -9,6 +9,7 @@ pub(crate) mod database;
 pub mod doctor;
 pub(crate) mod events;
 pub mod history;
+pub(crate) mod incident;
 pub mod members;
 pub(crate) mod metrics;
 pub mod nodes;

@@ -3,7 +3,32 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::safety::SafetyLevel::{self, AtRisk, Failing};
+/// How safe the cluster is, from best to worst.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum SafetyLevel {
+    Safe,
+    /// Something could not be checked.
+    #[default]
+    Unknown,
+    /// Everything works, but a copy, a standby or the backup is missing.
+    AtRisk,
+    /// Writes wait, data cannot be read or differs between nodes, or an application is down.
+    Failing,
+}
+
+impl SafetyLevel {
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::Safe => "safe",
+            Self::Unknown => "unknown",
+            Self::AtRisk => "at risk",
+            Self::Failing => "failing",
+        }
+    }
+}
 
 /// What a problem concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -136,6 +161,7 @@ impl ProblemKind {
     #[expect(clippy::too_many_lines, reason = "it is a table")]
     pub fn describe(self) -> Description {
         use SafetyArea::{Applications, Backup, Files, Quorum};
+        use SafetyLevel::{AtRisk, Failing};
         let (area, level, meaning, next_step) = match self {
             Self::NoQuorum => (
                 Quorum,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::problem::{ProblemKind, SafetyProblem};
+use super::problem::{ProblemKind, SafetyLevel, SafetyProblem};
 use crate::DatabaseName;
 
 /// Whether the data and the applications would survive the loss of any one machine, and are backed up.
@@ -15,33 +15,6 @@ pub struct Safety {
     pub level: SafetyLevel,
     /// The worst problems come first.
     pub problems: Vec<SafetyProblem>,
-}
-
-/// How safe the cluster is, from best to worst.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "snake_case")]
-pub enum SafetyLevel {
-    Safe,
-    /// Something could not be checked.
-    #[default]
-    Unknown,
-    /// Everything works, but a copy, a standby or the backup is missing.
-    AtRisk,
-    /// Writes wait, data cannot be read or differs between nodes, or an application is down.
-    Failing,
-}
-
-impl SafetyLevel {
-    pub fn words(self) -> &'static str {
-        match self {
-            Self::Safe => "safe",
-            Self::Unknown => "unknown",
-            Self::AtRisk => "at risk",
-            Self::Failing => "failing",
-        }
-    }
 }
 
 /// Two nodes have different data, or the files of one node differ from its own log. That does not heal by itself.

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationStatus;
 use super::backup::BackupStatus;
-use super::problem::{ProblemKind, SafetyProblem};
-use super::safety::{DataDifference, Safety, SafetyLevel};
+use super::problem::{ProblemKind, SafetyLevel, SafetyProblem};
+use super::safety::{DataDifference, Safety};
 use super::size;
 use crate::{ClusterVersion, DatabaseName, NodeId};
 

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use hyper::Method;
 use serde::Serialize;
 
 use super::applications::Stopped;
@@ -10,11 +11,12 @@ use super::live_mount::LiveMount;
 use super::progress::damage_lines;
 use super::source::SourceArgs;
 use super::time::{self, read_time};
+use crate::client::CHANGE_TIMEOUT;
 use crate::export::NewFile;
-use crate::output::{json, print, size};
-use crate::{Exit, Failure, mount_path};
+use crate::output::{json, print, size, tell};
+use crate::{Exit, Failure, block_on, mount_path};
 use litefs_py_backup::Wanted;
-use litefs_py_base::console::SkippedPath;
+use litefs_py_base::console::{Incident, RestoreNote, SkippedPath};
 use litefs_py_base::date::rfc3339;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_restore::{
@@ -188,6 +190,9 @@ fn restore(
     }
     contents.items.retain(|path, _| !outcome.skipped.contains_key(path));
     let report = Report { contents: &contents, root, place: &place, outcome, at_ms };
+    if matches!(destination, Destination::Mount(_)) {
+        report.note_in_history(args);
+    }
     print(&match (args.json, args.all) {
         (true, true) => json(&report.databases())?,
         (true, false) => json(&report.of(&contents.root))?,
@@ -297,6 +302,31 @@ impl Report<'_> {
             .filter(|(_, item)| matches!(item, Item::Database(..)))
             .map(|(path, _)| self.of(path))
             .collect()
+    }
+
+    /// The restore has happened, also if the node cannot be told.
+    fn note_in_history(&self, args: &Args) {
+        let Restored { database, undo_position, undo_at, .. } = self.of(&self.contents.root);
+        let path =
+            args.new_name.as_ref().map_or(database.clone(), |name| name.display().to_string());
+        let into = args.new_name.as_ref().map(|_| format!(" into {path}")).unwrap_or_default();
+        let before = undo_at
+            .map(|at| format!("time {at}"))
+            .or(undo_position.map(|at| format!("position {at}")));
+        let note = RestoreNote {
+            text: format!("{database} was restored{into} {}", self.contents.as_of()),
+            undo: before.map(|before| format!("to take that back, restore the {before}")),
+            path,
+        };
+        let noted = block_on(async {
+            let client = args.source.node.client().await?;
+            let answer =
+                client.ask(Method::POST, "/incidents/restores", Some(json(&note)?), CHANGE_TIMEOUT);
+            answer.await?.read::<Incident>(&client.address)
+        });
+        if let Err(failure) = noted {
+            tell(&format!("warning: the restore is not in the history: {}", failure.message));
+        }
     }
 
     fn describe(&self, args: &Args) -> String {

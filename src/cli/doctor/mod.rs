@@ -14,6 +14,7 @@ use super::output::{json, print, table};
 use super::target::Target;
 use super::{Exit, Failure, block_on, named_files};
 use litefs_py_base::config::{Config, ConfigView};
+use litefs_py_base::console::Incident;
 use litefs_py_base::engine::{MemberStatus, Status};
 use litefs_py_base::report::doctor::{Check, State};
 
@@ -22,6 +23,7 @@ mod disk;
 mod identity;
 mod mount_point;
 mod network;
+mod notify;
 mod requests;
 mod system;
 
@@ -52,6 +54,7 @@ struct Running {
     /// The number of its open files, and their limit.
     files: Option<(u64, u64)>,
     status: Option<Status>,
+    incidents: Vec<Incident>,
     /// The running configuration, including changes by `config set`.
     config: Option<Config>,
 }
@@ -111,7 +114,8 @@ impl Running {
         let files = number("process_open_fds ").zip(number("process_max_fds "));
         let view = client.get::<ConfigView>("/config").await.ok();
         let config = view.and_then(|view| serde_json::from_value(view.running).ok());
-        Some(Self { members, files, status: client.get("/cluster").await.ok(), config })
+        let incidents = client.get("/incidents").await.unwrap_or_default();
+        Some(Self { members, files, status: client.get("/cluster").await.ok(), incidents, config })
     }
 }
 
@@ -139,6 +143,10 @@ fn inspect(known: &Environment) -> Vec<Check> {
     ));
     if let Some(status) = node.as_ref().and_then(|node| node.status.as_ref()) {
         checks.extend(named_files::of_cluster(&status.backups, &status.config_differences));
+    }
+    // Only a running node knows the settings that were made for the whole cluster.
+    if let Some(Running { config: Some(config), incidents, .. }) = node {
+        checks.extend(notify::inspect(config, incidents));
     }
     checks.extend(network::inspect(config, node.is_some(), others));
     checks.extend(node.iter().flat_map(|node| &node.members).filter_map(network::measured));

@@ -45,7 +45,10 @@ impl Entry {
             Some(Message::Bytes(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
             None => String::new(),
         };
-        text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
+        if text.len() > LINE_BYTES_MAX {
+            text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
+            text.push_str(" [cut]");
+        }
         LogLine { time_ms: self.time_us.parse().unwrap_or(0_i64) / 1000, text }
     }
 }
@@ -73,22 +76,32 @@ pub async fn read(name: &str, request: &LogRequest) -> Result<ApplicationLog, Ap
     let mut command = Command::new("journalctl");
     command.args(["--output=json", "--output-fields=MESSAGE", "--all"]);
     command.args(units.lines().map(|unit| format!("--unit={unit}")));
-    command.arg(match &request.after {
-        Some(cursor) => format!("--after-cursor={cursor}"),
-        None => format!("--lines={}", request.lines),
-    });
+    match (&request.before, &request.after) {
+        // With `--reverse`, the entries after a cursor are the older ones (journalctl(1)).
+        (Some(cursor), _) => command.args(["--reverse", &format!("--after-cursor={cursor}")]),
+        (None, Some(cursor)) => command.arg(format!("--after-cursor={cursor}")),
+        (None, None) => command.arg(format!("--lines={}", request.lines)),
+    };
     let failed =
         |why: &dyn std::fmt::Display| unavailable(&format!("cannot run journalctl: {why}"));
     let log = timeout(READ_TIMEOUT, collect(command, request)).await;
-    log.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+    let mut log = log.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    if request.before.is_some() {
+        log.lines.reverse();
+        std::mem::swap(&mut log.first_cursor, &mut log.cursor);
+    }
+    Ok(log)
 }
 
 async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<ApplicationLog> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.env_remove("NOTIFY_SOCKET").kill_on_drop(true).spawn()?;
     let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
-    let mut log =
-        ApplicationLog { lines: Vec::new(), cursor: request.after.clone(), is_kept: true };
+    let mut log = ApplicationLog {
+        cursor: request.after.clone(),
+        is_kept: true,
+        ..ApplicationLog::default()
+    };
     let mut entries = BufReader::new(output).lines();
     let mut bytes = 0;
     while let Some(entry) = entries.next_line().await? {
@@ -96,6 +109,7 @@ async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<
         let line = entry.line();
         bytes += line.text.len();
         log.lines.push(line);
+        log.first_cursor.get_or_insert_with(|| entry.cursor.clone());
         log.cursor = Some(entry.cursor);
         if log.lines.len() >= request.lines || bytes >= ANSWER_BYTES_MAX {
             return Ok(log);

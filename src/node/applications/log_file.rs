@@ -17,6 +17,10 @@ pub const DEV_APPLICATIONS_VARIABLE: &str = "LITEFS_PY_DEV_APPLICATIONS";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// It stands in for the lines that a reader has missed.
+const DROPPED: &str =
+    "[lines may be missing here, because the log has only room for its newest ones]";
+
 pub struct LogFile {
     current: PathBuf,
     previous: PathBuf,
@@ -68,21 +72,42 @@ impl LogFile {
                 Some((time_us.parse().ok()?, text.to_owned()))
             }));
         }
-        let skipped = match request.after.as_ref().and_then(|cursor| cursor.parse::<i64>().ok()) {
-            Some(after_us) => all.range(..=after_us).count(),
-            None => all.len().saturating_sub(request.lines),
+        let time_of = |cursor: &Option<String>| cursor.as_ref()?.parse::<i64>().ok();
+        let lines = if let Some(after_us) = time_of(&request.after) {
+            let mut later = all.split_off(&after_us.saturating_add(1));
+            // The line of the cursor is gone, and perhaps some after it.
+            let gap_us =
+                later.keys().next().map(|first_us| first_us - 1).filter(|_| all.is_empty());
+            later.extend(
+                gap_us.filter(|gap_us| *gap_us > after_us).map(|us| (us, DROPPED.to_owned())),
+            );
+            fitting(later.into_iter(), request.lines)
+        } else {
+            let end_us = time_of(&request.before).unwrap_or(i64::MAX);
+            fitting(
+                all.into_iter().rev().skip_while(|(time_us, _)| *time_us >= end_us),
+                request.lines,
+            )
         };
-        let mut bytes = 0;
-        for (time_us, text) in all.into_iter().skip(skipped).take(request.lines) {
-            bytes += text.len();
-            log.lines.push(LogLine { time_ms: time_us / 1000, text });
-            log.cursor = Some(time_us.to_string());
-            if bytes >= ANSWER_BYTES_MAX {
-                break;
-            }
-        }
+        log.first_cursor = lines.keys().next().map(i64::to_string);
+        log.cursor = lines.keys().next_back().map(i64::to_string).or(log.cursor);
+        log.lines = lines
+            .into_iter()
+            .map(|(time_us, text)| LogLine { time_ms: time_us / 1000, text })
+            .collect();
         Ok(log)
     }
+}
+
+/// The first lines that fit into an answer, by their times.
+fn fitting(lines: impl Iterator<Item = (i64, String)>, count: usize) -> BTreeMap<i64, String> {
+    let mut bytes = 0;
+    let fits = |(_, text): &(i64, String)| {
+        let has_room = bytes < ANSWER_BYTES_MAX;
+        bytes += text.len();
+        has_room
+    };
+    lines.take(count).take_while(fits).collect()
 }
 
 #[cfg(test)]
@@ -97,7 +122,7 @@ mod tests {
     fn a_reader_gets_the_last_lines_and_then_each_new_one_once() {
         let directory = tempfile::tempdir().unwrap();
         let file = LogFile::in_directory(directory.path());
-        let read = |after| file.read(&LogRequest { after, lines: 2 }).unwrap();
+        let read = |after| file.read(&LogRequest { after, before: None, lines: 2 }).unwrap();
         assert!(!read(None).is_kept);
         file.record(&b"a\nb c\n\xff"[..]);
         let first = read(None);
@@ -107,6 +132,10 @@ mod tests {
         let second = read(first.cursor);
         assert_eq!(texts(&second), ["d", "e"]);
         assert_eq!(texts(&read(second.cursor)), ["f"]);
+        let back = |before| file.read(&LogRequest { after: None, before, lines: 2 }).unwrap();
+        let earlier = back(second.first_cursor);
+        assert_eq!(texts(&earlier), ["b c", "\u{fffd}"]);
+        assert_eq!(texts(&back(earlier.first_cursor)), ["a"]);
     }
 
     #[test]
@@ -116,6 +145,10 @@ mod tests {
         file.record(("x".repeat(5 << 20) + "\nlast\n").as_bytes());
         let sizes = [&file.current, &file.previous].map(|path| path.metadata().unwrap().len());
         assert!(sizes.iter().sum::<u64>() < 3 << 20, "{sizes:?}");
-        assert_eq!(texts(&file.read(&LogRequest { after: None, lines: 1 }).unwrap()), ["last"]);
+        let read = |after| file.read(&LogRequest { after, before: None, lines: 1 }).unwrap();
+        assert_eq!(texts(&read(None)), ["last"]);
+        let missed = read(Some("1".to_owned()));
+        assert_eq!(texts(&missed), [DROPPED]);
+        assert!(texts(&read(missed.cursor))[0].starts_with('x'));
     }
 }

@@ -314,7 +314,15 @@ impl Backups {
                 ClaimsCall::write_answer(&all.map_err(HandlerError::failed)?)
             }
             TimeCall::TAG => TimeCall::write_answer(&signed_unix_ms()),
-            StatusCall::TAG => StatusCall::write_answer(&self.reports()),
+            StatusCall::TAG => {
+                // A node that has just been elected has no uploaders yet, and would seem to have no targets.
+                let count = self.settings.borrow().targets.len();
+                let mut uploaders = self.uploaders.subscribe();
+                let started = async { uploaders.wait_for(|all| all.len() == count).await.is_ok() };
+                let started = tokio::time::timeout(ANSWER_TIMEOUT / 2, started).await;
+                started.map_err(|_| HandlerError::failed("it has not begun to lead yet"))?;
+                StatusCall::write_answer(&self.reports())
+            }
             NowCall::TAG => {
                 let Now { takes_over, timeout, any_target } = NowCall::read_request(request)?;
                 let request = BackupRequest { take_over: takes_over, any_target };

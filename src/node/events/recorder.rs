@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::sync::broadcast;
 
 use litefs_py_base::console::EventMember;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
@@ -15,6 +16,17 @@ use litefs_py_raft::{
     Applied, IncomingDatabase, Membership, Offered, Pages, Replica, SnapshotDatabase,
 };
 
+/// How many changes of the applications may wait for their reader.
+const CHANGES_MAX: usize = 1024;
+
+/// An entry of the log has changed the applications.
+#[derive(Clone)]
+pub struct ApplicationsChange {
+    pub index: u64,
+    pub before: Arc<Applications>,
+    pub after: Arc<Applications>,
+}
+
 pub struct Recorder {
     databases: Arc<dyn Replica>,
     /// The file of the backlog.
@@ -22,6 +34,7 @@ pub struct Recorder {
     pub backlog: Mutex<Backlog>,
     /// The applications as of the last applied entry.
     applications: Mutex<Arc<Applications>>,
+    pub application_changes: broadcast::Sender<ApplicationsChange>,
 }
 
 impl Recorder {
@@ -31,6 +44,7 @@ impl Recorder {
             path,
             backlog: Mutex::default(),
             applications: Mutex::default(),
+            application_changes: broadcast::Sender::new(CHANGES_MAX),
         })
     }
 }
@@ -63,7 +77,14 @@ impl Replica for Recorder {
             }
             Applied { applications: Some(after), .. } => {
                 let before = std::mem::replace(&mut *self.applications.lock(), Arc::clone(after));
-                Placement::changed(&before, after).map(Fact::Application)
+                let placement = Placement::changed(&before, after);
+                let change = ApplicationsChange {
+                    index: applied.entry.index,
+                    before,
+                    after: Arc::clone(after),
+                };
+                let _nobody_reads_yet = self.application_changes.send(change);
+                placement.map(Fact::Application)
             }
             _ => None,
         };

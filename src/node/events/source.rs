@@ -44,7 +44,7 @@ pub struct EventSource {
     peers: Peers,
     raft: Arc<RaftNode>,
     group: Arc<NodeGroup>,
-    leaders: Arc<Leaders>,
+    pub(super) leaders: Arc<Leaders>,
     databases: Arc<AllDatabases>,
     recorder: Arc<Recorder>,
 }
@@ -197,7 +197,7 @@ impl EventSource {
 
     /// The log does not name its leaders.
     fn leader_of(&self, term: u64) -> Option<String> {
-        let history = self.leaders.history();
+        let history = self.leaders.history.changes();
         history.into_iter().find(|change| change.term == term).map(|change| change.leader)
     }
 

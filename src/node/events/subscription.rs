@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use super::polling;
 use super::source::EventSource;
+use super::{incidents, polling};
 use litefs_py_base::config::EngineKind;
 use litefs_py_base::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
 use litefs_py_base::engine::Engine;
@@ -24,14 +24,17 @@ pub async fn subscribe(
     filter: EventFilter,
 ) -> EventStream {
     let health = filter.has_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
+    let history = Arc::clone(&source.leaders.history);
+    let incidents = filter.has_type(EventType::Incident).then(|| incidents::follow(history));
     let changes = match source.engine {
         EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
         EngineKind::Litefs => {
             polling::changes(Arc::clone(engine), filter, start != EventStart::Now)
         }
     };
-    // Health is reported also while the other events wait.
-    stream::select(changes, stream::iter(health).flatten()).boxed()
+    // Health and incidents are reported also while the other events wait.
+    let others = stream::select(stream::iter(health).flatten(), stream::iter(incidents).flatten());
+    stream::select(changes, others).boxed()
 }
 
 async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilter) -> EventStream {

@@ -296,7 +296,7 @@ impl HealthExchange {
 }
 
 /// Returns when the connection to the node has changed, or may have.
-async fn connection_change(events: &mut Receiver<PeerEvent>, node: NodeId) {
+pub async fn connection_change(events: &mut Receiver<PeerEvent>, node: NodeId) {
     loop {
         match events.recv().await {
             Ok(event) if event.node != node => {}

@@ -21,7 +21,7 @@ mod traffic;
 mod view;
 
 pub use comparison::PositionsCall;
-pub use exchange::HealthExchange;
+pub use exchange::{HealthExchange, connection_change};
 pub use handover::Handover;
 pub use messages::{ConditionCall, HealthCall, Message, StandingCall};
 pub use mount_mode::{decide_mount_mode, known_mount_mode};

@@ -23,7 +23,8 @@ use application::Described;
 use litefs_py_backup::Target;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{
-    self, BackupTarget, Config, ConfigError, EngineKind, Problem, check_address, check_member,
+    self, BackupTarget, Config, ConfigError, EngineKind, Problem, Receiver, SecretUrl,
+    check_address, check_member,
 };
 use litefs_py_guard::OptionsError;
 use litefs_py_guard::definition::Claims;
@@ -51,6 +52,8 @@ struct Description {
     dns: List<IpAddr>,
     ssh_keys: List<String>,
     backup: Option<Spanned<BackupTarget>>,
+    notify: Option<Spanned<Vec<Receiver>>>,
+    heartbeat: Option<Spanned<SecretUrl>>,
     applications: Option<BTreeMap<String, Spanned<Described>>>,
     settings: Option<Spanned<Settings>>,
 }
@@ -127,6 +130,18 @@ fn check_target(target: &BackupTarget, config: &Config) -> Result<(), String> {
     Ok(())
 }
 
+/// Every user of a machine may read its configuration, so each URL of `notify` and `heartbeat` gets a file. Returns those.
+fn move_urls_to_files(config: &mut Config) -> BTreeMap<String, Content> {
+    let receivers = (1..).zip(config.notify.iter_mut().flat_map(Receiver::urls_mut));
+    let urls = receivers.map(|(number, url)| (format!("notify-{number}"), url));
+    let urls = urls.chain(config.heartbeat.iter_mut().map(|url| ("heartbeat".to_owned(), url)));
+    let to_file = |(name, url): (String, &mut SecretUrl)| {
+        let url = std::mem::replace(&mut url.0, format!("{SECRETS_DIRECTORY}/{name}"));
+        (name, Content(url.into_bytes()))
+    };
+    urls.filter(|(_, url)| url.file().is_none()).map(to_file).collect()
+}
+
 struct Reader {
     /// What the description's paths are relative to.
     base: PathBuf,
@@ -165,7 +180,19 @@ impl Reader {
             described.expires.and_then(|it| self.check(location_of(&it), validity(&it.value)));
         let validity = validity.unwrap_or(VALIDITY_DEFAULT);
         let mut config = self.settings(described.settings);
-        let secrets = described.backup.map(|backup| self.backup(backup, &mut config));
+        let backup = described.backup.map(|backup| self.backup(backup, &mut config));
+        let mut secrets = backup.unwrap_or_default();
+        if let Some(given) = described.notify {
+            self.extend(&mut config, location_of(&given), |config| {
+                config.notify.extend(given.value)
+            });
+        }
+        if let Some(given) = described.heartbeat {
+            self.extend(&mut config, location_of(&given), |config| {
+                config.heartbeat = Some(given.value)
+            });
+        }
+        secrets.extend(move_urls_to_files(&mut config));
         let machines = self.machines(&described.machines, config.mesh.listen.port());
         let mut taken: Vec<_> =
             machines.iter().map(|one| (one.host.clone(), one.name.clone())).collect();
@@ -204,7 +231,7 @@ impl Reader {
             dns: described.dns.into_iter().flatten().map(|it| it.value).collect(),
             ssh_keys,
             settings: settings?,
-            secrets: secrets.unwrap_or_default(),
+            secrets,
             applications,
             witness,
         })
@@ -240,6 +267,15 @@ impl Reader {
             }
         }
         placeholder()
+    }
+
+    /// Makes a change of the configuration, unless it is invalid.
+    fn extend(&mut self, config: &mut Config, at: LineAndColumn, change: impl FnOnce(&mut Config)) {
+        let mut changed = config.clone();
+        change(&mut changed);
+        if self.check(at, changed.check()).is_some() {
+            *config = changed;
+        }
     }
 
     /// Adds the target to the configuration, and returns the files that it names there.

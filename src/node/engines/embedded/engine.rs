@@ -23,7 +23,7 @@ use litefs_py_base::engine::{
 use litefs_py_base::history::LeaderChange;
 use litefs_py_base::local_user::{LocalUser, Rights};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::{ClusterVersion, DatabaseName, NodeId};
 use litefs_py_commit::{AllDatabases, Arbiter, Uploads};
 use litefs_py_files::Files;
 use litefs_py_members::{Leaders, Membership, Named, NodeGroup, Peers, Tasks};
@@ -362,7 +362,7 @@ impl Engine for EmbeddedEngine {
     }
 
     fn history(&self) -> Vec<LeaderChange> {
-        self.leaders.history()
+        self.leaders.history.changes()
     }
 
     fn metrics(&self) -> Metrics {
@@ -402,6 +402,14 @@ impl Engine for EmbeddedEngine {
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         let runtime_config = Arc::clone(&self.services.runtime_config);
         Box::pin(async move {
+            // The release before would discard all stored changes for one that it does not know.
+            if ["notify", "heartbeat"]
+                .iter()
+                .any(|key| patch.get(key).is_some_and(|it| !it.is_null()))
+            {
+                let upgraded = self.peers.require(ClusterVersion::V5, "sending messages").await;
+                upgraded.map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
+            }
             let changed = tokio::task::spawn_blocking(move || runtime_config.change(&patch)).await;
             changed.unwrap_or_else(|error| Err(ChangeError::Failed(error.to_string())))
         })
@@ -452,6 +460,11 @@ impl Engine for EmbeddedEngine {
             let leader = self.raft.status().leader.ok_or_else(|| {
                 SwitchoverError::Unavailable("no leader is known; nothing to hand over".to_owned())
             })?;
+            if !self.quorum().ok {
+                let why =
+                    "there is no quorum, so no node can take over; start the members that are down";
+                return Err(SwitchoverError::Unavailable(why.to_owned()));
+            }
             if target == Some(leader) {
                 return Err(SwitchoverError::Refused(format!(
                     "{} leads already",

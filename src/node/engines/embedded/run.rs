@@ -115,7 +115,8 @@ pub async fn run(
     sd_status::report_stopping();
     if matches!(outcome, Ended::Restart | Ended::Stopped(Ok(()))) {
         // Applications continue meanwhile. The next daemon replays the log only from this point.
-        let durable = timeout(DURABLE_TIMEOUT, parts.raft.compact()).await;
+        let compacted = timeout(DURABLE_TIMEOUT, parts.raft.compact());
+        let (durable, ()) = tokio::join!(compacted, services.incidents.announce_stop());
         if !matches!(durable, Ok(Ok(()))) {
             tracing::info!(
                 ?durable,

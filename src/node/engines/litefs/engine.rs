@@ -195,6 +195,13 @@ impl Engine for LitefsEngine {
         self.common.change_config(patch)
     }
 
+    fn change_config_everywhere(
+        &self,
+        patch: serde_json::Value,
+    ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
+        self.common.change_config_everywhere(patch)
+    }
+
     /// Waits until this node has everything that the primary has now. The primary shows a commit before it
     /// acknowledges it.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {

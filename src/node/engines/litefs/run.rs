@@ -129,6 +129,9 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
+    if matches!(outcome, Ended::Stopped(Ok(()))) {
+        services.incidents.announce_stop().await;
+    }
     parts.tasks.announce_stop();
     // Another node becomes primary first, so that writes elsewhere go on while the application here stops.
     // LiteFS stops last: the application still uses its mount.

@@ -1,0 +1,58 @@
+//! `litefs-py notify`: tests the messages that tell a person of problems.
+
+use hyper::Method;
+
+use super::client::CHANGE_TIMEOUT;
+use super::output::{json, or_dash, print, table};
+use super::target::Target;
+use super::{Exit, Failure, block_on};
+use litefs_py_base::console::TestDelivery;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum What {
+    /// Have every node send a test message to each receiver, and call the heartbeat's URL. The exit code is 69 if one of
+    /// them fails.
+    Test {
+        #[command(flatten)]
+        target: Target,
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+pub fn run(Args { what: What::Test { target, json: as_json } }: &Args) -> Result<(), Failure> {
+    let deliveries: Vec<TestDelivery> = block_on(async {
+        let client = target.client().await?;
+        client.ask(Method::POST, "/notify/test", None, CHANGE_TIMEOUT).await?.read(&client.address)
+    })?;
+    let row = |TestDelivery { node, receiver, failure }: &TestDelivery| {
+        [
+            node.clone(),
+            or_dash(receiver.as_ref()),
+            failure.clone().unwrap_or_else(|| "sent".to_owned()),
+        ]
+    };
+    let rows: Vec<_> = deliveries.iter().map(row).collect();
+    print(&if *as_json {
+        json(&deliveries)?
+    } else {
+        table(["NODE", "RECEIVER", "OUTCOME"], &rows)
+    })?;
+    let failed = deliveries.iter().filter(|one| one.failure.is_some()).count();
+    let message = if deliveries.iter().all(|one| one.receiver.is_none()) {
+        "nobody would be told of a problem; name a receiver with litefs-py config set notify URL"
+            .to_owned()
+    } else if failed > 0 {
+        format!("{failed} of {} tests have failed", deliveries.len())
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(Exit::Unavailable, message))
+}

@@ -1,0 +1,262 @@
+//! The incidents that a node knows of, and how two lists of them are merged.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use litefs_py_base::console::{Incident, IncidentKind};
+use litefs_py_base::engine::SafetyLevel;
+
+/// How many incidents that have ended are kept: some 200 KB.
+const ENDED_MAX: usize = 500;
+
+/// How many of them may have one kind and subject, so that a problem that comes and goes displaces no others.
+const ALIKE_MAX: usize = 50;
+
+/// A longer text is cut.
+const TEXT_BYTES_MAX: usize = 1000;
+
+/// An incident as nodes store and exchange it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub incident: Incident,
+    /// The log entry from which it stems. Every node notes such an incident, each by its own clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<u64>,
+    /// When its text was last replaced, or 0.
+    #[serde(default)]
+    pub described_ms: i64,
+    /// By the ids of the receivers' channels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub told: BTreeMap<String, Told>,
+}
+
+/// What a receiver knows of an incident. It only ever advances, in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Told {
+    /// A message is owed, even if the incident ends before one arrives.
+    Owed,
+    Begun(SafetyLevel),
+    Ended,
+}
+
+impl Told {
+    /// What a receiver knows after a message about this incident.
+    pub fn all_of(incident: &Incident) -> Self {
+        if incident.is_open() { Self::Begun(incident.level) } else { Self::Ended }
+    }
+}
+
+impl From<Incident> for Entry {
+    fn from(incident: Incident) -> Self {
+        Self { incident, index: None, described_ms: 0, told: BTreeMap::new() }
+    }
+}
+
+impl Entry {
+    /// Only entries with the same key can be the same incident.
+    fn key(&self) -> (Option<u64>, &str, Option<IncidentKind>) {
+        let Incident { kind, subject, .. } = &self.incident;
+        (self.index, subject, Some(*kind).filter(|_| self.index.is_none()))
+    }
+
+    /// Whether an entry that begins no earlier is a copy of this one, or another node's note of the same incident.
+    fn covers(&self, later: &Self) -> bool {
+        let overlaps = match self.incident.until_ms {
+            Some(until_ms) => later.incident.since_ms <= until_ms,
+            None => later.incident.is_open(),
+        };
+        self.key() == later.key() && (self.index.is_some() || overlaps)
+    }
+
+    fn absorb(&mut self, mut later: Self) {
+        let since_ms = self.incident.since_ms;
+        let until_ms = match self.index {
+            Some(_) => Some(since_ms),
+            None => self.incident.until_ms.max(later.incident.until_ms),
+        };
+        let mut told = std::mem::take(&mut self.told);
+        for (receiver, theirs) in std::mem::take(&mut later.told) {
+            let known = told.entry(receiver).or_insert(theirs);
+            *known = theirs.max(*known);
+        }
+        let rank = |Self { incident, described_ms, .. }: &Self| {
+            (
+                incident.level,
+                *described_ms,
+                incident.text.clone(),
+                Reverse(incident.seen_by.clone()),
+            )
+        };
+        if rank(&later) > rank(self) {
+            *self = later;
+        }
+        (self.incident.since_ms, self.incident.until_ms, self.told) = (since_ms, until_ms, told);
+    }
+}
+
+/// The oldest incident comes first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct List(Vec<Entry>);
+
+impl List {
+    pub fn entries(&self) -> &[Entry] {
+        &self.0
+    }
+
+    pub fn incidents(&self) -> impl DoubleEndedIterator<Item = &Incident> {
+        self.0.iter().map(|entry| &entry.incident)
+    }
+
+    pub fn open(&self, kind: IncidentKind, subject: &str) -> Option<&Entry> {
+        self.0.iter().find(|Entry { incident, .. }| {
+            incident.is_open() && incident.kind == kind && incident.subject == subject
+        })
+    }
+
+    /// When the last incident of this kind and subject ended.
+    pub fn last_end_ms(&self, kind: IncidentKind, subject: &str) -> Option<i64> {
+        let alike = self.incidents().filter(|one| one.kind == kind && one.subject == subject);
+        alike.filter_map(|one| one.until_ms).max()
+    }
+
+    /// Adds an incident that lasts, unless one of its kind and subject is open. It begins after the last of those,
+    /// whatever the clocks say, or it would be taken for a stale copy.
+    pub fn begin(&mut self, mut incident: Incident) {
+        if self.open(incident.kind, &incident.subject).is_none() {
+            let earliest_ms = self.last_end_ms(incident.kind, &incident.subject);
+            let earliest_ms = earliest_ms.map_or(i64::MIN, |ms| ms.saturating_add(1));
+            incident.since_ms = incident.since_ms.max(earliest_ms);
+            self.merge([incident.into()]);
+        }
+    }
+
+    /// Ends the incident of this kind and subject, if one is open.
+    pub fn end(&mut self, kind: IncidentKind, subject: &str, until_ms: i64) {
+        if let Some(mut entry) = self.open(kind, subject).cloned() {
+            entry.incident.until_ms = Some(until_ms.max(entry.incident.since_ms.saturating_add(1)));
+            self.merge([entry]);
+        }
+    }
+
+    /// Adds new incidents, and what these entries say about known ones.
+    pub fn merge(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        let mut all = std::mem::take(&mut self.0);
+        all.extend(entries.into_iter().map(|mut entry| {
+            entry.incident.text = one_line(&entry.incident.text);
+            entry.incident.next_step = entry.incident.next_step.as_deref().map(one_line);
+            entry
+        }));
+        // An end comes before the stale copies that lack it.
+        let begin = |entry: &Entry| (entry.incident.since_ms, entry.incident.is_open());
+        all.sort_by(|a, b| (a.key(), begin(a)).cmp(&(b.key(), begin(b))));
+        for entry in all {
+            match self.0.last_mut().filter(|last| last.covers(&entry)) {
+                Some(last) => last.absorb(entry),
+                None => self.0.push(entry),
+            }
+        }
+        self.0.sort_by_key(|entry| entry.incident.since_ms);
+        self.drop_oldest();
+    }
+
+    fn drop_oldest(&mut self) {
+        let mut alike = BTreeMap::<_, usize>::new();
+        let mut ended = 0;
+        self.0.reverse();
+        self.0.retain(|Entry { incident, .. }| {
+            if incident.is_open() {
+                return true;
+            }
+            let count = alike.entry((incident.kind, incident.subject.clone())).or_default();
+            *count += 1;
+            ended += usize::from(*count <= ALIKE_MAX);
+            *count <= ALIKE_MAX && ended <= ENDED_MAX
+        });
+        self.0.reverse();
+    }
+}
+
+/// Texts come from applications and targets, and go into terminals and mails.
+pub fn one_line(text: &str) -> String {
+    let mut line = text.replace(char::is_control, " ");
+    if line.len() > TEXT_BYTES_MAX {
+        line.truncate(line.floor_char_boundary(TEXT_BYTES_MAX - '…'.len_utf8()));
+        line.push('…');
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::spans;
+    use super::*;
+
+    const STOP: IncidentKind = IncidentKind::MemberStopped;
+
+    fn entry(subject: &str, since_ms: i64, until_ms: Option<i64>) -> Entry {
+        Incident { until_ms, ..Incident::new(STOP, subject, "text", since_ms, "n1") }.into()
+    }
+
+    fn list(entries: impl IntoIterator<Item = Entry>) -> List {
+        let mut list = List::default();
+        list.merge(entries);
+        list
+    }
+
+    #[test]
+    fn lists_end_up_equal_in_whatever_order_they_meet() {
+        let told = |mut entry: Entry, told| {
+            entry.told.insert("phone".to_owned(), told);
+            entry
+        };
+        let stale = list([told(entry("n2", 10, None), Told::Owed)]);
+        let leader = list([told(entry("n2", 10, Some(20)), Told::Ended), entry("n2", 30, None)]);
+        let mut apart = list([entry("n2", 12, Some(22)), entry("n3", 12, None)]);
+        apart.merge([told(entry("n2", 31, None), Told::Begun(SafetyLevel::AtRisk))]);
+        let all = [stale, leader, apart];
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let mut merged = List::default();
+            for at in order.into_iter().chain(order) {
+                merged.merge(all[at].0.clone());
+            }
+            assert_eq!(spans(&merged), [("n2", 10, Some(22)), ("n3", 12, None), ("n2", 30, None)]);
+            let told: Vec<_> = merged.0.iter().map(|one| one.told.get("phone").copied()).collect();
+            assert_eq!(told, [Some(Told::Ended), None, Some(Told::Begun(SafetyLevel::AtRisk))]);
+        }
+    }
+
+    #[test]
+    fn of_the_notes_of_one_log_entry_the_earliest_time_counts() {
+        let note = |index, ms| Entry { index: Some(index), ..entry("web", ms, Some(ms)) };
+        let merged = list([note(7, 900), note(7, 100), note(8, 100)]);
+        assert_eq!(spans(&merged), [("web", 100, Some(100)); 2]);
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_loses_no_incident() {
+        let mut list = list([entry("n2", 100, Some(200))]);
+        list.begin(entry("n2", 150, None).incident);
+        assert!(list.open(STOP, "n2").is_some());
+        list.end(STOP, "n2", 160);
+        assert_eq!(spans(&list), [("n2", 100, Some(200)), ("n2", 201, Some(202))]);
+    }
+
+    #[test]
+    fn a_problem_that_comes_and_goes_displaces_no_other() {
+        let flapping = (1..2000).map(|at| entry("n2", at * 10, Some(at * 10 + 1)));
+        let mut list = list(flapping.chain([entry("n3", 1, Some(2)), entry("n4", 0, None)]));
+        assert_eq!(list.0.len(), ALIKE_MAX + 2);
+        list.merge((0..2000).map(|at| entry(&format!("m{at}"), 50_000, Some(50_001))));
+        assert_eq!((list.0.len(), spans(&list)[0]), (ENDED_MAX + 1, ("n4", 0, None)));
+    }
+
+    #[test]
+    fn a_text_is_one_line_of_a_limited_length() {
+        assert_eq!(one_line("a\nBcc: b\x1b"), "a Bcc: b ");
+        let cut = one_line(&"é".repeat(600));
+        assert!(cut.len() <= TEXT_BYTES_MAX && cut.ends_with('…') && one_line(&cut) == cut);
+    }
+}

@@ -1,0 +1,23 @@
+//! The incidents of the cluster's history. Nothing here does I/O or reads a clock.
+//!
+//! A node without a quorum has to note incidents too, so they are not in the Raft log. Each node has a [`List`], and
+//! lists that are merged in any order end up equal. The [`Observer`] turns the problems of the status into incidents,
+//! and [`Instances`] does the same for the changes of applications. [`planned`] says which problems an operator has
+//! caused on purpose.
+
+mod instances;
+mod list;
+mod observer;
+pub mod planned;
+#[cfg(test)]
+pub mod testing;
+
+pub use instances::{Applying, Instances};
+pub use list::{Entry, List, Told, one_line};
+pub use observer::{Observer, Voice};
+
+/// The time between two moments, in either order. The clocks of two nodes may differ, and a clock may be set back, so a
+/// moment in the future must not make anything wait until then.
+pub fn distance_ms(one_ms: i64, other_ms: i64) -> i64 {
+    one_ms.saturating_sub(other_ms).saturating_abs()
+}

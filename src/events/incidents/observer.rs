@@ -1,0 +1,257 @@
+//! Turns the problems of a node's status into incidents.
+//!
+//! Every node keeps track of when each problem began, so that a new leader knows the true time of the loss that has made
+//! it the leader. Only a node with a [`Voice`] writes to the list.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::list::one_line;
+use super::{Entry, List, distance_ms};
+use litefs_py_base::console::{Incident, IncidentKind};
+use litefs_py_base::engine::{ProblemKind, SafetyArea, SafetyLevel, SafetyProblem, Status};
+
+/// A shorter problem is no incident. Every election and every move causes some.
+const NOTICE_MS: i64 = 3000;
+
+/// A problem has ended when it has been gone this long. A new leader needs that time to hear from everyone.
+const SETTLE_MS: i64 = 5000;
+
+/// The shortest time between two changes of an incident's text.
+const DESCRIPTION_MS: i64 = 10_000;
+
+/// Rule 175: for whom a node speaks. Of the nodes that reach each other, one does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Voice {
+    /// It leads, and has a quorum.
+    Cluster,
+    /// It speaks for the nodes that have no quorum. They know nothing current about anything else.
+    Minority,
+}
+
+impl Voice {
+    /// Whether it may begin and tell an incident of this kind.
+    pub fn covers(self, kind: IncidentKind, level: SafetyLevel) -> bool {
+        match (self, kind) {
+            (Self::Cluster, _) | (_, IncidentKind::Problem(ProblemKind::MemberLost)) => true,
+            (Self::Minority, IncidentKind::Problem(kind)) => {
+                kind.describe().area == SafetyArea::Quorum && level == SafetyLevel::Failing
+            }
+            (Self::Minority, _) => false,
+        }
+    }
+
+    fn may_end(self, kind: ProblemKind) -> bool {
+        self == Self::Cluster || kind == ProblemKind::MemberLost
+    }
+}
+
+type Key = (ProblemKind, String);
+
+#[derive(Default)]
+pub struct Observer {
+    sightings: BTreeMap<Key, Sighting>,
+    /// The members that this process has had a connection to.
+    reached: BTreeSet<String>,
+}
+
+struct Sighting {
+    /// It is `None` if only another node has seen the problem.
+    last: Option<Incident>,
+    gone_ms: Option<i64>,
+}
+
+impl Observer {
+    pub fn observe(&mut self, status: &Status, voice: Option<Voice>, now_ms: i64, list: &mut List) {
+        let reachable = status.members.iter().filter(|member| member.reachable);
+        self.reached.extend(reachable.map(|member| member.name.clone()));
+        self.note_sightings(status, now_ms);
+        if let Some(voice) = voice {
+            self.begin_incidents(voice, now_ms, list);
+            self.expect_ends(voice, now_ms, list);
+        }
+        self.sightings.retain(|(kind, subject), Sighting { gone_ms, .. }| {
+            let Some(until_ms) = gone_ms else { return true };
+            let is_open = list.open(IncidentKind::Problem(*kind), subject).is_some();
+            if is_open && is_hidden(*kind, subject, &status.safety.problems) {
+                *until_ms = now_ms;
+            }
+            let has_ended = distance_ms(now_ms, *until_ms) >= SETTLE_MS;
+            if has_ended && voice.is_some_and(|voice| voice.may_end(*kind)) {
+                list.end(IncidentKind::Problem(*kind), subject, *until_ms);
+            }
+            !has_ended
+        });
+    }
+
+    fn note_sightings(&mut self, status: &Status, now_ms: i64) {
+        let mut present = BTreeMap::<Key, Incident>::new();
+        // The worst problem of a kind and subject comes first, and gives the level and the next step.
+        for SafetyProblem { kind, subject, level, text, next_step, .. } in &status.safety.problems {
+            let first = Incident {
+                level: *level,
+                next_step: Some(next_step.clone()),
+                ..Incident::new(IncidentKind::Problem(*kind), subject, text, now_ms, &status.name)
+            };
+            let add_text = |known: &mut Incident| known.text = format!("{}; {text}", known.text);
+            present.entry((*kind, subject.clone())).and_modify(add_text).or_insert(first);
+        }
+        for sighting in self.sightings.values_mut() {
+            sighting.gone_ms.get_or_insert(now_ms);
+        }
+        for (key, incident) in present {
+            let before = self.sightings.get(&key).and_then(|sighting| sighting.last.as_ref());
+            let since_ms = before.map_or(now_ms, |before| before.since_ms);
+            let last = Some(Incident { since_ms, ..incident });
+            self.sightings.insert(key, Sighting { last, gone_ms: None });
+        }
+    }
+
+    fn begin_incidents(&self, voice: Voice, now_ms: i64, list: &mut List) {
+        for ((kind, subject), Sighting { last, gone_ms }) in &self.sightings {
+            let Some(seen) = last.as_ref().filter(|seen| voice.covers(seen.kind, seen.level))
+            else {
+                continue;
+            };
+            // Even the shortest loss of a member is an incident, but not the time that a start takes to connect.
+            let is_loss = *kind == ProblemKind::MemberLost && self.reached.contains(subject);
+            match (list.open(seen.kind, subject), gone_ms) {
+                (Some(open), None) if is_outdated(open, seen, now_ms) => {
+                    let incident = Incident { since_ms: open.incident.since_ms, ..seen.clone() };
+                    let described_ms = now_ms.max(open.described_ms.saturating_add(1));
+                    list.merge([Entry { described_ms, ..incident.into() }]);
+                }
+                (None, None) if is_loss || distance_ms(now_ms, seen.since_ms) >= NOTICE_MS => {
+                    list.begin(seen.clone());
+                }
+                (None, Some(_))
+                    if is_loss && list.last_end_ms(seen.kind, subject) < Some(seen.since_ms) =>
+                {
+                    list.begin(seen.clone());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// An incident of another node, or of an earlier process, ends unless this node sees its problem too.
+    fn expect_ends(&mut self, voice: Voice, now_ms: i64, list: &List) {
+        for incident in list.incidents().filter(|incident| incident.is_open()) {
+            if let IncidentKind::Problem(kind) = incident.kind
+                && voice.may_end(kind)
+            {
+                let unseen = Sighting { last: None, gone_ms: Some(now_ms) };
+                self.sightings.entry((kind, incident.subject.clone())).or_insert(unseen);
+            }
+        }
+    }
+}
+
+/// A text whose numbers have changed still says the same.
+fn is_outdated(open: &Entry, seen: &Incident, now_ms: i64) -> bool {
+    let words = |text: &str| one_line(text).replace(char::is_numeric, "");
+    seen.level > open.incident.level
+        || (seen.level == open.incident.level
+            && distance_ms(now_ms, open.described_ms) >= DESCRIPTION_MS
+            && words(&seen.text) != words(&open.incident.text))
+}
+
+/// Rule 176: a problem that cannot be seen at present is not over. The full disk of a member that is down may still be full.
+fn is_hidden(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bool {
+    use ProblemKind::{
+        ApplicationDown, ApplicationFailed, BackupFailing, MemberLost, MemberNotReady,
+    };
+    let hides = |other: &SafetyProblem| match other.kind {
+        MemberLost | ApplicationDown | ApplicationFailed | BackupFailing => true,
+        MemberNotReady => other.level == SafetyLevel::Unknown,
+        _ => false,
+    };
+    let concerns = |other: &SafetyProblem| subject.split(" and ").any(|one| one == other.subject);
+    kind != MemberLost && problems.iter().any(|other| hides(other) && concerns(other))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{spans, status};
+    use super::*;
+    use ProblemKind::{BackupFailing, MemberLost, MemberUnfit, NoQuorum};
+
+    #[derive(Default)]
+    struct Node {
+        observer: Observer,
+        list: List,
+        now_ms: i64,
+    }
+
+    impl Node {
+        /// Looks once a second.
+        fn sees(&mut self, seconds: u32, voice: Option<Voice>, problems: &[(ProblemKind, &str)]) {
+            for _ in 0..seconds {
+                self.observer.observe(
+                    &status(problems, "running"),
+                    voice,
+                    self.now_ms,
+                    &mut self.list,
+                );
+                self.now_ms += 1000;
+            }
+        }
+    }
+
+    const LEADS: Option<Voice> = Some(Voice::Cluster);
+
+    #[test]
+    fn an_incident_has_the_times_of_its_problem_and_outlasts_a_short_pause() {
+        let mut node = Node::default();
+        let failing = [(BackupFailing, "s3")];
+        node.sees(2, LEADS, &failing);
+        node.sees(8, LEADS, &[]);
+        assert_eq!(spans(&node.list), []);
+        node.sees(10, LEADS, &failing);
+        node.sees(2, LEADS, &[]);
+        node.sees(8, LEADS, &failing);
+        node.sees(10, LEADS, &[]);
+        assert_eq!(spans(&node.list), [("s3", 10_000, Some(30_000))]);
+    }
+
+    #[test]
+    fn a_new_leader_knows_when_the_old_one_was_lost_however_shortly() {
+        let mut node = Node::default();
+        node.sees(10, None, &[]);
+        node.sees(1, None, &[(MemberLost, "n2"), (NoQuorum, "")]);
+        assert_eq!(spans(&node.list), []);
+        node.sees(20, LEADS, &[]);
+        assert_eq!(spans(&node.list), [("n2", 10_000, Some(11_000))]);
+    }
+
+    #[test]
+    fn rule_175_a_node_without_a_quorum_neither_begins_nor_ends_what_it_cannot_know() {
+        let mut node = Node::default();
+        node.sees(10, LEADS, &[(BackupFailing, "a")]);
+        node.sees(
+            20,
+            Some(Voice::Minority),
+            &[(NoQuorum, ""), (MemberLost, "n2"), (BackupFailing, "b")],
+        );
+        assert_eq!(spans(&node.list), [("a", 0, None), ("", 10_000, None), ("n2", 10_000, None)]);
+    }
+
+    #[test]
+    fn rule_176_the_problem_of_a_member_that_is_lost_is_not_over() {
+        let mut node = Node::default();
+        node.sees(10, LEADS, &[(MemberUnfit, "n2")]);
+        node.sees(20, LEADS, &[(MemberLost, "n2")]);
+        assert_eq!(spans(&node.list), [("n2", 0, None), ("n2", 10_000, None)]);
+        node.sees(10, LEADS, &[]);
+        assert!(node.list.incidents().all(|incident| !incident.is_open()));
+    }
+
+    #[test]
+    fn a_leader_ends_what_another_has_begun() {
+        let mut old = Node::default();
+        old.sees(10, LEADS, &[(BackupFailing, "a"), (BackupFailing, "b")]);
+        let mut new = Node { list: old.list, now_ms: 60_000, ..Node::default() };
+        new.sees(2, LEADS, &[]);
+        new.sees(10, LEADS, &[(BackupFailing, "b")]);
+        assert_eq!(spans(&new.list), [("a", 0, Some(60_000)), ("b", 0, None)]);
+    }
+}

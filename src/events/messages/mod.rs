@@ -1,0 +1,10 @@
+//! The messages that tell a person of incidents. [`schedule`] decides which are due, [`message`] words them, and
+//! [`delivery`] sends them.
+
+mod delivery;
+mod message;
+mod schedule;
+
+pub use delivery::{DeliveryError, call_heartbeat, deliver, read_url};
+pub use message::Message;
+pub use schedule::{Situation, with_told};

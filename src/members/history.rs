@@ -1,0 +1,229 @@
+//! The history of the cluster, in a small file of the data directory: who led when and why, and all other incidents.
+//!
+//! The file has a line of JSON for each change of the leader and for each other incident. It is always replaced as a
+//! whole. A line that cannot be read is skipped: the history is for people, and the other nodes have it too.
+
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use litefs_py_base::console::{Incident, IncidentKind};
+use litefs_py_base::durable;
+use litefs_py_base::engine::ProblemKind;
+use litefs_py_base::history::{Cause, LeaderChange};
+use litefs_py_events::incidents::List;
+
+/// How many changes of the leader are kept: some 100 KB.
+const CHANGES_MAX: usize = 500;
+
+/// How much earlier than the election a node may have noticed that the quorum is back.
+const ELECTION_MS_MAX: i64 = 2000;
+
+pub struct History {
+    path: PathBuf,
+    /// Sorted by term, oldest first.
+    changes: Mutex<Vec<LeaderChange>>,
+    incidents: Mutex<List>,
+    news: watch::Sender<()>,
+    /// Held while the file is written.
+    saving: tokio::sync::Mutex<()>,
+}
+
+impl History {
+    /// Reads the file. Without one, the history is empty.
+    pub fn open(path: PathBuf) -> Self {
+        let text = match fs::read(&path) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+            Err(error) => {
+                if error.kind() != io::ErrorKind::NotFound {
+                    tracing::warn!(path = %path.display(), %error, "the history cannot be read");
+                }
+                String::new()
+            }
+        };
+        let (changes, incidents, news, saving) = Default::default();
+        let history = Self { path, changes, incidents, news, saving };
+        history.merge_changes(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
+        history.update(|list| {
+            list.merge(text.lines().filter_map(|line| serde_json::from_str(line).ok()))
+        });
+        history
+    }
+
+    /// The changes of the leader, oldest first. A leader that has lost its quorum goes on calling itself the leader, so
+    /// the time without one is that of the incident.
+    pub fn changes(&self) -> Vec<LeaderChange> {
+        let mut changes = self.changes.lock().clone();
+        let list = self.incidents.lock();
+        for outage in
+            list.incidents().filter(|one| one.kind == IncidentKind::Problem(ProblemKind::NoQuorum))
+        {
+            let end_ms = outage.until_ms.unwrap_or(i64::MAX).saturating_add(ELECTION_MS_MAX);
+            let mut during = changes
+                .iter_mut()
+                .filter(|change| (outage.since_ms..=end_ms).contains(&change.since_ms));
+            if let Some(change) = during.next().filter(|change| change.cause == Cause::NoQuorum) {
+                let outage_ms = change.since_ms.abs_diff(outage.since_ms);
+                change.without_leader_ms = change.without_leader_ms.max(Some(outage_ms));
+            }
+        }
+        changes
+    }
+
+    pub fn last_change(&self) -> Option<LeaderChange> {
+        self.changes.lock().last().cloned()
+    }
+
+    /// The whole history, oldest first.
+    pub fn incidents(&self) -> Vec<Incident> {
+        let mut all: Vec<_> = self.changes().iter().map(LeaderChange::incident).collect();
+        all.extend(self.incidents.lock().incidents().cloned());
+        all.sort_by_key(|incident| incident.since_ms);
+        all
+    }
+
+    /// Adds changes that this node saw, or that another node reported. A report of the leader itself replaces any
+    /// other, so that all nodes end up with the same history. Returns whether anything is new.
+    pub fn merge_changes(&self, reported: impl IntoIterator<Item = LeaderChange>) -> bool {
+        let mut changes = self.changes.lock();
+        let before = changes.clone();
+        for change in reported {
+            match changes.iter_mut().find(|known| known.term == change.term) {
+                Some(known) if is_better(&change, known) => *known = change,
+                Some(_) => {}
+                None => changes.push(change),
+            }
+        }
+        changes.sort_by_key(|change| change.term);
+        let excess = changes.len().saturating_sub(CHANGES_MAX);
+        changes.drain(..excess);
+        self.news.send_if_modified(|()| *changes != before)
+    }
+
+    /// Reads or changes the incidents other than the changes of the leader.
+    pub fn update<T>(&self, change: impl FnOnce(&mut List) -> T) -> T {
+        let mut list = self.incidents.lock();
+        let before = list.clone();
+        let result = change(&mut list);
+        self.news.send_if_modified(|()| *list != before);
+        result
+    }
+
+    /// Is notified whenever anything has changed.
+    pub fn news(&self) -> watch::Receiver<()> {
+        self.news.subscribe()
+    }
+
+    /// Replaces the file.
+    pub async fn save(&self) {
+        let _alone = self.saving.lock().await;
+        let written = async {
+            let (path, bytes) = (self.path.clone(), self.lines()?);
+            tokio::task::spawn_blocking(move || durable::write(&path, &bytes)).await?
+        };
+        if let Err(error) = written.await {
+            tracing::warn!(path = %self.path.display(), %error, "cannot write the history");
+        }
+    }
+
+    fn lines(&self) -> io::Result<Vec<u8>> {
+        let mut lines: Vec<_> = self.changes.lock().iter().map(serde_json::to_string).collect();
+        lines.extend(self.incidents.lock().entries().iter().map(serde_json::to_string));
+        let text: Result<String, _> =
+            lines.into_iter().map(|line| line.map(|line| line + "\n")).collect();
+        Ok(text?.into_bytes())
+    }
+}
+
+/// The leader's own report is preferred. Of two other reports, every node picks the same one.
+fn is_better(change: &LeaderChange, than: &LeaderChange) -> bool {
+    let rank = |change: &LeaderChange| (!change.is_first_hand(), change.told_by.clone());
+    rank(change) < rank(than)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(term: u64, leader: &str, told_by: &str, cause: Cause) -> LeaderChange {
+        LeaderChange {
+            term,
+            leader: leader.to_owned(),
+            since_ms: 0,
+            before: None,
+            cause,
+            asked: None,
+            without_leader_ms: None,
+            told_by: told_by.to_owned(),
+        }
+    }
+
+    fn empty() -> History {
+        History::open("/nonexistent/history".into())
+    }
+
+    fn outage(since_ms: i64) -> Incident {
+        Incident::new(IncidentKind::Problem(ProblemKind::NoQuorum), "", "no quorum", since_ms, "n1")
+    }
+
+    #[tokio::test]
+    async fn a_broken_line_is_skipped_and_old_changes_are_dropped() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("history");
+        let history = History::open(path.clone());
+        assert!(history.merge_changes((1..=600).map(|term| change(term, "n1", "n1", Cause::Died))));
+        assert!(
+            !history.merge_changes([change(600, "n2", "n2", Cause::First)]),
+            "one leader a term"
+        );
+        history.update(|list| list.begin(outage(5)));
+        history.save().await;
+        let text = fs::read_to_string(&path).unwrap();
+        assert_eq!(text.lines().count(), CHANGES_MAX + 1);
+        fs::write(&path, format!("\u{0}garbage\n{}", &text[20..])).unwrap();
+        let history = History::open(path);
+        assert_eq!((history.changes().len(), history.changes()[0].term), (CHANGES_MAX - 1, 102));
+        assert_eq!(history.incidents().last(), Some(&outage(5)));
+    }
+
+    #[test]
+    fn the_leaders_own_report_is_believed() {
+        let history = empty();
+        history.merge_changes([change(3, "n2", "n1", Cause::NoQuorum)]);
+        history.merge_changes([change(4, "n1", "n1", Cause::Died)]);
+        let told = [
+            change(1, "n1", "n1", Cause::First),
+            change(3, "n2", "n2", Cause::Silent),
+            change(4, "n1", "n2", Cause::Unseen),
+        ];
+        assert!(history.merge_changes(told.clone()));
+        let causes: Vec<_> = history.changes().iter().map(|change| change.cause).collect();
+        assert_eq!(causes, [Cause::First, Cause::Silent, Cause::Died]);
+        assert!(!history.merge_changes(told));
+        // Neither is the leader's: every node believes the same one.
+        let one = change(9, "n3", "n1", Cause::Died);
+        let other = change(9, "n3", "n2", Cause::Silent);
+        for (here, there) in [(&one, &other), (&other, &one)] {
+            let history = empty();
+            history.merge_changes([here.clone(), there.clone()]);
+            assert_eq!(history.last_change().as_ref(), Some(&one));
+        }
+    }
+
+    #[test]
+    fn the_time_without_a_leader_begins_with_the_loss_of_the_quorum() {
+        let history = empty();
+        let elected = |term, since_ms| LeaderChange {
+            since_ms,
+            without_leader_ms: Some(2),
+            ..change(term, "n1", "n1", Cause::NoQuorum)
+        };
+        history.merge_changes([elected(1, 500), elected(2, 31_000), elected(3, 32_000)]);
+        history.update(|list| list.begin(outage(1000)));
+        let times: Vec<_> = history.changes().iter().map(|one| one.without_leader_ms).collect();
+        assert_eq!(times, [Some(2), Some(30_000), Some(2)]);
+    }
+}

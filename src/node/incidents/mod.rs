@@ -1,0 +1,12 @@
+//! Keeps the history of incidents, and tells people of them.
+//!
+//! [`service`] notes what this node sees, [`exchange`] gives the history to the other nodes, and [`notifier`] sends the
+//! messages and the heartbeat. The decisions are those of the crate `events`.
+
+mod exchange;
+mod notifier;
+mod service;
+
+pub use exchange::IncidentsCall;
+pub use notifier::NotifyTestCall;
+pub use service::IncidentService;
