@@ -91,7 +91,7 @@ pub trait Applications: Send + Sync {
         request: LogRequest,
     ) -> Outcome<'a, ApplicationLog>;
 
-    /// The newest approvals that this node and the members in its reach have.
+    /// The present approvals, including those that root has handed in on this machine. It needs a quorum.
     fn approvals(&self) -> Outcome<'_, Approvals>;
 
     /// Connects to the instance, on another machine.

@@ -55,7 +55,10 @@ pub(super) async fn change(
         Err(why) => {
             let code = match &why {
                 ChangeError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
-                ChangeError::NeedsRestart(_) => StatusCode::PRECONDITION_FAILED,
+                ChangeError::NeedsRestart(_) | ChangeError::UpgradeUnfinished(_) => {
+                    StatusCode::PRECONDITION_FAILED
+                }
+                ChangeError::NoQuorum(_) => StatusCode::SERVICE_UNAVAILABLE,
                 ChangeError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             };
             error(code, &why.to_string())

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claims::{Claim, Claims};
 use super::error::BackupError;
 use litefs_py_base::{DatabaseName, Incarnation, Position};
 use litefs_py_blocks::{Block, Content, Pin};
+use litefs_py_logic::cluster::{Claim, Claims};
 use litefs_py_store::PageSet;
 
 /// One state of a database.

@@ -9,7 +9,6 @@
 //! Everything here blocks. The node gives it threads, and a [`Cluster`].
 #![forbid(unsafe_code)]
 
-mod claims;
 mod clock;
 mod cluster;
 mod drill;
@@ -22,12 +21,12 @@ mod storage;
 mod tests;
 mod upload;
 
-pub use claims::{Claim, Claims};
 pub use clock::agreed_offset_ms;
 pub use cluster::{BlockList, Cluster, Committed, Image, Pause, Version, Watch};
 pub use drill::{BlockCheck, Findings, drill};
 pub use error::BackupError;
 pub use layout::{Catalog, Moment, read_block};
+pub use litefs_py_logic::cluster::{Claim, Claims};
 pub use restore::{JointPlan, Plan, Wanted, download};
 pub use scratch::check_room;
 pub use storage::Target;

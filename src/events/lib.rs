@@ -2,15 +2,14 @@
 //!
 //! Every entry of the Raft log that changes a database, the leader or the members is an event, and the entry's index is
 //! its id. All nodes apply the same entries, so a client can go on at any node after the last id that it got. Each node
-//! keeps the newest events in its [`Backlog`], in memory and in a file. For a webhook the cluster is that client: its
-//! [`Cursors`] say how far each [`Webhook`] has acknowledged.
+//! keeps the newest events in its [`Backlog`], in memory and in a file. For a webhook the cluster is that client: the
+//! cursors in its log say how far each [`Webhook`] has acknowledged.
 //!
 //! The [`incidents`] are the cluster's history for people, and [`messages`] tell them of it.
 #![forbid(unsafe_code)]
 
 mod backlog;
 mod backlog_file;
-mod cursors;
 pub mod incidents;
 pub mod messages;
 mod record;
@@ -18,6 +17,5 @@ mod webhook;
 
 pub use backlog::{Backlog, Records};
 pub use backlog_file::{read_backlog, write_backlog};
-pub use cursors::{Cursor, Cursors};
 pub use record::{Fact, Placement, Record};
 pub use webhook::{Webhook, WebhookError};

@@ -14,8 +14,11 @@
 
 mod accounts;
 mod applications;
+mod approvals;
 mod backup;
 mod block_count;
+mod bookmarks;
+mod cluster_settings;
 mod console;
 mod conversion;
 mod data_directory;
@@ -37,8 +40,8 @@ mod scrub;
 mod sd_status;
 mod services;
 mod settings;
-mod shared_state;
 mod signals;
+mod standing;
 mod upgrade;
 pub mod wiring;
 mod witness;

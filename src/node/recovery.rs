@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::block_count::{BlockCount, count_blocks};
 use super::data_directory::DataDirectory;
 use super::error::NodeError;
-use litefs_py_backup::Claims;
+use super::upgrade::Files;
 use litefs_py_base::config::Config;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, NodeId};
@@ -143,8 +143,7 @@ pub async fn who_answers(
 }
 
 fn record(directory: &DataDirectory, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
-    // The backup goes on from here, although it may have transactions that only the lost nodes had.
-    Claims::update(directory.path(), Claims::abandon_all).map_err(std::io::Error::other)?;
+    Files::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
     let mut file = File::options().create(true).append(true).open(directory.part("recoveries"))?;

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use super::conversion::{ConvertError, Part, configured_members, io, state_of};
 use super::data_directory::DataDirectory;
 use litefs_py_base::config::Config;
-use litefs_py_base::{DatabaseName, NodeId, Position};
+use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
+use litefs_py_logic::cluster::{Claims, Imported};
 use litefs_py_raft::found;
 use litefs_py_store::move_into_slot;
 
@@ -21,7 +22,11 @@ pub struct FirstDatabase {
 }
 
 /// Fills a data directory that holds no history. If this breaks off, `init --replace` sets aside what it left.
-pub fn found_with(config: &Config, databases: &[FirstDatabase]) -> Result<(), ConvertError> {
+pub fn found_with(
+    config: &Config,
+    databases: &[FirstDatabase],
+    claims: Claims,
+) -> Result<(), ConvertError> {
     let me = NodeId(config.node.id);
     for part in ["dbs", "raft"] {
         if fs::read_dir(config.data_dir.join(part)).is_ok_and(|mut files| files.next().is_some()) {
@@ -33,7 +38,11 @@ pub fn found_with(config: &Config, databases: &[FirstDatabase]) -> Result<(), Co
     }
     let directory = DataDirectory::open(&config.data_dir, &config.cluster, me.0)?;
     let shapes = databases.iter().map(|one| (&one.name, one.position, one.page_size, one.pages));
-    let (state, records) = state_of(Part::Founder, me, shapes)?;
+    let (mut state, records) = state_of(Part::Founder, me, shapes)?;
+    // The backup has no approvals, but a machine of the old cluster keeps those that its root has given.
+    let approvals =
+        approvals::read(directory.path()).map_err(io("read the approvals in", directory.path()))?;
+    state.import(Imported { claims, approvals, ..Imported::default() });
     for (slot, (database, record)) in (1_u64..).zip(databases.iter().zip(&records)) {
         let slot = directory.part("dbs").join(slot.to_string());
         move_into_slot(&database.file, &slot, record).map_err(io("fill", &slot))?;

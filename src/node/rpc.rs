@@ -8,23 +8,22 @@ use futures::future::BoxFuture;
 
 use super::applications::{APPLICATIONS_METHOD, LogCall, RestartCall};
 use super::backup::BACKUP_METHOD;
+use super::cluster_settings::SettingsCall;
 use super::events::EventsCall;
-use super::health::{
-    ConditionCall, HealthCall, PositionsCall, ReportCall, StandingCall, own_report,
-};
+use super::health::{HealthCall, PositionsCall, ReportCall, own_report};
 use super::incidents::{IncidentsCall, NotifyTestCall};
 use super::parts::Parts;
 use super::scrub::{CheckCall, PageCall};
 use super::services::Services;
-use super::shared_state::{ApprovalsCall, CursorsCall};
+use super::standing::StandingCall;
+use super::upgrade::{ApprovalsCall, ClaimsCall, CursorsCall};
 use litefs_py_base::NodeId;
-use litefs_py_base::applications::ApplicationError;
 use litefs_py_commit::{Service, WRITE_METHOD};
 use litefs_py_litefs::{LITEFS_METHOD, Litefs};
 use litefs_py_members::Membership;
 use litefs_py_mesh::{
-    Call, HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
-    unknown_method,
+    Call, HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, Json, NoStreams,
+    RpcHandler, unknown_method,
 };
 use litefs_py_raft::RaftHandlers;
 
@@ -38,7 +37,7 @@ const METHODS: [u8; 16] = [
     ReportCall::NUMBER,
     StandingCall::NUMBER,
     APPLICATIONS_METHOD,
-    ConditionCall::NUMBER,
+    SettingsCall::NUMBER,
     ApprovalsCall::NUMBER,
     LogCall::NUMBER,
     RestartCall::NUMBER,
@@ -102,15 +101,17 @@ async fn answer(
             let wanted = PageCall::read_request(request)?;
             PageCall::write_answer(&services.scrubber.read_page(wanted).await?)
         }
+        BACKUP_METHOD if Json::tag(request) == ClaimsCall::TAG => {
+            services.upgrade.files.answer(method, request).await
+        }
         BACKUP_METHOD => services.backups.answer(request).await,
         EventsCall::NUMBER => {
             let id = u64::from_be_bytes(EventsCall::read_request(request)?);
             EventsCall::write_answer(&services.events.own_records_after(id))
         }
-        CursorsCall::NUMBER => {
-            let theirs = CursorsCall::read_request(request)?;
-            let ours = services.shared.cursors.store(theirs).await;
-            CursorsCall::write_answer(&ours.map_err(HandlerError::failed)?)
+        SettingsCall::NUMBER => {
+            let followed = services.settings.follow_log(SettingsCall::read_request(request)?).await;
+            SettingsCall::write_answer(&followed.map_err(HandlerError::failed)?)
         }
         ReportCall::NUMBER => {
             ReportCall::write_answer(&own_report(own).await.map_err(HandlerError::failed)?)
@@ -121,21 +122,13 @@ async fn answer(
             StandingCall::write_answer(&own.message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
-        ApprovalsCall::NUMBER => {
-            let theirs = ApprovalsCall::read_request(request)?;
-            let ours = services.shared.approvals.store(theirs).await;
-            ApprovalsCall::write_answer(
-                &ours.map_err(|why| ApplicationError::Unavailable(why.to_string())),
-            )
+        ApprovalsCall::NUMBER | CursorsCall::NUMBER => {
+            services.upgrade.files.answer(method, request).await
         }
         LogCall::NUMBER => LogCall::write_answer(&LogCall::read_request(request)?.answer().await),
         RestartCall::NUMBER => {
             let request = RestartCall::read_request(request)?;
             RestartCall::write_answer(&services.applications.restart_here(&request).await)
-        }
-        ConditionCall::NUMBER => {
-            let request = ConditionCall::read_request(request)?;
-            ConditionCall::write_answer(&own.condition(request.barrier).await)
         }
         IncidentsCall::NUMBER => {
             services.incidents.merge(IncidentsCall::read_request(request)?);
@@ -204,7 +197,9 @@ mod tests {
         );
         let standing = br#"{"standing":null,"settings":{"a":{"value":1,"version":[5,2]}}}"#;
         StandingCall::assert_wire(86, standing, standing);
-        ConditionCall::assert_wire(88, br#"{"barrier":true}"#, br#"{"Err":"NoAnswer"}"#);
+        let claims =
+            br#"{"known":[{"term":1,"random":2}],"abandoned":[],"forked":[],"inherited":null}"#;
+        ClaimsCall::assert_wire(82, &[br#"{"Claims":"#, &claims[..], b"}"].concat(), claims);
         let approvals = br#"{"web":{"revision":2,"definition":"ab"}}"#;
         ApprovalsCall::assert_wire(89, approvals, br#"{"Ok":{}}"#);
         let log = br#"{"Ok":{"lines":[{"time_ms":1,"text":"up"}],"cursor":"c","is_kept":true}}"#;

@@ -82,6 +82,11 @@ impl RuntimeConfig {
         })
     }
 
+    /// Checks that [`Self::change`] would accept a patch.
+    pub fn check(&self, patch: &Value) -> Result<(), ChangeError> {
+        self.current.lock().0.patched(&self.file, patch).map(drop)
+    }
+
     /// Applies a JSON merge patch. Blocks for a sync: the change is durable before it takes effect.
     ///
     /// # Errors

@@ -1,17 +1,24 @@
 //! What a node does beside replication.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::applications::ApplicationService;
+use super::approvals::ApprovalDesk;
 use super::backup::Backups;
+use super::bookmarks::Bookmarks;
+use super::cluster_settings::ClusterSettings;
 use super::events::{EventSource, Recorder, Webhooks};
 use super::health::{HealthExchange, HealthView, OwnHealth};
 use super::incidents::IncidentService;
 use super::parts::Parts;
 use super::runtime_config::RuntimeConfig;
 use super::scrub::Scrubber;
-use super::shared_state::SharedState;
 use super::upgrade::Upgrade;
+use litefs_py_raft::RaftNode;
+
+/// The pause after the disk has refused a setting or the approvals.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct Services {
@@ -23,7 +30,7 @@ pub struct Services {
     pub incidents: Arc<IncidentService>,
     pub webhooks: Arc<Webhooks>,
     pub scrubber: Scrubber,
-    pub shared: SharedState,
+    pub settings: Arc<ClusterSettings>,
     pub upgrade: Arc<Upgrade>,
     pub runtime_config: Arc<RuntimeConfig>,
 }
@@ -34,25 +41,68 @@ impl Services {
         recorder: Arc<Recorder>,
         runtime_config: Arc<RuntimeConfig>,
     ) -> Self {
-        let shared = SharedState::open(parts, &runtime_config);
+        let settings = ClusterSettings::open(parts, &runtime_config);
+        let upgrade = Upgrade::start(parts, &settings);
+        let approvals = ApprovalDesk::new(parts, &upgrade);
+        let bookmarks = Bookmarks::new(parts, &upgrade);
+        parts.tasks.spawn(follow_log(
+            Arc::clone(&parts.raft),
+            Arc::clone(&upgrade),
+            Arc::clone(&settings),
+            Arc::clone(&approvals),
+        ));
         let health = HealthView::start(parts);
         let incidents = IncidentService::start(parts, &health, &runtime_config, &recorder);
         let events = EventSource::new(parts, recorder);
-        let applications = ApplicationService::start(parts, &health, &shared.approvals);
-        let settings = &shared.settings.kind;
-        let own = OwnHealth::new(parts, &health, &runtime_config, settings, &applications);
+        let applications = ApplicationService::start(parts, &health, &approvals);
+        let own = OwnHealth::new(parts, &health, &runtime_config, &settings, &applications);
         Self {
-            exchange: HealthExchange::start(parts, &health, own, &shared.settings),
-            backups: Backups::new(parts, &health, &shared.claims),
-            webhooks: Webhooks::new(parts, &events, &shared.cursors),
+            exchange: HealthExchange::start(parts, &health, own, &settings),
+            backups: Backups::new(parts, &health, &bookmarks),
+            webhooks: Webhooks::new(parts, &events, &bookmarks),
             scrubber: Scrubber::new(parts),
-            upgrade: Upgrade::start(parts),
             applications,
             events,
             health,
             incidents,
-            shared,
+            settings,
+            upgrade,
             runtime_config,
+        }
+    }
+}
+
+/// Keeps this machine's settings and its copy of the approvals equal to those in the log.
+async fn follow_log(
+    raft: Arc<RaftNode>,
+    upgrade: Arc<Upgrade>,
+    settings: Arc<ClusterSettings>,
+    approvals: Arc<ApprovalDesk>,
+) {
+    upgrade.until_finished().await;
+    // After a crash, the state may be older than what this machine has.
+    let index = raft.catch_up().await;
+    let mut changes = raft.changes();
+    let mut followed = None;
+    loop {
+        let state = raft.state();
+        let now = Some((Arc::clone(state.settings()), Arc::clone(state.approvals())));
+        drop(state);
+        if followed != now {
+            let applied = settings.follow_log(index).await.map_err(|why| why.to_string());
+            let copied = approvals.copy().await.map_err(|why| why.to_string());
+            if let Err(why) = applied.and(copied) {
+                tracing::warn!(
+                    why,
+                    "cannot follow the cluster's settings and approvals; trying again"
+                );
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+            followed = now;
+        }
+        if changes.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::parts::Parts;
 use super::services::Services;
+use super::upgrade::Files;
 use litefs_py_base::engine::WitnessStatus;
 use litefs_py_files::content_reserve_bytes;
 use litefs_py_members::{LateFiles, Peers};
@@ -39,8 +40,8 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
 /// The proxy is stopped, so each of these exchanges needs the partner.
 async fn share(services: &Services, files: &LateFiles) -> bool {
     // Rule 99: the partner may be the next one to work alone, and would refuse its own backup without this node's
-    // claims.
-    let is_shared = services.shared.exchange_all().await.is_ok();
+    // claims, while those are not in the log.
+    let is_shared = services.upgrade.exchange(Files::default()).await.is_ok();
     match files.get() {
         Some(files) if is_shared => files.retention.outdate_sent_blocks().await.is_ok(),
         _ => is_shared,

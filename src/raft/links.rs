@@ -37,17 +37,6 @@ pub trait Links: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, LinkError>>;
 
-    /// Like [`Self::call`]. Returns `None` if the node runs an earlier version, which lacks the method.
-    fn call_if_known(
-        &self,
-        to: u64,
-        method: u8,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
-        Box::pin(async move { self.call(to, method, request, timeout).await.map(Some) })
-    }
-
     /// Whether the node can be reached now, as far as this node knows.
     fn reaches(&self, _node: u64) -> bool {
         true
@@ -117,22 +106,6 @@ impl Links for Mesh {
         Box::pin(async move {
             let answer = Mesh::call(self, NodeId(to), method, request, timeout).await;
             answer.map_err(|error| call_error(&error))
-        })
-    }
-
-    fn call_if_known(
-        &self,
-        to: u64,
-        method: u8,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
-        Box::pin(async move {
-            match Mesh::call(self, NodeId(to), method, request, timeout).await {
-                Ok(answer) => Ok(Some(answer)),
-                Err(CallError::UnknownMethod { .. }) => Ok(None),
-                Err(error) => Err(call_error(&error)),
-            }
         })
     }
 

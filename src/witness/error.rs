@@ -23,4 +23,6 @@ pub enum WitnessError {
     OtherCluster(String),
     #[error("the witness cannot write to its data directory: {0}")]
     Disk(String),
+    #[error("the witness runs a release before 0.4.0, which cannot serve this one; upgrade it")]
+    TooOld,
 }

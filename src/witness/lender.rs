@@ -48,10 +48,9 @@ impl Lender {
     ) -> Answer {
         let Question { swap, caller, must_write } = question;
         let recognition = caller.as_ref().map(|caller| self.listen_to(caller, uptime));
-        let is_rightful = recognition.is_none_or(Recognition::is_rightful);
+        let is_rightful = recognition.is_some_and(Recognition::is_rightful);
         let is_allowed = |next: &Record| {
-            // A node of version 0.3.0 has compared its log with the floor that it sends.
-            let last = caller.as_ref().map_or(next.floor, |caller| caller.last);
+            let last = caller.as_ref().and_then(|caller| caller.last);
             let is_behind = next.voter == self.record.voter && last < self.record.floor;
             next.holder.is_none() || (is_rightful && !is_behind)
         };

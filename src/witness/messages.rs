@@ -1,6 +1,4 @@
 //! What a node and the witness send each other. Each message is one frame of JSON, and each request gets one reply.
-//!
-//! Version 0.3.0 neither sends nor reads the fields that have a default.
 
 use std::time::Duration;
 
@@ -21,7 +19,6 @@ pub struct Request {
 pub struct Question {
     /// Replaces the record, if it follows the present generation.
     pub swap: Option<Record>,
-    #[serde(default)]
     pub caller: Option<Caller>,
     /// The witness writes its record even if that has not changed, which tests its disk.
     #[serde(default)]
@@ -117,8 +114,7 @@ pub struct Answer {
     pub unix_ms: i64,
     /// Why the witness could not store a swap now.
     pub fault: Option<String>,
-    /// `None` if the question had no caller, or the witness runs version 0.3.0.
-    #[serde(default)]
+    /// `None` if the question had no caller.
     pub recognition: Option<Recognition>,
 }
 

@@ -50,6 +50,23 @@ def test_one_command_sets_the_backup_of_all_nodes(cluster, db, tmp_path):
     wait_for(lambda: not any(map(differences, cluster.nodes)), 30, "no difference")
 
 
+def test_without_a_quorum_only_the_own_settings_change(cluster):
+    node, others = cluster.followers()[0], [cluster.leader(), cluster.followers()[1]]
+    assert "cluster version 5\nsafety" in cluster.command("status", "--config", node.config).stdout
+    before = running(node, "backup")["keep"]
+    for other in others:
+        cluster.kill(other)
+    patch = {"backup": {"keep": "9d"}, "wal_warn_bytes": "1GiB"}
+    code, answer = node.by_socket("/config?everywhere=true", "PATCH", patch)
+    assert code == 503 and "--local" in answer["error"]
+    assert (
+        node.by_socket("/config")[1]["changed"].keys().isdisjoint(["backup.keep", "wal_warn_bytes"])
+    )
+    for value, expected in (("9d", "216h"), ("null", before)):
+        cluster.command("config", "set", "backup.keep", value, "--local", "--config", node.config)
+        assert running(node, "backup")["keep"] == expected
+
+
 def test_missing_secrets_are_reported(cluster, tmp_path):
     node, secret, file = cluster.nodes[0], tmp_path / "secret", tmp_path / "config.yml"
     plain = node.by_socket("/config")[1]["file"]

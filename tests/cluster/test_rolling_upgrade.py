@@ -1,24 +1,26 @@
-"""A cluster with two versions, and a rolling upgrade between them under load.
+"""A rolling upgrade from the release before, under load.
 
-LITEFS_PY_EARLIER=/path/to/an/earlier/litefs-py    `make torture PART=upgrade` builds it from history
+LITEFS_PY_EARLIER=/path/to/that/litefs-py    `make torture PART=upgrade` builds it from history
 """
 
 import json
 import os
+import shutil
 import signal
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, taken_down, wait_for
-from harness.backups import Target, back_up, configure, refusal
+from harness import LONG, PROGRAM, DevCluster, Machine, Writer, taken_down, wait_for
+from harness.backups import Target, back_up, refusal
+from harness.event_stream import Receiver
 from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
-from harness.machine import leader_of
-from harness.witness import Witness, witness_of
+from harness.machine import token
+from harness.witness import Witness, wait_until_vote_is_free, witness_of
 
 EARLIER = os.environ.get("LITEFS_PY_EARLIER")
+APPROVALS = {"shop": {"revision": 3, "definition": None}}
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,280 +28,213 @@ pytestmark = [
 ]
 
 
-def has_applications(program):
-    return not run(program, "run", "--help", check=False).returncode
-
-
-before_applications = pytest.mark.skipif(
-    bool(EARLIER) and has_applications(EARLIER), reason="make torture PART=upgrade runs this"
-)
-since_applications = pytest.mark.skipif(
-    bool(EARLIER) and not has_applications(EARLIER),
-    reason="make torture PART=upgrade-previous runs this",
-)
-
-
-def has_witness(program):
-    return not run(program, "witness", "--help", check=False).returncode
-
-
-before_witness = pytest.mark.skipif(
-    bool(EARLIER) and has_witness(EARLIER), reason="make torture PART=upgrade runs this"
-)
-with_witness = pytest.mark.skipif(
-    bool(EARLIER) and not has_witness(EARLIER),
-    reason="make torture PART=upgrade-previous runs this",
-)
-
-
-class Upgraded(Machine):
-    """A node whose program changes."""
-
-    def run(self, program):
-        self.start(program=program)
-
-    def end(self):
-        assert self.stop() == 0
-
-
 @pytest.fixture
 def nodes(tmp_path):
-    """Three nodes as the earlier version sets them up and runs them."""
-    cluster, made = DevCluster(tmp_path / "dev", program=EARLIER), []
+    """Three running nodes of the release before."""
+    cluster = DevCluster(tmp_path / "dev", program=EARLIER)
     try:
-        made += [Upgraded.of(node) for node in cluster.start().nodes]
+        made = [Machine.of(node, EARLIER) for node in cluster.start().nodes]
         cluster.stop()
-        yield made
-        for node in made:
-            if node.is_alive():
-                node.end()
+        with taken_down(made):
+            start_all(made)
+            yield made
         assert not cluster.leftovers()
     finally:
-        for node in made:
-            if node.is_alive():
-                node.process.kill()
         cluster.clear()
 
 
-def start_all(nodes, program):
+def start_all(nodes):
     for node in nodes:
-        node.spawn(program)
-    wait_for(lambda: all(node.is_ready() for node in nodes), 60, "all nodes")
+        node.spawn()
+    wait_for(lambda: all(node.serves() for node in nodes), 60, "all nodes")
 
 
-def make_leader(node, through):
-    switch = [PROGRAM, "switchover", "--to", node.name, "--config", through.config]
-    wait_for(lambda: node.is_primary() or not run(*switch, check=False), 60, node)
+def status(node):
+    return node.by_socket("/cluster")[1]
 
 
-def test_a_rolling_upgrade_loses_nothing_and_fails_no_statement_elsewhere(nodes, tmp_path):
-    """A downgrade by one version works too, as long as no new feature was used."""
-    start_all(nodes, EARLIER)
-    nodes[0].sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
-    nodes[1].barrier()
-    for programs in (PROGRAM, Path(EARLIER), PROGRAM):
-        for node in nodes:
-            other = next(one for one in nodes if one is not node)
-            writer = Writer(
-                other.db("app.db"), f"{programs.parent}-{node}", tmp_path / f"{time.time()}"
-            )
-            wait_for(lambda w=writer: len(w.acknowledged()) > 10, 20, "rows")
-            node.end()
-            node.run(programs)
-            back = time.time()
-            wait_for(lambda w=writer, t=back: w.after(t) > 10, 20, "rows with both versions")
-            writer.stop()
-            assert not writer.failures(), writer.failures()
-            # Each version shows all rows, and takes over the leadership from the other.
-            node.barrier()
-            code, _ = node.ask("/readiness")
-            assert code == 200
-            rows = {
-                k for (k,) in node.sql("app.db", f"SELECT k FROM log WHERE who = '{writer.who}'")
-            }
-            assert writer.acknowledged() <= rows
-            node.sql("app.db", f"INSERT INTO log VALUES ('by {node}', 1)")
-    contents = set()
+def backup_setting(node, key):
+    return node.by_socket("/config")[1]["running"]["backup"][key]
+
+
+def set_up_with_the_release_before(node, target):
+    """A backup and an approval, which that release keeps in files beside the log."""
+    node.ask_cli("config", "set", "backup.drill_interval", "0s")
+    node.ask_cli("config", "set", "backup.targets", target.url)
+    (node.data / "approvals.json").write_text(json.dumps(APPROVALS))
+    assert node.by_socket("/approvals") == (200, APPROVALS)
+
+
+def lead_and_back_up(node):
+    """The backup would refuse a leader that lacks the claim of the last one."""
+    node.take_lead()
+    node.sql("app.db", f"INSERT INTO log VALUES ('by {node}', 1)")
+    back_up(node)
+    assert node.by_socket("/approvals") == (200, APPROVALS)
+
+
+def wait_until_raised(nodes):
     for node in nodes:
-        node.barrier()
-        contents.add(json.dumps(node.content("app.db")))
-    assert len(contents) == 1
+        wait_for(lambda node=node: status(node)["cluster_version"] == 5, LONG, "the new version")
+        assert status(node)["unfinished_upgrade"] == []
+        wait_for(lambda node=node: not (node.data / "backup-claims").exists(), LONG, "the import")
 
 
-def upgrade_and_downgrade(nodes):
-    """The steps, each as a node and its next program."""
-    return [(node, program) for program in (PROGRAM, Path(EARLIER)) for node in nodes]
+def store_the_state(node):
+    """Makes the node write its state file, which the release before then has to read."""
+    file, began = node.data / "raft" / "state", time.time()
+    node.ask_cli("config", "set", "raft.log_purge_bytes", "1MiB")
+
+    def is_written():
+        node.sql("ballast.db", "CREATE TABLE IF NOT EXISTS t(x)")
+        node.sql("ballast.db", "INSERT INTO t VALUES (randomblob(500000))")
+        return file.exists() and file.stat().st_mtime > began
+
+    wait_for(is_written, LONG, "the state file")
+    node.ask_cli("config", "set", "raft.log_purge_bytes", "null")
 
 
-@since_applications
-def test_both_versions_share_their_health_and_the_settings(nodes, tmp_path):
-    """Version 0.2.0 reports no condition, so nothing is known to be safe beside it."""
-    start_all(nodes, EARLIER)
-    reports = not run(EARLIER, "member", "can-stop", "--help", check=False).returncode
-    new, old, _ = nodes
-    # An empty backup is not known to work.
-    old.sql("app.db", "CREATE TABLE t(x)")
-    new.end()
-    new.run(PROGRAM)
-    for setter, other in ((new, old), (old, new)):
-        url = Target.in_directory(tmp_path / f"backup-{setter.name}").url
-        program = PROGRAM if setter is new else EARLIER
-        targets = json.dumps([{"url": url}])
-        run(program, "config", "set", "backup.targets", targets, "--config", setter.config)
-        make_leader(other, new)
-        wait_for(lambda: back_up(setter, check=False).returncode == 0, LONG, "a backup")  # noqa: B023
-        assert [target["url"] for target in other.ask("/cluster")[1]["backups"]] == [url]
-
-    def wait_for_level(node, level):
-        wait_for(lambda: node.ask("/cluster")[1]["safety"]["level"] == level, LONG, level)
-
-    wait_for_level(new, "safe" if reports else "unknown")
-    for asked in (new, old) if reports else ():
-        wait_for_level(asked, "safe")
-        assert all(member["disk"] for member in asked.ask("/members")[1])
-        assert all(node["report"] for node in asked.ask("/nodes")[1])
-        for node in (new, old):
-            asked.ask_cli("member", "can-stop", node.name, "--wipe", "--wait")
-
-
-@since_applications
-def test_an_application_moves_between_the_versions(nodes):
-    """one-instance: each version takes the application over from the other, and forwards clients to it."""
-    start_all(nodes, EARLIER)
+def test_a_rolling_upgrade_and_the_way_back_lose_nothing(nodes, tmp_path):
+    n1, n2, n3 = nodes
+    target = Target.in_directory(tmp_path / "backup")
     guards = {node: Guard(node, "web", *LONG_LEASE, program=EARLIER) for node in nodes}
     answers = []
-
-    def move_to(holder):
-        """A leader of 0.3.0 or earlier refuses a listed standby until its node has caught up. Later ones wait."""
-        move = [guards[holder].program, "app", "move", "web", "--to", holder.name]
-        moved = run(*move, "--config", holder.config, deadline=90, check=False)
-        if "no guard is ready" in moved.stderr and guards[leader_of(nodes)].program != PROGRAM:
-            return False
-        assert moved.returncode == 0, moved.stderr
-        return True
 
     def count_on(holder):
         if wait_for_state(holder, "web", "running")["node"] != holder.name:
             wait_for(lambda: holder.name in status_of(holder, "web")["standbys"], LONG, holder)
-            wait_for(lambda: move_to(holder), LONG, f"the move to {holder}")
+            holder.ask_cli("app", "move", "web", "--to", holder.name)
         for node, guard in guards.items():
             wait_for_state(node, "web", "running", node=holder.name)
             answers.append(guard.get("/count"))
             assert (answers[-1]["node"], answers[-1].get("count")) == (holder.name, len(answers))
 
+    def install(node, program):
+        """The node leads and runs the application before, and afterwards again."""
+        other = nodes[nodes.index(node) - 1]
+        other.ask_cli("member", "can-stop", node.name, "--wait")
+        who = f"while {len(answers)}"
+        writer = Writer(other.db("app.db"), who.replace(" ", "-"), tmp_path / who, pause=0.02)
+        wait_for(lambda: len(writer.acknowledged()) > 5, LONG, "rows")
+        assert guards[node].stop() == 0
+        assert node.stop() == 0
+        (other.mount / who).write_bytes(large := os.urandom(3 << 20))
+        node.program = guards[node].program = program
+        node.start()
+        guards[node].start()
+        back = time.time()
+        wait_for(lambda: writer.after(back) > 5, LONG, "rows after the restart")
+        writer.stop()
+        assert not writer.failures()
+        for leader in (other, node):
+            count_on(leader)
+            lead_and_back_up(leader)
+        rows = node.sql("app.db", f"SELECT k FROM log WHERE who = '{writer.who}'")
+        assert writer.acknowledged() <= {k for (k,) in rows}
+        assert (node.mount / who).read_bytes() == large
+
     with ExitStack() as stack:
+        receiver = stack.enter_context(Receiver(nodes))
+        set_up_with_the_release_before(n1, target)
+        n1.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
         for guard in guards.values():
             stack.callback(guard.stop)
             guard.start()
-        for node, program in upgrade_and_downgrade(nodes):
-            count_on(nodes[nodes.index(node) - 1])
-            assert guards[node].stop() == 0
-            node.end()
-            node.run(program)
-            guards[node].program = program
-            guards[node].start()
-            count_on(node)
+
+        install(n1, PROGRAM)
+        assert "finish the upgrade" in refusal(
+            n1.ask_cli("config", "set", "backup.keep", "9d", check=False)
+        )
+        n3.ask_cli("config", "set", "backup.exclude", "ballast.db")
+        assert backup_setting(n1, "exclude") == ["ballast.db"]
+        install(n2, PROGRAM)
+        assert "unfinished: n3 runs the release before" in n2.ask_cli("status").stdout
+        store_the_state(n1)
+        install(n1, EARLIER)
+        install(n3, PROGRAM)
+        # The import must not undo a later change on one node.
+        n2.ask_cli("config", "set", "backup.exclude", "null", "--local")
+        install(n1, PROGRAM)
+
+        wait_until_raised(nodes)
+        n1.ask_cli("config", "set", "backup.keep", "9d")
+        assert [backup_setting(node, "keep") for node in nodes] == ["216h"] * 3
+        assert [len(backup_setting(node, "exclude")) for node in nodes] == [1, 0, 1]
+        lead_and_back_up(n2)
         for node in nodes:
+            node.barrier()
             check_counts(node, "web", answers)
+            assert node.content("app.db") == n2.content("app.db")
+        assert not receiver.problems({"app.db": n2.position("app.db")})
+        restored = target.restore("app.db", tmp_path / "restored.db")
+        assert restored["position"] == n2.position("app.db")
 
 
-@since_applications
-def test_both_versions_share_large_files_and_continue_one_backup(nodes, tmp_path):
-    start_all(nodes, EARLIER)
-    target, expected = Target.in_directory(tmp_path / "backup"), tmp_path / "expected"
-    configure(nodes, targets=[target.settings])
-    expected.mkdir()
-    run("mkdir", nodes[0].mount / "uploads")
+def test_the_release_before_is_refused_once_the_version_is_raised(nodes, tmp_path):
+    n1, n2, n3 = nodes
+    n1.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
+    for node in nodes:
+        assert node.stop() == 0
+        node.program = PROGRAM
+    start_all([n1, n2])
+    assert status(n1)["unfinished_upgrade"] == ["n3 does not answer; start it, or remove it"]
+    n3.start()
+    wait_until_raised(nodes)
 
-    def upload(node, name):
-        (expected / name).write_bytes(os.urandom(3 << 20))
-        node.barrier()
-        run("cp", expected / name, node.mount / "uploads")
+    joined = Machine(tmp_path, "n4", EARLIER).join(token(n1), status(n1)["members"][0]["address"])
+    assert joined.returncode and "version has been raised; upgrade it" in joined.stderr
+    assert len(n1.members()) == 3
 
-    for step, (node, program) in enumerate(upgrade_and_downgrade(nodes)):
-        node.end()
-        upload(nodes[nodes.index(node) - 1], f"missed-{step}")
-        node.run(program)
-        make_leader(node, node)
-        upload(node, f"own-{step}")
-        for reader in nodes:
-            reader.barrier()
-            run("diff", "-r", expected, reader.mount / "uploads")
-        back_up(node)
-        for name, restorer in (("new", PROGRAM), ("old", EARLIER)):
-            restored = tmp_path / f"restored-{step}-{name}"
-            run(restorer, "restore", "uploads", restored, "--from", target.url)
-            run("diff", "-r", expected, restored)
+    assert n3.stop() == 0
+    n3.spawn(EARLIER)
+    assert n3.ends() != 0
+    assert n3.start().sql("app.db", "SELECT count(*) FROM log") == [[0]]
 
-
-def test_the_earlier_version_lists_a_token_of_the_new_one(nodes):
-    new, old, _ = nodes
-    start_all(nodes, EARLIER)
-    new.end()
-    new.run(PROGRAM)
-    token = run(PROGRAM, "token", "create", "--config", new.config).stdout
-    token_id = token.split(".")[-2]
-    old.barrier()
-    assert token_id in run(EARLIER, "token", "list", "--config", old.config).stdout
+    assert n3.stop() == 0
+    shutil.rmtree(n3.data)
+    n3.spawn(EARLIER)
+    wait_for(lambda: "raised; upgrade it" in str(status(n1)["unfinished_upgrade"]), LONG, "why")
+    n3.wait_for_log("another version of the protocol")
+    assert not n3.is_ready()
 
 
-@before_applications
-def test_files_wait_until_all_nodes_are_upgraded(nodes):
-    """The earlier version could not read its log any more."""
-    first, *others = nodes
-    start_all(nodes, EARLIER)
-    first.end()
-    first.config.write_text(first.config.read_text().replace("mount:\n", "mount:\n  files: true\n"))
-    first.run(PROGRAM)
-    for node in others:
-        assert "not permitted" in run("mkdir", first.mount / "folder", check=False).stderr
-        node.end()
-        node.run(PROGRAM)
-    assert "runs a version without mount.files" in first.log()
-    run("mkdir", first.mount / "folder")
+def test_what_one_node_did_with_the_vote_of_the_witness_survives_the_upgrade(tmp_path):
+    n1, n2 = pair = [Machine(tmp_path, name, EARLIER) for name in ("n1", "n2")]
+    target = Target.in_directory(tmp_path / "backup")
 
+    def lose(node, survivor):
+        wait_until_vote_is_free(pair)
+        node.stop(signal.SIGKILL)
+        wait_for(lambda: witness_of(survivor).get("works_alone"), LONG, "the loan")
+        wait_for(survivor.is_primary, LONG, "the lead")
 
-@before_applications
-def test_no_application_starts_while_a_member_is_too_old(nodes):
-    *newer, older = nodes
-    older.spawn(EARLIER)
-    start_all(newer, PROGRAM)
-    wait_for(older.is_ready, 60, older)
-    has_files = "files: true" in older.config.read_text()
-    for node in newer:
-        assert ("upgrade" if has_files else "mount.files") in Guard(node, "web").refusal()
-    assert "upgrade all members" in Guard(older, "web").refusal()
-    assert not any(status_of(node, "web") for node in newer)
+    with Witness(tmp_path / "witness", EARLIER) as witness, taken_down(pair):
+        n2.become_member(n1.init().start())
+        witness.add_to(n1)
+        n1.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
+        lose(n2, n1)
+        set_up_with_the_release_before(n1, target)
+        lead_and_back_up(n1)
 
+        # Both releases work alone, and give their claims to the other before they return the vote.
+        n2.program = PROGRAM
+        n2.start()
+        lose(n1, n2)
+        lead_and_back_up(n2)
+        witness.stop()
+        witness.program = PROGRAM
+        witness.start()
+        n1.start()
+        lose(n2, n1)
+        lead_and_back_up(n1)
 
-@before_witness
-def test_no_witness_is_added_while_a_member_is_too_old(nodes, tmp_path):
-    *newer, older = nodes
-    older.spawn(EARLIER)
-    start_all(newer, PROGRAM)
-    wait_for(older.is_ready, 60, older)
-    with Witness(tmp_path / "witness", PROGRAM) as witness:
-        for leader in (older, newer[0]):
-            make_leader(leader, newer[0])
-            assert "upgrade" in refusal(witness.add_to(newer[1], check=False))
-    assert not any(map(witness_of, newer))
-
-
-@with_witness
-@pytest.mark.parametrize("is_witness_upgraded", [False, True])
-def test_either_version_borrows_the_vote_of_either_witness(tmp_path, is_witness_upgraded):
-    old, new = pair = [Machine(tmp_path, "n1", EARLIER), Machine(tmp_path, "n2", PROGRAM)]
-    program = PROGRAM if is_witness_upgraded else EARLIER
-    with Witness(tmp_path / "witness", program) as witness, taken_down(pair):
-        new.become_member(old.init().start())
-        witness.add_to(old)
-        old.sql("app.db", "CREATE TABLE t(x)")
-        for failed, survivor in (pair, reversed(pair)):
-            survivor.ask_cli("member", "can-stop", failed.name, "--wait")
-            failed.stop(signal.SIGKILL)
-            survivor.sql("app.db", "INSERT INTO t VALUES (1)")
-            failed.start()
-        old.ask_cli("member", "can-stop", new.name, "--wait")
-        assert old.sql("app.db", "SELECT count(*) FROM t") == [[2]]
-        is_outdated = run(program, "--version").stdout.split()[1] == "0.3.0"
-        assert bool(witness_of(new)["warning"]) == is_outdated
+        # The version is raised before n1 has returned the vote, and n2 has none of its files.
+        n1.ask_cli("config", "set", "backup.keep", "9d")
+        assert n1.stop() == 0
+        n1.program = PROGRAM
+        start_all(pair)
+        wait_until_raised(pair)
+        lose(n1, n2)
+        lead_and_back_up(n2)
+        assert backup_setting(n2, "keep") == "216h"
+        assert n2.sql("app.db", "SELECT count(*) FROM log") == [[4]]

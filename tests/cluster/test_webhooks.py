@@ -3,6 +3,7 @@
 import base64
 import hmac
 import itertools
+import json
 import threading
 
 import pytest
@@ -58,6 +59,25 @@ def test_retries_back_off_and_the_next_leader_delivers_the_rest(cluster, db):
         assert receiver.problems({db: writer.position(db)}, 90) == []
         wait_for(lambda: not status(cluster.leader())["failure"], 30, "the end of the failure")
         cluster.heal()
+
+
+def test_the_next_leader_continues_at_the_cursor_in_the_log(cluster, db):
+    leader = cluster.leader()
+
+    def last_index():
+        return leader.by_socket("/cluster")[1]["committed_index"]
+
+    with Receiver(cluster.nodes, databases=[db], types=["position"]) as receiver:
+        cluster.create(db, TABLE, ROW)
+        assert receiver.problems({db: cluster.settle(db)}) == []
+        first, delivered = receiver.requests[0][2], last_index()
+        leader.sql(db, ROW)
+        wait_for(lambda: last_index() >= delivered + 2, 30, "the entry of the cursor")
+        cluster.command("switchover", "--config", leader.config)
+        leader.sql(db, ROW)
+        assert receiver.problems({db: cluster.settle(db)}) == []
+    event = json.loads(first)["events"][0]
+    assert sum(event in json.loads(body)["events"] for _, _, body in receiver.requests) == 1
 
 
 def test_a_hanging_request_blocks_no_writer_and_may_arrive_late(cluster, db):

@@ -361,6 +361,10 @@ impl Links for NetLinks {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
+        // Raft asks by this method for a sample of a follower's history. The bytes are an empty one.
+        if method == 7 && crate::is_without("samples") {
+            return Box::pin(async { Ok(Bytes::from_static(&[1, 0, 0, 0])) });
+        }
         let to = to as usize;
         let (sender, receiver) = oneshot::channel();
         let call = {
@@ -389,20 +393,6 @@ impl Links for NetLinks {
                 Err(_) => Err(LinkError::new("no answer in time")),
             }
         })
-    }
-
-    fn call_if_known(
-        &self,
-        to: u64,
-        method: u8,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
-        // Raft asks in this way for a sample of a follower's history.
-        if crate::is_without("samples") {
-            return Box::pin(async { Ok(None) });
-        }
-        Box::pin(async move { self.call(to, method, request, timeout).await.map(Some) })
     }
 
     fn reaches(&self, node: u64) -> bool {

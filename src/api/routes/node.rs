@@ -99,7 +99,11 @@ fn changing() -> Vec<Route> {
             .parameter(Parameter::flag("everywhere", everywhere))
             .body_with(merge_patch)
             .answer::<ConfigView>(200, "The new configuration.")
-            .error(412, "A setting needs a restart; nothing was changed.")
+            .error(
+                412,
+                "A setting needs a restart, or an upgrade is unfinished; nothing was changed.",
+            )
+            .error(503, "A change on all nodes has found no quorum.")
             .error(422, "A key is unknown, or a value is wrong; nothing was changed."),
     ]
 }

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::history::{History, LineRecord};
-use crate::claims::Claim;
 use crate::error::{BackupError, io_at};
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
+use litefs_py_logic::cluster::Claim;
 
 pub(super) const DIRECTORY: &str = ".catalog";
 

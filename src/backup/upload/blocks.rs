@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::file::Route;
-use crate::claims::Claim;
 use crate::cluster::BlockList;
 use crate::error::BackupError;
 use crate::layout::{
@@ -14,6 +13,7 @@ use crate::layout::{
 };
 use litefs_py_base::DatabaseName;
 use litefs_py_blocks::{Block, BlockId};
+use litefs_py_logic::cluster::Claim;
 
 /// How many blocks are sent at the same time.
 const THREADS_MAX: usize = 4;

@@ -8,7 +8,6 @@
 //! the original finds itself displaced while it still leads, and takes the catalog back for good.
 
 use super::file::Route;
-use crate::claims::{Claim, Claims};
 use crate::clock::SKEW_MAX_MS;
 use crate::cluster::Committed;
 use crate::error::BackupError;
@@ -16,6 +15,7 @@ use crate::layout::{Catalog, DrillCursor, LineRecord, files_of, header_of, posit
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
+use litefs_py_logic::cluster::{Claim, Claims};
 use litefs_py_logic::ltx::Header;
 
 /// The fewest lines that one thread checks, and the most threads that run.

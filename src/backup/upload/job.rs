@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use super::blocks::remove_unneeded;
 pub use super::file::Route;
 use super::line::Line;
-use crate::claims::Claim;
 use crate::cluster::{Pause, Version};
 use crate::error::BackupError;
 use crate::layout::{LineRecord, began_ms_of, remove_moments};
 use litefs_py_base::DatabaseName;
 use litefs_py_blocks::BlockId;
+use litefs_py_logic::cluster::Claim;
 
 pub enum Job {
     Upload(Box<Upload>),

@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use super::claim::ClaimContext;
 use super::job::{Job, Route};
 use super::tenure::Tenure;
-use crate::claims::Claim;
 use crate::cluster::{Cluster, Pause};
 use crate::drill::Findings;
 use crate::error::{BackupError, io_at};
@@ -21,6 +20,7 @@ use crate::layout::Drill;
 use crate::storage::Target;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::panics;
+use litefs_py_logic::cluster::Claim;
 
 /// How many databases are sent at once. Those that only add to their line must all begin within one pause, so more of
 /// them may run.

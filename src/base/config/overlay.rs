@@ -67,6 +67,11 @@ pub enum ChangeError {
         .0.join(", ")
     )]
     NeedsRestart(Vec<String>),
+    #[error("{0}. Until then, --local changes one node")]
+    UpgradeUnfinished(crate::UpgradeUnfinished),
+    /// The cluster has no quorum. The text says whether the change may still take effect.
+    #[error("{0}. Without a quorum, --local changes one node")]
+    NoQuorum(String),
     /// The change could not be stored.
     #[error("{0}")]
     Failed(String),

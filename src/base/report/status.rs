@@ -122,7 +122,7 @@ pub struct WitnessStatus {
     pub works_alone: bool,
     /// Why this node could not borrow the vote, even if nobody held it.
     pub problem: Option<String>,
-    /// A danger that does not keep this node from borrowing the vote: a clone is running, or the witness needs an upgrade.
+    /// A danger that does not keep this node from borrowing the vote: a clone is running.
     #[serde(default)]
     pub warning: Option<String>,
     /// Some acknowledged data is on only one of the two nodes, or may be.

@@ -132,7 +132,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = Cluster::open(&args.target, &args.name)?;
     let name = &args.name;
     cluster.check_service()?;
-    let last = cluster.approval()?;
+    let last = cluster.approval_to_change()?;
     cluster.barrier()?;
     let mut given = args.given.0.clone();
     given.make_absolute(&cluster.config.mount.path);

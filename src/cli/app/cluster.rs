@@ -9,6 +9,7 @@ use crate::output::show_progress;
 use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, dev, file_failure};
+use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
@@ -99,7 +100,7 @@ impl<'a> Cluster<'a> {
         Ok(self.status()?.applications.into_iter().find(|one| one.name == self.name))
     }
 
-    /// Makes the node exchange its approvals with the others. It fails without a quorum.
+    /// Also makes the node take what root has handed in. It fails without a quorum.
     pub fn approvals(&self) -> Result<Approvals, Failure> {
         block_on(async { self.target.client().await?.get("/approvals").await })
     }
@@ -108,9 +109,17 @@ impl<'a> Cluster<'a> {
         Ok(self.approvals()?.remove(self.name))
     }
 
-    /// The approval and the definition's id. Fails if the application has no definition.
+    /// The approval that a command is about to replace. Fails now if the cluster would refuse that.
+    pub fn approval_to_change(&self) -> Result<Option<Approval>, Failure> {
+        let approval = self.approval()?;
+        let feature = "adding, updating or removing an application";
+        self.status()?.cluster_version.require(ClusterVersion::V5, feature)?;
+        Ok(approval)
+    }
+
+    /// The approval to change, and the definition's id. Fails if the application has no definition.
     pub fn defined(&self) -> Result<(Approval, String), Failure> {
-        if let Some(approval) = self.approval()?
+        if let Some(approval) = self.approval_to_change()?
             && let Some(id) = approval.definition.clone()
         {
             return Ok((approval, id));
@@ -122,7 +131,7 @@ impl<'a> Cluster<'a> {
         Err(Failure::new(Exit::NoInput, why))
     }
 
-    /// Rule 80: root writes the approval into the node's data directory, and the node passes it on. So access to the API
+    /// Rule 80: root writes the approval into the node's data directory, and the node proposes it. So access to the API
     /// is not enough to run code as root.
     pub fn approve(
         &self,
@@ -132,13 +141,17 @@ impl<'a> Cluster<'a> {
         let revision = last.map_or(1, |last| last.revision + 1);
         let approval = Approval { revision, definition: definition.map(str::to_owned) };
         let data_dir = &self.config.data_dir;
-        approvals::merge(data_dir, [(self.name.to_owned(), approval.clone())])
+        let request = approvals::Request { name: self.name.to_owned(), approval: approval.clone() };
+        let _handed_in = request
+            .hand_in(data_dir)
             .map_err(|error| file_failure("write to", data_dir, &error))?;
         if self.approval()?.as_ref() == Some(&approval) {
             return Ok(approval);
         }
-        let why =
-            format!("{} was changed on another machine at the same time; try again", self.name);
+        let why = format!(
+            "{} was changed elsewhere at the same time, or the cluster had no quorum; try again",
+            self.name
+        );
         Err(Failure::new(Exit::TryAgain, why))
     }
 

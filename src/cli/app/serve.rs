@@ -17,10 +17,10 @@ use litefs_py_base::procfs::own_program;
 use litefs_py_guard::definition::{Definition, Installation, SERVICE};
 use litefs_py_guard::{Installed, Settings, Workload, normalize};
 
-/// The node's own file is read this often. The node that gets an approval passes it on at once.
+/// The node's copy of the approvals is read this often.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The exchange brings the approvals that this node has missed.
+/// Until the cluster's version is raised, only a request brings the approvals that this node has missed.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -90,9 +90,8 @@ impl Downloaded {
                 std::fs::rename(&downloaded, &blocks).and_then(|()| durable::sync_parent(&blocks));
             moved.map_err(|error| file_failure("make", &blocks, &error))?;
         }
-        found_with(config, &self.databases)
+        found_with(config, &self.databases, self.claims)
             .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
-        Claims::update(&config.data_dir, |claims| *claims = self.claims)?;
         std::fs::remove_dir_all(&self.directory)
             .map_err(|error| file_failure("remove", &self.directory, &error))?;
         if config.backup.targets.is_empty() {

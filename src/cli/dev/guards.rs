@@ -24,7 +24,7 @@ use litefs_py_node::LogFile;
 /// The shortest time between two starts of a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The newest approvals that any node has. A node that was down lacks some until one of its guards asks for them.
+/// The newest approvals that any node has. A node that was down lacks some until it has caught up.
 pub fn newest_approvals(layout: &Layout) -> Approvals {
     // `litefs-py app` reports a file that cannot be read.
     let stored = layout.nodes().iter().filter_map(|node| approvals::read(&node.data()).ok());

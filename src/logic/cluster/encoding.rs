@@ -266,7 +266,9 @@ mod tests {
         assert_eq!(State::decode(&before), Ok(state.clone()));
 
         for version in [ClusterVersion::V5, ClusterVersion::V4] {
-            state.change(state.applied(), &Change::Raise { version }).unwrap();
+            state
+                .change(state.applied(), &Change::Raise { version, imported: Box::default() })
+                .unwrap();
             assert_eq!((state.version(), state.encode()[11]), (ClusterVersion::V5, 7));
             assert_eq!(State::decode(&state.encode()), Ok(state.clone()));
         }

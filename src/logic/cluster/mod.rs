@@ -6,6 +6,7 @@
 //! - [`Registry`]: the intended members, the join tokens, and the cluster's CA.
 //! - [`Lease`]: which node is primary under the LiteFS engine, and which may become primary.
 //! - [`applications`]: which node runs each application, and so may write its directory.
+//! - [`Settings`], [`Cursors`], [`Claims`] and the approvals of applications.
 //! - [`Batch`]: changes of files that the tree may not have yet.
 //! - [`WriteLocks`]: which node may write to which database. Only the leader has this table. Each new leader rebuilds
 //!   it, and none of it is in the log.
@@ -17,17 +18,21 @@
 pub mod applications;
 mod authority;
 mod batches;
+mod claims;
 mod command;
+mod cursors;
 mod encoding;
 mod fingerprint;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod imported;
 #[cfg(test)]
 mod invariants;
 mod lease;
 mod old_formats;
 mod refused;
 mod registry;
+mod settings;
 mod state;
 mod verdicts;
 mod witness;
@@ -35,12 +40,16 @@ mod write_locks;
 
 pub use authority::{Authority, Root, Rotation};
 pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
+pub use claims::{Claim, Claims};
 pub use command::{Command, Commit, Payload, Refusal, Verdict};
+pub use cursors::Cursors;
 pub use fingerprint::{Digests, Fingerprint, Positions};
+pub use imported::Imported;
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};
 pub use refused::Refused;
 pub(crate) use registry::Registry;
 pub use registry::{Change, Node, Part, Resize, TokenState};
+pub use settings::{Setting, Settings};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
 pub use witness::Registration;

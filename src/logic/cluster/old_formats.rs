@@ -1,10 +1,9 @@
 //! What earlier releases have stored, and what a cluster of version 4 still stores, so that 0.4.0 can read it.
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::applications::{ApplicationChange, Step};
-use super::{Change, Command, Node, Part, State};
+use super::{Change, Command, Imported, State};
 use litefs_py_base::ClusterVersion;
 
 /// The format of the state in a cluster of version 4.
@@ -51,22 +50,13 @@ impl Parts<'_> {
     }
 }
 
-/// A [`Node`] in the log and in the state, where a leaving one is a voter without an address.
-#[derive(Serialize, Deserialize)]
-pub(super) struct StoredNode(String, String, Part);
-
-impl From<StoredNode> for Node {
-    fn from(StoredNode(name, address, part): StoredNode) -> Self {
-        if address.is_empty() && part != Part::Removed {
-            return Self::leaving(name);
-        }
-        Self { name, address, part }
-    }
-}
-
-impl From<Node> for StoredNode {
-    fn from(Node { name, address, part }: Node) -> Self {
-        Self(name, address, if part == Part::Leaving { Part::Voter } else { part })
+impl State {
+    /// Replaces these parts. This is for a state that is being founded or raised.
+    pub fn import(&mut self, Imported { settings, cursors, claims, approvals }: Imported) {
+        self.settings = settings.into();
+        self.cursors = cursors.into();
+        self.claims = claims.into();
+        self.approvals = approvals.into();
     }
 }
 

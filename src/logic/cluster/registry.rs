@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::applications::ApplicationChange;
-use super::old_formats::StoredNode;
-use super::{Authority, LeaseChange, Refused, Registration};
+use super::{Authority, Claims, Cursors, Imported, LeaseChange, Refused, Registration};
+use litefs_py_base::approvals::Approval;
 use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, Position};
 
 /// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
@@ -59,6 +59,25 @@ impl Node {
     }
 }
 
+/// A [`Node`] in the log and in the state, where a leaving one is a voter without an address.
+#[derive(Serialize, Deserialize)]
+struct StoredNode(String, String, Part);
+
+impl From<StoredNode> for Node {
+    fn from(StoredNode(name, address, part): StoredNode) -> Self {
+        if address.is_empty() && part != Part::Removed {
+            return Self::leaving(name);
+        }
+        Self { name, address, part }
+    }
+}
+
+impl From<Node> for StoredNode {
+    fn from(Node { name, address, part }: Node) -> Self {
+        Self(name, address, if part == Part::Leaving { Part::Voter } else { part })
+    }
+}
+
 /// A join token, which admits one node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token {
@@ -82,7 +101,7 @@ pub enum TokenState {
     Revoked,
 }
 
-/// A change of the registry: an entry of the log.
+/// An entry of the log that changes no database's content.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
     CreateToken {
@@ -125,6 +144,18 @@ pub enum Change {
     /// Rule 150: raises the cluster's version. It is proposed only while every member runs a release that knows it.
     Raise {
         version: ClusterVersion,
+        imported: Box<Imported>,
+    },
+    /// Changes settings on all nodes. It has their values as JSON, by their keys.
+    Settings(BTreeMap<String, String>),
+    /// Moves the cursors of these webhooks.
+    Cursors(Cursors),
+    /// Adds to the claims of the backup.
+    Claims(Claims),
+    /// Rule 154: it is refused unless its revision follows the present one. Only root's request leads to it (Rule 80).
+    Approve {
+        name: String,
+        approval: Approval,
     },
 }
 

@@ -9,9 +9,10 @@ use super::applications::Applications;
 use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
 use super::{
-    Batch, Change, Command, Commit, Lease, Refusal, Refused, Registration, Registry, Resize,
-    Verdict,
+    Batch, Change, Claims, Command, Commit, Cursors, Lease, Refusal, Refused, Registration,
+    Registry, Resize, Setting, Settings, Verdict,
 };
+use litefs_py_base::approvals::{Approval, Approvals};
 use litefs_py_base::{
     ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
@@ -58,7 +59,8 @@ impl Effect {
 }
 
 /// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, the
-/// applications, the witness and the records that the tree may not have yet.
+/// applications with their approvals, the witness, the records that the tree may not have yet, the cluster's version and
+/// settings, the webhooks' cursors and the backup's claims.
 ///
 /// # Life cycle
 ///
@@ -88,6 +90,10 @@ pub struct State {
     pub(super) witness: Option<Registration>,
     pub(super) batches: Batches,
     pub(super) version: ClusterVersion,
+    pub(super) settings: Arc<Settings>,
+    pub(super) cursors: Arc<Cursors>,
+    pub(super) claims: Arc<Claims>,
+    pub(super) approvals: Arc<Approvals>,
 }
 
 impl State {
@@ -153,6 +159,26 @@ impl State {
         self.witness.as_ref()
     }
 
+    #[must_use]
+    pub fn settings(&self) -> &Arc<Settings> {
+        &self.settings
+    }
+
+    #[must_use]
+    pub fn cursors(&self) -> &Arc<Cursors> {
+        &self.cursors
+    }
+
+    #[must_use]
+    pub fn claims(&self) -> &Arc<Claims> {
+        &self.claims
+    }
+
+    #[must_use]
+    pub fn approvals(&self) -> &Arc<Approvals> {
+        &self.approvals
+    }
+
     /// The batches of records that are not known to be folded into the tree, the oldest one first.
     pub fn batches(&self) -> impl DoubleEndedIterator<Item = &Arc<LoggedBatch>> {
         self.batches.all()
@@ -182,12 +208,40 @@ impl State {
                 self.witness.clone_from(witness);
                 Ok(())
             }
-            Change::Raise { version } => {
-                self.version = self.version.max(*version);
+            Change::Raise { version, imported } => {
+                if self.version < *version {
+                    self.version = *version;
+                    self.import((**imported).clone());
+                }
                 Ok(())
             }
+            Change::Settings(values) => {
+                let settings = Arc::make_mut(&mut self.settings);
+                for (key, json) in values.clone() {
+                    settings.insert(key, Setting { json, id: entry.index });
+                }
+                Ok(())
+            }
+            Change::Cursors(moved) => {
+                Arc::make_mut(&mut self.cursors).extend(moved.clone());
+                Ok(())
+            }
+            Change::Claims(claims) => {
+                Arc::make_mut(&mut self.claims).merge(claims);
+                Ok(())
+            }
+            Change::Approve { name, approval } => self.approve(name, approval),
             change => self.registry.change(change),
         }
+    }
+
+    fn approve(&mut self, name: &str, approval: &Approval) -> Result<(), Refused> {
+        let revision = self.approvals.get(name).map_or(0, |present| present.revision);
+        if revision.checked_add(1) != Some(approval.revision) {
+            return Err(Refused::ApplicationChanged);
+        }
+        Arc::make_mut(&mut self.approvals).insert(name.to_owned(), approval.clone());
+        Ok(())
     }
 
     fn resize(&mut self, resize: &Resize) -> Result<(), Refused> {

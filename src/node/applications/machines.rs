@@ -9,14 +9,14 @@ use super::messages::unavailable;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationError, ApplicationLog, LogRequest};
 use litefs_py_members::Peers;
-use litefs_py_mesh::{Call, CallError, calls};
+use litefs_py_mesh::{Call, calls};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
 calls! {
-    ///
+    /// Send me these lines of an application's log on your machine.
     pub LogCall = 91: Json<NamedLogRequest> => Json<Result<ApplicationLog>>;
 }
 
@@ -42,12 +42,5 @@ pub async fn read_log(
         return request.answer().await;
     }
     let timeout = journal::READ_TIMEOUT + ANSWER_TIMEOUT;
-    match LogCall::call(peers, node, &request, timeout).await {
-        Ok(answer) => answer,
-        Err(CallError::UnknownMethod { .. }) => Err(ApplicationError::Refused(format!(
-            "{} runs an earlier version of litefs-py; upgrade it",
-            peers.name_of(node)
-        ))),
-        Err(error) => Err(unavailable(&error)),
-    }
+    LogCall::call(peers, node, &request, timeout).await.map_err(|error| unavailable(&error))?
 }

@@ -17,9 +17,9 @@ use super::messages::{Act, Drain, Logged, unavailable};
 use super::restart::RestartRequest;
 use super::spare_connections::SpareConnections;
 use super::{exec, status, tunnels};
+use crate::approvals::ApprovalDesk;
 use crate::health::HealthView;
 use crate::parts::Parts;
-use crate::shared_state::{ApprovalsFile, SharedValue};
 use litefs_py_api::{self as api, ByteStream, Tunnel, TunnelRequest};
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationState, ApplicationStatus,
@@ -42,7 +42,7 @@ pub struct ApplicationService {
     peers: Peers,
     membership: Arc<Membership>,
     databases: Arc<AllDatabases>,
-    approvals: SharedValue<ApprovalsFile>,
+    approvals: Arc<ApprovalDesk>,
     spares: Arc<SpareConnections>,
     data_dir: PathBuf,
     /// It is set when the mount is up.
@@ -63,7 +63,7 @@ impl ApplicationService {
     pub fn start(
         parts: &Parts,
         health: &Arc<HealthView>,
-        approvals: &SharedValue<ApprovalsFile>,
+        approvals: &Arc<ApprovalDesk>,
     ) -> Arc<Self> {
         let leader = Leader::new(parts, health);
         parts.tasks.spawn(Arc::clone(&leader).run());
@@ -77,7 +77,7 @@ impl ApplicationService {
             peers: parts.peers.clone(),
             membership: Arc::clone(&parts.membership),
             databases: Arc::clone(&parts.databases),
-            approvals: approvals.clone(),
+            approvals: Arc::clone(approvals),
             guards: OnceLock::new(),
         })
     }
@@ -266,7 +266,7 @@ impl api::Applications for ApplicationService {
     }
 
     fn approvals(&self) -> BoxedFuture<'_, Result<Approvals>> {
-        Box::pin(async { self.approvals.exchange().await.map_err(|error| unavailable(&error)) })
+        Box::pin(self.approvals.present())
     }
 
     fn connect<'a>(

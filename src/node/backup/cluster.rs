@@ -11,10 +11,10 @@ use tokio::time::timeout;
 
 use super::peers::{ANSWER_TIMEOUT, PeerError};
 use super::reader::Reader;
+use crate::bookmarks::Bookmarks;
 use crate::health::HealthView;
 use crate::parts::Parts;
 use crate::safety::Clock;
-use crate::shared_state::{ClaimsFile, SharedValue};
 use litefs_py_backup::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Pause, Version, Watch,
     agreed_offset_ms,
@@ -51,7 +51,7 @@ pub struct LedCluster {
     blocks: Arc<Blocks>,
     files: LateFiles,
     health: Arc<HealthView>,
-    claims: SharedValue<ClaimsFile>,
+    bookmarks: Bookmarks,
     term: u64,
     runtime: Handle,
     /// The time that a quorum agreed on, and when it was measured. Setting the system clock does not affect it.
@@ -60,7 +60,7 @@ pub struct LedCluster {
 
 impl LedCluster {
     /// The cluster before this node has led it.
-    pub fn new(parts: &Parts, health: &Arc<HealthView>, claims: &SharedValue<ClaimsFile>) -> Self {
+    pub fn new(parts: &Parts, health: &Arc<HealthView>, bookmarks: &Bookmarks) -> Self {
         Self {
             name: parts.config.cluster.clone(),
             peers: parts.peers.clone(),
@@ -70,7 +70,7 @@ impl LedCluster {
             blocks: Arc::clone(&parts.blocks),
             files: Arc::clone(&parts.files),
             health: Arc::clone(health),
-            claims: claims.clone(),
+            bookmarks: bookmarks.clone(),
             term: 0,
             runtime: Handle::current(),
             time: Arc::new(Mutex::new((0, Instant::now()))),
@@ -197,7 +197,7 @@ impl Cluster for LedCluster {
             if !now.ready || now.term != this.term {
                 return Err(PeerError::NotLeading);
             }
-            Ok(this.claims.exchange().await?)
+            Ok(this.bookmarks.claims().await?)
         })
     }
 
@@ -208,10 +208,7 @@ impl Cluster for LedCluster {
 
     fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
         let this = self.clone();
-        self.wait(async move {
-            this.claims.store(claims).await?;
-            Ok(this.claims.exchange().await.map(drop)?)
-        })
+        self.wait(async move { Ok(this.bookmarks.add_claims(this.term, claims).await?) })
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {

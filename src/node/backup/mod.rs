@@ -8,5 +8,5 @@ mod reader;
 mod repair;
 mod service;
 
-pub use peers::{BACKUP_METHOD, ClaimsCall, TimeCall};
+pub use peers::BACKUP_METHOD;
 pub use service::Backups;

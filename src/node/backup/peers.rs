@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::drills::Stage;
-use crate::shared_state::ShareError;
-use litefs_py_backup::{Claim, Claims};
+use crate::bookmarks::BookmarkError;
+use litefs_py_backup::Claim;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRefusal, BackupStatus};
 use litefs_py_mesh::{Call, CallError, calls};
@@ -16,10 +16,6 @@ use litefs_py_mesh::{Call, CallError, calls};
 pub const BACKUP_METHOD: u8 = StatusCall::NUMBER;
 
 calls! {
-    /// Store these claims, and answer with all that you know.
-    pub ClaimsCall = 82: Json<Claims> as "Claims" => Json<Claims>;
-    /// What does your clock say? Since version 0.4.0, the health of a node tells that.
-    pub TimeCall = 82: Json<()> as "Time" => Json<i64>;
     /// To the leader: how far is each target, and which claim does it have?
     pub StatusCall = 82: Json<()> as "Status" => Json<Vec<Report>>;
     /// To the leader: send what is new, and answer when it is there.
@@ -31,7 +27,7 @@ calls! {
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A target as the leader reports it to a follower.
+/// A target as the leader reports it to a follower. Only release 0.4.0 reads the claim.
 pub type Report = (BackupStatus, Option<Claim>);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,7 +63,7 @@ pub enum PeerError {
     Call(#[from] CallError),
 
     #[error(transparent)]
-    Claims(#[from] ShareError),
+    Claims(#[from] BookmarkError),
 }
 
 #[cfg(test)]

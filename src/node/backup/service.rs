@@ -12,16 +12,14 @@ use tokio::sync::watch;
 use super::cluster::LedCluster;
 use super::drills::Drills;
 use super::peers::{
-    ANSWER_TIMEOUT, BACKUP_METHOD, ClaimsCall, DrillCall, Now, NowCall, PeerError, Report,
-    StatusCall, TimeCall,
+    ANSWER_TIMEOUT, BACKUP_METHOD, DrillCall, Now, NowCall, PeerError, Report, StatusCall,
 };
 use super::repair::read_from_any;
+use crate::bookmarks::Bookmarks;
 use crate::health::HealthView;
 use crate::parts::Parts;
-use crate::shared_state::{ClaimsFile, SharedValue};
-use litefs_py_backup::{Claims, Progress, Uploader};
+use litefs_py_backup::{Progress, Uploader};
 use litefs_py_base::NodeId;
-use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus};
 use litefs_py_commit::AllDatabases;
@@ -38,7 +36,6 @@ pub struct Backups {
     group: Arc<NodeGroup>,
     databases: Arc<AllDatabases>,
     cluster: LedCluster,
-    claims: SharedValue<ClaimsFile>,
     /// The directory for files on their way to or from a target.
     scratch: PathBuf,
     settings: watch::Sender<BackupSettings>,
@@ -51,11 +48,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    pub fn new(
-        parts: &Parts,
-        health: &Arc<HealthView>,
-        claims: &SharedValue<ClaimsFile>,
-    ) -> Arc<Self> {
+    pub fn new(parts: &Parts, health: &Arc<HealthView>, bookmarks: &Bookmarks) -> Arc<Self> {
         let settings = watch::Sender::<BackupSettings>::default();
         let scratch = parts.config.data_dir.join("backup");
         // The previous daemon may have ended during a drill. A failure to clean up does no harm.
@@ -72,8 +65,7 @@ impl Backups {
             membership: Arc::clone(&parts.membership),
             group: Arc::clone(&parts.group),
             databases: Arc::clone(&parts.databases),
-            cluster: LedCluster::new(parts, health, claims),
-            claims: claims.clone(),
+            cluster: LedCluster::new(parts, health, bookmarks),
             scratch,
             settings,
             drills,
@@ -152,12 +144,10 @@ impl Backups {
         .await;
     }
 
-    /// Also learns the leader's claims, which a node that has joined since would lack.
     async fn follow(&self, targets: &[BackupTarget], leader: Option<NodeId>) {
         if targets.is_empty() {
             return self.heard.lock().clear();
         }
-        let mut known = Claims::default();
         loop {
             let reports = match leader.filter(|id| *id != self.peers.me()) {
                 Some(leader) => StatusCall::call(&self.peers, leader, &(), ANSWER_TIMEOUT)
@@ -166,11 +156,6 @@ impl Backups {
                 None => Err(PeerError::NoLeader),
             };
             self.hear(targets, reports.as_deref());
-            for claim in reports.into_iter().flatten().filter_map(|(_, claim)| claim) {
-                if !known.knows(claim) {
-                    known = self.claims.store(Claims::of(claim)).await.unwrap_or_default();
-                }
-            }
             tokio::time::sleep(STATUS_INTERVAL).await;
         }
     }
@@ -309,11 +294,6 @@ impl Backups {
     /// Answers another node.
     pub async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         match Json::tag(request) {
-            ClaimsCall::TAG => {
-                let all = self.claims.store(ClaimsCall::read_request(request)?).await;
-                ClaimsCall::write_answer(&all.map_err(HandlerError::failed)?)
-            }
-            TimeCall::TAG => TimeCall::write_answer(&signed_unix_ms()),
             StatusCall::TAG => {
                 // A node that has just been elected has no uploaders yet, and would seem to have no targets.
                 let count = self.settings.borrow().targets.len();

@@ -15,31 +15,38 @@ use tokio::sync::watch;
 
 use super::source::EventSource;
 use super::subscription::subscribe;
+use crate::bookmarks::{BookmarkError, Bookmarks};
 use crate::parts::Parts;
-use crate::shared_state::{CursorsFile, ShareError, SharedValue};
 use litefs_py_base::Backoff;
 use litefs_py_base::config::{WebhookSettings, without_tokens};
 use litefs_py_base::console::{Event, EventFilter, EventStart};
 use litefs_py_base::engine::{Engine, WebhookStatus};
 use litefs_py_commit::peers::Group;
-use litefs_py_events::{Cursor, Cursors, Webhook, WebhookError};
+use litefs_py_events::{Webhook, WebhookError};
+use litefs_py_logic::cluster::Cursors;
 use litefs_py_members::NodeGroup;
 
 /// The pause after a failure. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 
-/// How often a leader shares the cursors that have moved. The next leader repeats the events of this time.
-const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a leader stores the cursors that have moved. The next leader repeats the events of this time.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A cursor that has passed no event is stored only after this many entries. Storing it is an entry too, so an idle
+/// cluster would never come to rest otherwise.
+const IDLE_ENTRIES_MAX: u64 = 100;
 
 pub struct Webhooks {
     /// The name of the cluster.
     cluster: String,
     group: Arc<NodeGroup>,
     source: Arc<EventSource>,
-    cursors: SharedValue<CursorsFile>,
+    bookmarks: Bookmarks,
     /// Each webhook, with the last event id at the time when this node learned of it. A new webhook begins there.
     settings: watch::Sender<Vec<(WebhookSettings, u64)>>,
+    /// The cursors that this node has moved as the leader, until they are stored.
+    moved: Mutex<Cursors>,
     /// The progress of each webhook by URL, while this node leads.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
@@ -51,17 +58,14 @@ struct Progress {
 }
 
 impl Webhooks {
-    pub fn new(
-        parts: &Parts,
-        source: &Arc<EventSource>,
-        cursors: &SharedValue<CursorsFile>,
-    ) -> Arc<Self> {
+    pub fn new(parts: &Parts, source: &Arc<EventSource>, bookmarks: &Bookmarks) -> Arc<Self> {
         let webhooks = Arc::new(Self {
             cluster: parts.config.cluster.clone(),
             group: Arc::clone(&parts.group),
             source: Arc::clone(source),
-            cursors: cursors.clone(),
+            bookmarks: bookmarks.clone(),
             settings: watch::Sender::default(),
+            moved: Mutex::default(),
             progress: Mutex::default(),
         });
         webhooks.set(&parts.config.webhooks);
@@ -91,14 +95,17 @@ impl Webhooks {
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut settings = self.settings.subscribe();
         let mut leadership = self.group.leadership();
+        let mut term = 0;
         loop {
             self.progress.lock().clear();
             let all = settings.borrow().clone();
             let now = *leadership.borrow();
-            let deliveries = all.iter().map(|(webhook, id)| {
-                self.deliver(&engine, webhook, Cursor { term: now.term, id: *id })
-            });
-            let lead = join(join_all(deliveries), self.share_cursors());
+            if std::mem::replace(&mut term, now.term) != now.term {
+                self.moved.lock().clear();
+            }
+            let deliveries =
+                all.iter().map(|(webhook, id)| self.deliver(&engine, webhook, now.term, *id));
+            let lead = join(join_all(deliveries), self.store_cursors(now.term));
             let goes_on = tokio::select! {
                 _ = lead, if now.ready && !all.is_empty() => false,
                 changed = settings.wait_for(|new| *new != all) => changed.is_ok(),
@@ -111,11 +118,17 @@ impl Webhooks {
     }
 
     /// `new`: its cursor, if it has none yet.
-    async fn deliver(&self, engine: &Arc<dyn Engine>, settings: &WebhookSettings, new: Cursor) {
+    async fn deliver(
+        &self,
+        engine: &Arc<dyn Engine>,
+        settings: &WebhookSettings,
+        term: u64,
+        new: u64,
+    ) {
         let WebhookSettings { url, databases, types, .. } = settings;
-        let id = self.retry(url, || self.agree(url, new)).await;
+        let mut noted = self.retry(url, || self.resume(url, term, new)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
-        let mut batches = subscribe(&self.source, engine, EventStart::AfterId(id), filter).await;
+        let mut batches = subscribe(&self.source, engine, EventStart::AfterId(noted), filter).await;
         let webhook = Webhook::new(&self.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
@@ -123,28 +136,31 @@ impl Webhooks {
             while sent < events.len() {
                 sent += self.retry(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
             }
-            if let Some(id) = batch.cursor {
-                self.cursors.kind.newest.lock().advance(url, Cursor { id, ..new });
+            let is_worth_storing = |id: &u64| sent > 0 || id.abs_diff(noted) > IDLE_ENTRIES_MAX;
+            if let Some(id) = batch.cursor.filter(is_worth_storing) {
+                self.moved.lock().insert(url.clone(), id);
+                noted = id;
             }
         }
     }
 
-    /// Returns the id after which a webhook continues, which is that of `new` if it has no cursor yet. A quorum has the
-    /// cursor when this returns, so no later leader treats the webhook as new and skips events.
-    async fn agree(&self, url: &str, new: Cursor) -> Result<u64, ShareError> {
-        let id = self.cursors.exchange().await?.get(url).unwrap_or(new).id;
-        self.cursors.kind.newest.lock().advance(url, Cursor { id, ..new });
-        self.cursors.exchange().await.map(|_| id)
+    /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored when this
+    /// returns, so no later leader treats the webhook as new and skips events.
+    async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, BookmarkError> {
+        let moved = self.moved.lock().get(url).copied();
+        if let Some(id) = moved.or(self.bookmarks.cursor(url).await?) {
+            return Ok(id);
+        }
+        self.bookmarks.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
     }
 
     /// Runs for as long as this node leads.
-    async fn share_cursors(&self) {
-        let mut shared = Cursors::default();
+    async fn store_cursors(&self, term: u64) {
         loop {
-            tokio::time::sleep(SHARE_INTERVAL).await;
-            let newest = self.cursors.kind.newest.lock().clone();
-            if newest != shared && self.cursors.exchange().await.is_ok() {
-                shared = newest;
+            tokio::time::sleep(STORE_INTERVAL).await;
+            let moved = self.moved.lock().clone();
+            if !moved.is_empty() && self.bookmarks.move_cursors(term, moved.clone()).await.is_ok() {
+                self.moved.lock().retain(|url, id| moved.get(url) != Some(id));
             }
         }
     }

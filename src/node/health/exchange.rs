@@ -11,29 +11,26 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
 use super::comparison::Comparison;
-use super::messages::{
-    Answer, ConditionCall, ConditionRequest, HOLD_TIME, Health, HealthCall, Message, Question,
-    Restart, StandingCall,
-};
+use super::messages::{Answer, HOLD_TIME, Health, HealthCall, Question};
 use super::own::OwnHealth;
 use super::view::HealthView;
-use crate::backup::TimeCall;
+use crate::cluster_settings::ClusterSettings;
 use crate::parts::Parts;
 use crate::safety::{Clock, Conditions, MemberHealth, NoCondition, check_stop};
-use crate::shared_state::{ClusterSettings, SharedValue};
+use crate::standing::{Message, Restart, StandingCall};
 use litefs_py_base::NodeId;
 use litefs_py_base::config::ChangeError;
 use litefs_py_base::engine::{DiskCondition, Engine, StopCheck};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::{CRASH_RETURN_TIME, Fingerprint, RETURN_TIME};
 use litefs_py_members::Peers;
-use litefs_py_mesh::{Call, CallError, PeerEvent};
+use litefs_py_mesh::{Call, PeerEvent};
 use litefs_py_raft::RaftNode;
 
 /// How often new members are looked for.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause before a member is asked again that has not answered, or that holds no questions.
+/// The pause before a member is asked again that has not answered.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A member whose answer takes longer, apart from holding the question or exercising, is silent.
@@ -42,16 +39,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a restart waits for the other nodes to acknowledge its announcement.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Version 0.1.0 does not announce restarts, so it keeps its locks this long whenever its daemon ends.
-const EARLIER_RETURN_TIME: Duration = Duration::from_secs(1);
-
 pub struct HealthExchange {
     peers: Peers,
     raft: Arc<RaftNode>,
     arbiter: Arc<Arbiter>,
     view: Arc<HealthView>,
     pub own: Arc<OwnHealth>,
-    settings: SharedValue<ClusterSettings>,
+    settings: Arc<ClusterSettings>,
     pub comparison: Comparison,
 }
 
@@ -59,7 +53,7 @@ pub struct HealthExchange {
 struct Heard {
     member: MemberHealth,
     message: Message,
-    /// Earlier versions have neither.
+    /// Both are `None` without an answer.
     stamp: Option<u64>,
     data: Option<Fingerprint>,
 }
@@ -80,7 +74,7 @@ impl Heard {
         let Some(Health { message, condition }) = health else {
             return Self::nothing(NoCondition::NoAnswer);
         };
-        let mut disk = message.standing.as_ref().and_then(|standing| standing.disk.clone());
+        let mut disk = message.standing.as_ref().map(|standing| standing.disk.clone());
         if let Some(disk) = &mut disk {
             disk.sync_ms = answer.sync_ms;
         }
@@ -101,7 +95,7 @@ impl HealthExchange {
         parts: &Parts,
         view: &Arc<HealthView>,
         own: Arc<OwnHealth>,
-        settings: &SharedValue<ClusterSettings>,
+        settings: &Arc<ClusterSettings>,
     ) -> Arc<Self> {
         let exchange = Arc::new(Self {
             peers: parts.peers.clone(),
@@ -109,7 +103,7 @@ impl HealthExchange {
             arbiter: Arc::clone(&parts.arbiter),
             view: Arc::clone(view),
             own,
-            settings: settings.clone(),
+            settings: Arc::clone(settings),
             comparison: Comparison::new(parts, view),
         });
         let this = Arc::clone(&exchange);
@@ -165,40 +159,8 @@ impl HealthExchange {
         };
         match answer {
             Ok(answer) => Heard::of(answer, sent.elapsed(), last),
-            Err(CallError::UnknownMethod { .. }) => self.ask_earlier_version(node, question).await,
             Err(error) => Heard::nothing(error.into()),
         }
-    }
-
-    /// Version 0.3.0 tells its health in three calls. Version 0.2.0 knows two of them, and 0.1.0 none.
-    async fn ask_earlier_version(&self, node: NodeId, question: Question) -> Heard {
-        let peers = &self.peers;
-        let request = ConditionRequest { barrier: question == Question::Exercise };
-        let condition = ConditionCall::call(peers, node, &request, HOLD_TIME).await;
-        let condition = condition.unwrap_or_else(|error| Err(error.into()));
-        let message = self.own.message();
-        let sent = Instant::now();
-        let (message, unix_ms) = tokio::join!(
-            StandingCall::call(peers, node, &message, ANSWER_TIMEOUT),
-            TimeCall::call(peers, node, &(), ANSWER_TIMEOUT),
-        );
-        let round_trip = sent.elapsed();
-        let message = match message {
-            Ok(message) if round_trip < ANSWER_TIMEOUT => message,
-            Err(CallError::UnknownMethod { .. }) => {
-                self.arbiter.set_return_time(node, EARLIER_RETURN_TIME);
-                return Heard::nothing(NoCondition::EarlierVersion);
-            }
-            _ => return Heard::nothing(NoCondition::NoAnswer),
-        };
-        let member = MemberHealth {
-            condition,
-            disk: message.standing.as_ref().and_then(|standing| standing.disk.clone()),
-            round_trip: Some(round_trip),
-            clock: unix_ms.ok().map(Clock::at),
-            witness_clock: None,
-        };
-        Heard { member, message, stamp: None, data: None }
     }
 
     async fn hear(&self, node: NodeId, heard: &Heard) {
@@ -224,9 +186,7 @@ impl HealthExchange {
             };
             self.arbiter.set_return_time(node, return_time);
         }
-        if self.settings.kind.has_news(&message.settings)
-            && let Err(error) = self.settings.store(message.settings.clone()).await
-        {
+        if let Err(error) = self.settings.learn(&message.settings).await {
             tracing::warn!(%error, "a setting of the cluster is not applied yet");
         }
     }
@@ -240,16 +200,9 @@ impl HealthExchange {
         join_all(others.map(tell).collect::<Vec<_>>()).await;
     }
 
-    /// Changes settings here, and the shared ones among them on all nodes. Those that are not reached get them with this
-    /// node's health, so no quorum is needed.
+    /// Changes settings here, and the shared ones among them on all nodes.
     pub async fn change_everywhere(&self, patch: Value) -> Result<(), ChangeError> {
-        // This change has to win over all that the others know, whatever the clocks say.
-        let _any_quorum = self.settings.exchange().await;
-        let settings = Arc::clone(&self.settings.kind);
-        let me = self.peers.me();
-        let changed = tokio::task::spawn_blocking(move || settings.change(&patch, me));
-        changed.await.map_err(|error| ChangeError::Failed(error.to_string()))??;
-        let _any_quorum = self.settings.exchange().await;
+        self.settings.change(patch).await?;
         // The next status tells where the change has failed.
         self.ask_all(Question::Now).await;
         Ok(())

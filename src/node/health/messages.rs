@@ -1,25 +1,18 @@
 //! What nodes tell each other about their health, in JSON.
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::safety::{Condition, NoCondition};
-use crate::shared_state::Settings;
-use litefs_py_base::engine::DiskCondition;
+use crate::standing::{Message, Standing};
 use litefs_py_logic::cluster::Fingerprint;
 use litefs_py_mesh::calls;
 
 calls! {
     /// How are you?
     pub HealthCall = 92: Json<Question> => Json<Answer>;
-    /// Here are my standing and the cluster's settings; answer with yours. It announces a restart and spreads a setting.
-    /// Versions 0.2.0 and 0.3.0 also poll by it.
-    pub StandingCall = 86: Json<Message> => Json<Message>;
-    /// Version 0.3.0 polls by this call.
-    pub ConditionCall = 88: Json<ConditionRequest> => Json<Result<Condition, NoCondition>>;
 }
 
 /// A node whose health does not change answers after this time, which shows that it is not silent.
@@ -65,9 +58,7 @@ impl Health {
             if let Some(room) = room {
                 room.tree_bytes_max /= ROOM_STEP_BYTES;
             }
-            if let Some(disk) = disk {
-                disk.sync_ms = 0;
-            }
+            disk.sync_ms = 0;
         }
         let mut hasher = DefaultHasher::new();
         // These types have no value that JSON refuses.
@@ -76,56 +67,13 @@ impl Health {
     }
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct ConditionRequest {
-    /// As [`Question::Exercise`].
-    pub barrier: bool,
-}
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Message {
-    /// `None`: the node only asks, or only spreads settings.
-    pub standing: Option<Standing>,
-    pub settings: Settings,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Standing {
-    /// A digest of each setting that has to be equal on all nodes.
-    pub digests: BTreeMap<String, String>,
-    pub has_files: bool,
-    #[serde(rename = "successor")]
-    pub restart: Restart,
-    /// `None` if the file system does not report its size.
-    pub room: Option<Room>,
-    /// Version 0.2.0 does not report this.
-    pub disk: Option<DiskCondition>,
-    /// How many bytes of blocks it lacks. Only version 0.2.0 reads this.
-    #[serde(default)]
-    pub missing_block_bytes: u64,
-}
-
-/// Whether a next daemon can resume the node's applications when this one ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Restart {
-    /// The node has no fd store.
-    Impossible,
-    Possible,
-    /// The daemon is restarting now.
-    Announced,
-}
-
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Room {
-    /// The tree may grow to this size before the node's disk is down to its reserve.
-    pub tree_bytes_max: u64,
-    /// Something other than files has used up most of the reserve.
-    pub is_exhausted: bool,
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
+    use crate::standing::{Restart, Room};
+    use litefs_py_base::engine::DiskCondition;
 
     fn stamp(change: fn(&mut Standing, &mut Condition)) -> u64 {
         let mut standing = Standing {
@@ -133,22 +81,21 @@ mod tests {
             has_files: true,
             restart: Restart::Possible,
             room: Some(Room { tree_bytes_max: 1 << 30, is_exhausted: false }),
-            disk: Some(DiskCondition { sync_ms: 3, fault: None }),
-            missing_block_bytes: 0,
+            disk: DiskCondition { sync_ms: 3, fault: None },
         };
         let mut condition = Condition::default();
         change(&mut standing, &mut condition);
-        let message = Message { standing: Some(standing), settings: Settings::new() };
+        let message = Message { standing: Some(standing), settings: BTreeMap::new() };
         Health { message, condition: Ok(condition) }.stamp()
     }
 
     #[test]
     fn a_fault_is_news_and_noise_is_not() {
         let usual = stamp(|_, _| {});
-        assert_eq!(usual, stamp(|it, _| it.disk.as_mut().unwrap().sync_ms = 9));
+        assert_eq!(usual, stamp(|it, _| it.disk.sync_ms = 9));
         assert_eq!(usual, stamp(|it, _| it.room.as_mut().unwrap().tree_bytes_max += 4096));
         assert_ne!(usual, stamp(|it, _| it.room.as_mut().unwrap().tree_bytes_max -= 1 << 20));
-        assert_ne!(usual, stamp(|it, _| it.disk.as_mut().unwrap().fault = Some("full".into())));
+        assert_ne!(usual, stamp(|it, _| it.disk.fault = Some("full".into())));
         assert_ne!(usual, stamp(|_, it| it.blocks.missing_bytes = 1));
     }
 }

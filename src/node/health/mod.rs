@@ -23,7 +23,7 @@ mod view;
 pub use comparison::PositionsCall;
 pub use exchange::{HealthExchange, connection_change};
 pub use handover::Handover;
-pub use messages::{ConditionCall, HealthCall, Message, StandingCall};
+pub use messages::HealthCall;
 pub use mount_mode::{decide_mount_mode, known_mount_mode};
 pub use own::OwnHealth;
 pub use reader::StateReader;

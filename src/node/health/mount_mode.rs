@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use super::messages::{Message, StandingCall};
+use crate::standing::{Message, StandingCall};
 use litefs_py_base::NodeId;
 use litefs_py_base::config::Config;
 use litefs_py_base::durable;

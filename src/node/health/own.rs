@@ -7,22 +7,23 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::messages::{Answer, HOLD_TIME, Health, Message, Question, Restart, Room, Standing};
+use super::messages::{Answer, HOLD_TIME, Health, Question};
 use super::room::{MemberRoom, RoomMeter, size_limit};
 use super::targets::{NO_ANSWER, TargetWatch};
 use super::view::HealthView;
 use crate::applications::ApplicationService;
+use crate::cluster_settings::{AppliedSettings, ClusterSettings};
 use crate::fd_store;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
-use crate::shared_state::ClusterSettings;
+use crate::standing::{Message, Restart, Room, Standing};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::shared_digests;
 use litefs_py_base::engine::{BlockStatus, Disk, Engine, ProblemKind, SafetyProblem};
 use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::{ClusterVersion, DatabaseName, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_members::{LateFiles, Peers};
 use litefs_py_raft::RaftNode;
@@ -138,20 +139,20 @@ impl OwnHealth {
     /// It never waits for the disk.
     pub fn message(&self) -> Message {
         let config = self.config.running();
-        let blocks = self.files.get().map(|files| files.fetcher.block_status());
         let standing = Standing {
             digests: shared_digests(&config),
             has_files: config.has_files(),
             restart: *self.restart.lock(),
             room: *self.room.lock(),
-            disk: Some(self.view.disk.condition()),
-            missing_block_bytes: blocks.map_or(0, |blocks| blocks.missing_bytes),
+            disk: self.view.disk.condition(),
         };
-        Message { standing: Some(standing), settings: self.settings.known() }
+        let is_raised = self.raft.cluster_version() >= ClusterVersion::V5;
+        let settings = if is_raised { AppliedSettings::new() } else { self.settings.applied() };
+        Message { standing: Some(standing), settings }
     }
 
     /// The condition as it was last measured, or as it is after an exercise.
-    pub async fn condition(self: &Arc<Self>, exercises: bool) -> Result<Condition, NoCondition> {
+    async fn condition(self: &Arc<Self>, exercises: bool) -> Result<Condition, NoCondition> {
         if !exercises {
             return self.view.of(self.peers.me()).condition;
         }

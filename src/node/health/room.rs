@@ -1,6 +1,6 @@
 //! How large the tree may grow, so that files never fill the disks of the cluster (Rule 52).
 
-use super::messages::Room;
+use crate::standing::Room;
 use litefs_py_base::QuorumSet;
 use litefs_py_base::engine::Disk;
 use litefs_py_files::{SizeLimit, content_reserve_bytes};

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::disk::DiskWatch;
-use super::messages::{Room, Standing};
 use crate::parts::Parts;
 use crate::safety::{Conditions, MemberHealth, NoCondition};
+use crate::standing::{Room, Standing};
 use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_members::Peers;
@@ -79,7 +79,7 @@ impl HealthView {
         health
     }
 
-    /// Returns `None` if the member has not reported lately, or runs a version that does not report.
+    /// Returns `None` if the member has not reported lately.
     pub fn disk_of(&self, node: NodeId) -> Option<DiskCondition> {
         self.of(node).disk
     }

@@ -80,8 +80,6 @@ impl Condition {
 pub enum NoCondition {
     #[error("it cannot be reached")]
     Unreachable,
-    #[error("it runs an earlier version")]
-    EarlierVersion,
     #[error("it has not reported its condition")]
     NoAnswer,
     #[error("it cannot report its condition: {0}")]
@@ -97,7 +95,6 @@ impl NoCondition {
 impl From<CallError> for NoCondition {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::UnknownMethod { .. } => Self::EarlierVersion,
             CallError::Malformed { why, .. } => Self::Failed(why),
             _ => Self::NoAnswer,
         }

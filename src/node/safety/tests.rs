@@ -106,7 +106,7 @@ fn each_fault_makes_the_cluster_unsafe() {
     assert_eq!(worst(|c| c.status.quorum.ok = false), (Failing, Quorum));
     assert_eq!(worst(|c| c.status.members[2].role = MemberRole::Learner), (AtRisk, Quorum));
     assert_eq!(worst(|c| c.silence("n3", NoCondition::Unreachable)), (AtRisk, Quorum));
-    assert_eq!(worst(|c| c.silence("n3", NoCondition::EarlierVersion)), (Unknown, Quorum));
+    assert_eq!(worst(|c| c.silence("n3", NoCondition::NoAnswer)), (Unknown, Quorum));
     assert_eq!(worst(|c| c.member("n3").not_ready = Some("slow".into())), (AtRisk, Quorum));
     assert_eq!(worst(|c| c.member("n3").blocks.missing_bytes = 1), (AtRisk, Files));
     assert_eq!(worst(|c| c.member("n3").blocks.lost_bytes = 1), (Failing, Files));

@@ -228,11 +228,7 @@ impl Elections {
         let request = WireVoteRequest { vote, last: self.log.last(), transfer: is_leader_dead };
         let ask = async |voter: NodeId| {
             let call = PreVoteCall::call(&*self.links, voter, &request, ANSWER_TIMEOUT);
-            let WireVoteResponse { vote, last, granted } = call.await.ok()?;
-            // Up to version 0.2.0, a node campaigns without a pre-vote when its leader dies. It then refuses all others in
-            // that term, even if its own log is too short to win.
-            let is_stale_candidate = vote.node == voter.0 && !vote.committed && last < request.last;
-            Some((voter, granted || is_stale_candidate))
+            Some((voter, call.await.ok()?.granted))
         };
         let quorum = view.quorum(self.proxy.voter());
         let mut agreed = BTreeSet::from([NodeId(self.id)]);

@@ -5,8 +5,8 @@
 //! takes every entry up to its commit index for its own (`has_log_id` in `raft_state/log_state_reader.rs`, 0.10.2).
 //!
 //! So a leader compares its log with a [`Sample`] of a follower's before it sends entries or a snapshot. [`Landmarks`] stand in
-//! for the part of a log that is purged. A follower also checks each request by itself, because a leader of version 0.3.0
-//! compares nothing. The follower of a fork halts, and only an operator can end that ([`halt`]).
+//! for the part of a log that is purged. A follower also checks each request by itself, because a sample does not
+//! cover the whole log. The follower of a fork halts, and only an operator can end that ([`halt`]).
 
 pub mod halt;
 mod landmarks;
@@ -24,7 +24,7 @@ use self::messages::{Finding, Sample};
 use crate::endpoints::{FindingCall, SampleCall};
 use crate::links::{LinkError, Links};
 use crate::log::{Log, Mark, contradict};
-use crate::wire::{WireVote, encode};
+use crate::wire::WireVote;
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_mesh::Call;
 
@@ -67,11 +67,7 @@ impl History {
     /// Compares the histories, on the leader with this vote. Rule 104: nothing may be sent to the follower unless this
     /// succeeds, or a restored leader's entries could pass for those that the follower has.
     pub async fn compare(&self, follower: NodeId, vote: WireVote) -> Result<(), LinkError> {
-        let call =
-            self.links.call_if_known(follower.0, SampleCall::NUMBER, encode(&()), CALL_TIMEOUT);
-        let Some(answer) = call.await? else { return Ok(()) };
-        let sample = crate::wire::decode("a sample of a history", &answer);
-        let sample: Sample = sample.map_err(|error| LinkError::new(error.to_string()))?;
+        let sample = SampleCall::call(&*self.links, follower, &(), CALL_TIMEOUT).await?;
         // A leader that has been replaced lacks later entries, and its successor may have shortened its log by now.
         let fork = self.find_fork(&sample).filter(|_| {
             sample.term <= vote.term && self.log.vote().is_some_and(|now| now.term == vote.term)
@@ -118,7 +114,7 @@ impl History {
         theirs.id.term > 0 && own.any(|own| own.id == theirs.id && own.crc != theirs.crc)
     }
 
-    /// On the leader, after a snapshot. A follower of version 0.3.0 refuses the call, and one that misses it notices fewer forks.
+    /// On the leader, after a snapshot. A follower that misses the call notices fewer forks.
     pub async fn share_landmarks(&self, follower: NodeId) {
         let finding = Finding::Landmarks(self.landmarks.all());
         if let Err(error) = FindingCall::call(&*self.links, follower, &finding, CALL_TIMEOUT).await

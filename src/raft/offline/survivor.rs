@@ -24,7 +24,7 @@ use crate::types::{
 };
 use crate::wire::WireVote;
 use litefs_py_base::{DatabaseName, EntryId, NodeId};
-use litefs_py_logic::cluster::{Change, DatabaseState, Node, Part, Registration};
+use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Registration};
 
 /// What a stopped node has.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +35,7 @@ pub struct Survivor {
     pub committed: Option<EntryId>,
     pub members: Members,
     pub witness: Option<Registration>,
+    pub claims: Claims,
     /// The databases as of the last entry.
     pub databases: BTreeMap<DatabaseName, DatabaseState>,
 }
@@ -77,7 +78,13 @@ pub fn go_on_alone(
     });
     let no_witness = Payload::Normal(Proposal::Change(Change::Witness(None)));
     let gone = gone.chain(survivor.witness.is_some().then_some(no_witness));
-    let payloads = std::iter::once(Payload::Membership(alone)).chain(gone).chain([stays]);
+    // The backup goes on from here, although it may have transactions that only the lost nodes had.
+    let mut claims = survivor.claims.clone();
+    claims.abandon_all();
+    let abandoned = (claims != survivor.claims)
+        .then_some(Payload::Normal(Proposal::Change(Change::Claims(claims))));
+    let payloads =
+        std::iter::once(Payload::Membership(alone)).chain(gone).chain(abandoned).chain([stays]);
     let entries = (first..)
         .zip(payloads)
         .map(|(index, payload)| Entry { log_id: log_id(EntryId { term, index }), payload });
@@ -141,6 +148,8 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
     let witness = state.witness().cloned();
     let databases = state.databases().map(|(name, database)| (name.clone(), *database)).collect();
     let last = last.max(now.applied.as_ref().map(entry_id));
-    let survivor = Survivor { last, committed: log.committed(), members, witness, databases };
+    let claims = Claims::clone(state.claims());
+    let survivor =
+        Survivor { last, committed: log.committed(), members, witness, claims, databases };
     Ok((log, survivor))
 }

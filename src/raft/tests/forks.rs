@@ -17,8 +17,9 @@ use tempfile::TempDir;
 use super::network::{Net, NetLinks};
 use super::witness_cluster::{member, until};
 use super::{Recorder, SMALL_LOG, propose, recorder};
-use crate::endpoints::VoteCall;
+use crate::endpoints::{SampleCall, VoteCall};
 use crate::group::view::View;
+use crate::history::messages::Sample;
 use crate::links::{LinkError, Links, Stream};
 use crate::log::Mark;
 use crate::wire::{WireVote, WireVoteRequest, encode};
@@ -29,8 +30,8 @@ use litefs_py_mesh::{Call, Purpose};
 
 #[derive(Default)]
 struct Faults {
-    /// Leaders compare no histories, like those of version 0.3.0.
-    is_older_version: bool,
+    /// Leaders find no fork in their followers' samples.
+    has_empty_samples: bool,
     /// This node gets heartbeats, but no entries.
     starved: Option<u64>,
 }
@@ -45,20 +46,11 @@ impl Links for FaultyLinks {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
-        self.0.call(to, method, request, timeout)
-    }
-
-    fn call_if_known(
-        &self,
-        to: u64,
-        method: u8,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
-        if self.1.lock().is_older_version {
-            return Box::pin(async { Ok(None) });
+        if method == SampleCall::NUMBER && self.1.lock().has_empty_samples {
+            let empty = Sample { term: 0, committed: None, marks: Vec::new() };
+            return Box::pin(async move { Ok(encode(&empty)) });
         }
-        self.0.call_if_known(to, method, request, timeout)
+        self.0.call(to, method, request, timeout)
     }
 
     fn stream(&self, to: u64, purpose: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
@@ -295,7 +287,7 @@ async fn rule_103_a_node_halts_until_the_operator_chooses_its_history() {
 async fn rule_103_a_follower_of_an_older_version_notices_a_fork_by_itself() {
     for new_entries in [1, 20] {
         let (mut group, _) = restored_followers(3, 10).await;
-        group.faults.lock().is_older_version = true;
+        group.faults.lock().has_empty_samples = true;
         group.commit(2, new_entries).await;
         group.assert_halts(1).await;
     }
@@ -305,7 +297,7 @@ async fn rule_103_a_follower_of_an_older_version_notices_a_fork_by_itself() {
 #[tokio::test]
 async fn rule_103_the_entries_after_the_committed_mark_stay_too() {
     let mut group = Group::new(3).await;
-    group.faults.lock().is_older_version = true;
+    group.faults.lock().has_empty_samples = true;
     group.stop([2, 3]).await;
     let images = group.images([2, 3]);
     group.start([2, 3]).await;

@@ -165,10 +165,9 @@ async fn a_wiped_partner_is_refilled_by_the_holder() {
 }
 
 #[tokio::test]
-async fn a_witness_of_0_3_0_that_forgets_a_loan_is_told_again_and_an_emptied_one_gets_a_new_vote() {
+async fn a_witness_that_forgets_a_loan_is_told_again_and_an_emptied_one_gets_a_new_vote() {
     let (mut cluster, holder, partner) = Cluster::new().await;
     let before = cluster.record();
-    cluster.witness.lock().is_outdated = true;
     cluster.stop(partner).await;
     cluster.allow_loan(holder);
     cluster.commit().await;

@@ -36,7 +36,7 @@ pub struct FakeWitness {
     started: Instant,
     /// It answers only at this address.
     pub address: String,
-    /// It reads only what version 0.3.0 reads.
+    /// It is too old to read who asks.
     pub is_outdated: bool,
     pub is_disk_broken: bool,
     /// Only these nodes can borrow, so that a slow machine starts no loan that the test has not planned.
@@ -80,9 +80,7 @@ impl FakeWitness {
         let write = |_: &Record| {
             if self.is_disk_broken { Err(io::Error::other("worn out")) } else { Ok(()) }
         };
-        // Without the passing of time, the lender writes only when it is asked to.
-        let uptime = if self.is_outdated { Duration::ZERO } else { self.started.elapsed() };
-        self.lender.answer(question, uptime, write)
+        self.lender.answer(question, self.started.elapsed(), write)
     }
 
     pub fn hang_up(&mut self, process: u64) {

@@ -133,18 +133,16 @@ async fn rule_109_a_witness_that_goes_back_to_the_loan_of_the_other_node_is_corr
 }
 
 #[tokio::test]
-async fn rule_110_a_fresh_report_rests_on_a_write_of_either_version_of_the_witness() {
+async fn rule_110_a_fresh_report_rests_on_a_write_of_the_witness() {
     let (cluster, node, _) = Cluster::new().await;
-    for is_outdated in [false, true] {
-        cluster.witness.lock().is_outdated = is_outdated;
-        for is_broken in [true, false] {
-            cluster.witness.lock().is_disk_broken = is_broken;
-            cluster.raft(node).refresh_witness().await;
-            assert_eq!(problem(&cluster, node).contains("worn out"), is_broken);
-        }
-        let warning = cluster.raft(node).witness().unwrap().warning;
-        assert_eq!(warning.is_some_and(|text| text.contains("0.3.0")), is_outdated);
+    for is_broken in [true, false] {
+        cluster.witness.lock().is_disk_broken = is_broken;
+        cluster.raft(node).refresh_witness().await;
+        assert_eq!(problem(&cluster, node).contains("worn out"), is_broken);
     }
+    cluster.witness.lock().is_outdated = true;
+    cluster.raft(node).refresh_witness().await;
+    assert!(problem(&cluster, node).contains("upgrade it"));
 }
 
 #[tokio::test]

@@ -106,12 +106,7 @@ impl WitnessLink {
 
     /// Rule 110: makes the witness write to its disk, so that a worn one is noticed before a loan needs it.
     pub async fn test_disk(&self) -> Result<Answer, NoAnswer> {
-        let answer = self.send(Question { must_write: true, ..Question::default() }).await?;
-        // Version 0.3.0 writes only for a swap. One during a loan would end it.
-        if answer.recognition.is_none() && answer.record.holder.is_none() {
-            return self.ask(Some(answer.record.following(&answer.record))).await;
-        }
-        Ok(answer)
+        self.send(Question { must_write: true, ..Question::default() }).await
     }
 
     async fn send(&self, question: Question) -> Result<Answer, NoAnswer> {
@@ -126,6 +121,8 @@ impl WitnessLink {
         });
         let caller = Some(self.caller(seen.clone()));
         let answer = client.ask(Question { caller, ..question }).await;
+        let answer = answer
+            .and_then(|answer| answer.recognition.map(|_| answer).ok_or(WitnessError::TooOld));
         if let Ok(answer) = &answer {
             *seen = Some(answer.record.clone());
             *self.clock.lock() = Some((answer.unix_ms, Instant::now()));

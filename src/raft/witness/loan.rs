@@ -278,8 +278,7 @@ impl Loan<'_> {
             let record = self.link.until(differs).await;
             let owner = self.present_owner(&loan);
             let is_replacement = record.owner.is_none() && owner != loan.owner;
-            // Only a witness of version 0.3.0 answers with an earlier generation, after its disk has gone back.
-            if !is_replacement && record.generation >= loan.generation {
+            if !is_replacement {
                 return;
             }
             let renewed = loan.with_holder(Some(self.node.id), self.node.log.committed());

@@ -107,14 +107,6 @@ impl RaftNode {
 }
 
 fn warning(answer: &Answer) -> Option<&'static str> {
-    match answer.recognition {
-        None => Some(
-            "the witness runs version 0.3.0, which does not test its disk, and may give its vote to an old copy or a \
-             clone of a node; upgrade it",
-        ),
-        Some(Recognition::Original) => {
-            Some("the witness hears from a clone of a node; switch the clone off")
-        }
-        Some(_) => None,
-    }
+    let has_clone = answer.recognition == Some(Recognition::Original);
+    has_clone.then_some("the witness hears from a clone of a node; switch the clone off")
 }

@@ -24,7 +24,17 @@ fn first_record() -> Record {
 }
 
 fn swap(next: Record) -> Question {
-    Question { swap: Some(next), ..Question::default() }
+    let caller = next.holder.map(|node| crate::Caller {
+        node,
+        process: node.0,
+        credit: crate::Credit::Paired,
+        silence_max_ms: 0,
+        voter: next.voter,
+        last: next.floor,
+        committed: None,
+        seen: None,
+    });
+    Question { swap: Some(next), caller, ..Question::default() }
 }
 
 struct Running {
@@ -83,6 +93,7 @@ fn a_swap_succeeds_once_and_survives_a_restart() {
     assert!(matches!(Store::open(directory.path()), Err(StoreError::InUse(_))));
     assert!(store.answer(swap(first_record())).is_swapped);
     let [of_a, of_b] = [A, B].map(|node| first_record().with_holder(Some(node), None));
+    assert!(!store.answer(Question { caller: None, ..swap(of_a.clone()) }).is_swapped);
     assert!(store.answer(swap(of_a.clone())).is_swapped);
     assert!(!store.answer(swap(of_a.clone())).is_swapped);
     let refused = store.answer(swap(of_b));

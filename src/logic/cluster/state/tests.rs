@@ -306,3 +306,48 @@ proptest! {
         }
     }
 }
+
+fn raised(imported: crate::cluster::Imported) -> Change {
+    Change::Raise { version: ClusterVersion::V5, imported: imported.into() }
+}
+
+#[test]
+fn rule_154_of_two_approvals_on_the_same_revision_only_the_first_counts() {
+    let mut state = State::default();
+    let at = EntryId::default();
+    state.change(at, &raised(crate::cluster::Imported::default())).unwrap();
+    let approval = |revision, id: &str| Approval { revision, definition: Some(id.to_owned()) };
+    let mut approve =
+        |approval| state.change(at, &Change::Approve { name: "web".into(), approval });
+    assert_eq!(approve(approval(1, "a")), Ok(()));
+    for late in [approval(1, "b"), approval(3, "b"), approval(0, "b")] {
+        assert_eq!(approve(late), Err(Refused::ApplicationChanged));
+    }
+    assert_eq!(state.approvals()["web"], approval(1, "a"));
+}
+
+#[test]
+fn the_files_are_imported_once_and_all_of_it_is_stored() {
+    let mut state = State::default();
+    let imported = crate::cluster::Imported {
+        cursors: [("a".to_owned(), 3), ("b".to_owned(), 4)].into(),
+        ..Default::default()
+    };
+    let claim = crate::cluster::Claim { term: 1, random: 2 };
+    let changes = [
+        raised(imported.clone()),
+        Change::Cursors([("a".to_owned(), 9)].into()),
+        Change::Claims(Claims::of(claim)),
+        Change::Settings([("webhooks".to_owned(), "null".to_owned())].into()),
+        raised(imported),
+    ];
+    let needed: Vec<_> = changes.iter().map(|change| change.needed_version().0).collect();
+    assert_eq!(needed, [4, 5, 5, 5, 4]);
+    for (index, change) in (1..).zip(&changes) {
+        state.change(EntryId { term: 1, index }, change).unwrap();
+    }
+    let state = State::decode(&state.encode()).unwrap();
+    assert_eq!(state.cursors().values().collect::<Vec<_>>(), [&9, &4]);
+    assert!(state.claims().knows(claim));
+    assert_eq!(state.settings()["webhooks"].id, 4);
+}

@@ -1,32 +1,26 @@
 //! How a cluster recognises its own backup, so that no other cluster lets that backup expire (Rule 26).
 //!
-//! A leader generates a random number, stores it on a quorum of the nodes, and only then writes it into the catalog. So
+//! A leader generates a random number, puts it into the log, and only then writes it into the catalog. So
 //! every later leader of this cluster knows the claim that it finds there. Another cluster does not, whatever its name
-//! and certificates are. The claims are not in the log, so that nodes of an earlier version can still read that.
+//! and certificates are.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::{BackupError, io_at};
-use litefs_py_base::durable;
-
-/// The name of the file in the data directory.
-const FILE: &str = "backup-claims";
-
-/// How many claims a node remembers. It forgets those of the earliest terms.
+/// How many claims the cluster remembers. It forgets those of the earliest terms.
 const CLAIMS_MAX: usize = 256;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Claim {
     pub term: u64,
     pub random: u64,
 }
 
 /// The claims of this cluster's leaders.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Claims {
     known: BTreeSet<Claim>,
     /// The claims from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
@@ -35,7 +29,6 @@ pub struct Claims {
     /// longer look like one.
     forked: BTreeSet<Claim>,
     /// The claim of the cluster whose backup `litefs-py init --restore` read, and when it did so.
-    #[serde(default)]
     inherited: Option<(Claim, i64)>,
 }
 
@@ -83,25 +76,5 @@ impl Claims {
         }
         self.forked.retain(|claim| self.known.contains(claim));
         self.abandoned.retain(|claim| self.known.contains(claim));
-    }
-
-    /// Changes the claims in a data directory, durably, and returns them.
-    pub fn update(data_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Self, BackupError> {
-        let path = data_dir.join(FILE);
-        let old: Self = match std::fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
-            // A damaged file counts as empty, because the other nodes have the same claims.
-            bytes => {
-                serde_json::from_slice(&bytes.map_err(io_at("reading", &path))?).unwrap_or_default()
-            }
-        };
-        let mut new = old.clone();
-        change(&mut new);
-        if new != old {
-            let bytes = serde_json::to_vec(&new).map_err(io::Error::from);
-            let bytes = bytes.map_err(io_at("writing", &path))?;
-            durable::write(&path, &bytes).map_err(io_at("writing", &path))?;
-        }
-        Ok(new)
     }
 }

@@ -1,0 +1,182 @@
+//! Applies the settings that were changed for all nodes. Each node applies a change once, when it first hears of it. So a
+//! node that was down or joins later gets it, too, and a later change on one node stays there.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::parts::Parts;
+use crate::runtime_config::RuntimeConfig;
+use litefs_py_base::config::{ChangeError, LIVE, flat, is_shared, patch_of};
+use litefs_py_base::{ClusterVersion, NodeId, durable};
+use litefs_py_logic::cluster::Change;
+use litefs_py_members::{ChangeFailure, Peers};
+use litefs_py_mesh::{Call, calls};
+use litefs_py_raft::RaftNode;
+
+calls! {
+    /// Answer when you use the settings that the log has at this index.
+    pub SettingsCall = 101: Postcard<u64> => Postcard<()>;
+}
+
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The changes that this node has applied, by their keys.
+pub type AppliedSettings = BTreeMap<String, AppliedSetting>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppliedSetting {
+    /// Null means that the change was reverted.
+    pub value: Value,
+    /// The id of the change. In a cluster of version 4, it is a time and the node that made the change, and the higher one
+    /// wins.
+    pub version: (u64, NodeId),
+}
+
+pub struct ClusterSettings {
+    path: PathBuf,
+    peers: Peers,
+    raft: Arc<RaftNode>,
+    config: Arc<RuntimeConfig>,
+    applied: Mutex<AppliedSettings>,
+    /// Held during a change, which waits for the disk.
+    changing: Mutex<()>,
+}
+
+impl ClusterSettings {
+    pub fn open(parts: &Parts, config: &Arc<RuntimeConfig>) -> Arc<Self> {
+        let path = parts.directory.part("cluster-settings.json");
+        // If the file is damaged, all settings are applied again.
+        let applied =
+            std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Arc::new(Self {
+            path,
+            peers: parts.peers.clone(),
+            raft: Arc::clone(&parts.raft),
+            config: Arc::clone(config),
+            applied: Mutex::new(applied.unwrap_or_default()),
+            changing: Mutex::default(),
+        })
+    }
+
+    pub fn applied(&self) -> AppliedSettings {
+        self.applied.lock().clone()
+    }
+
+    /// Changes the shared settings of a patch on all nodes, and its others here. Only the shared ones need a quorum.
+    pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
+        let checked = patch.clone();
+        self.blocking(move |this| this.config.check(&checked)).await?;
+        let values = shared_values(&patch);
+        if !values.is_empty() {
+            let feature = "changing a setting on all nodes";
+            let proposed = self.peers.propose(Change::Settings(values), feature, PROPOSE_TIMEOUT);
+            let index = proposed.await.map_err(|failure| match failure {
+                ChangeFailure::UpgradeUnfinished(why) => ChangeError::UpgradeUnfinished(why),
+                failure => ChangeError::NoQuorum(failure.to_string()),
+            })?;
+            self.follow_log(index).await?;
+            // The status tells where the change has not arrived yet.
+            let others = self.peers.others().into_iter().filter(|node| self.peers.is_up(*node));
+            let call = |node| SettingsCall::call(&self.peers, node, &index, ANSWER_TIMEOUT);
+            join_all(others.map(call).collect::<Vec<_>>()).await;
+        }
+        if let Value::Object(sections) = &mut patch {
+            sections.retain(|key, _| !is_shared(key));
+        }
+        self.blocking(move |this| this.config.change(&patch).map(drop)).await
+    }
+
+    /// Applies the changes in the log, once this node has the entry `index`. That entry must be recent, because an older
+    /// state would bring older settings back.
+    pub async fn follow_log(self: &Arc<Self>, index: u64) -> Result<(), ChangeError> {
+        self.raft.until_applied(index).await;
+        self.blocking(|this| {
+            this.apply(|applied| {
+                let settings = Arc::clone(this.raft.state().settings());
+                let is_new = |key: &str, id| applied.get(key).is_none_or(|own| own.version.0 != id);
+                let news = settings.iter().filter(|(key, setting)| is_new(key, setting.id));
+                news.filter_map(|(key, setting)| {
+                    let value = serde_json::from_str(&setting.json).ok()?;
+                    Some((key.clone(), AppliedSetting { value, version: (setting.id, NodeId(0)) }))
+                })
+                .collect()
+            })
+        })
+        .await
+    }
+
+    /// Until the cluster's version is raised: applies what another member has heard of and this one has not.
+    pub async fn learn(self: &Arc<Self>, theirs: &AppliedSettings) -> Result<(), ChangeError> {
+        let news = |this: &Self, applied: &AppliedSettings, mut theirs: AppliedSettings| {
+            let is_raised = this.raft.cluster_version() >= ClusterVersion::V5;
+            theirs.retain(|key, their| {
+                !is_raised && applied.get(key).is_none_or(|own| own.version < their.version)
+            });
+            theirs
+        };
+        let theirs = news(self, &self.applied(), theirs.clone());
+        if theirs.is_empty() {
+            return Ok(());
+        }
+        self.blocking(move |this| this.apply(|applied| news(this, applied, theirs))).await
+    }
+
+    /// `news` finds the changes that this node lacks. Blocks.
+    fn apply(
+        &self,
+        news: impl FnOnce(&AppliedSettings) -> AppliedSettings,
+    ) -> Result<(), ChangeError> {
+        let _alone = self.changing.lock();
+        let mut applied = self.applied();
+        let mut news = news(&applied);
+        news.retain(|key, _| is_shared(key));
+        if news.is_empty() {
+            return Ok(());
+        }
+        for (key, setting) in &news {
+            match self.config.change(&patch_of(key, setting.value.clone())) {
+                Err(error @ ChangeError::Failed(_)) => return Err(error),
+                Err(error) => {
+                    tracing::error!(key, %error, "a setting of the cluster is not valid on this node");
+                }
+                Ok(_) => {}
+            }
+        }
+        applied.extend(news);
+        let failed = |error: std::io::Error| {
+            ChangeError::Failed(format!("cannot write {}: {error}", self.path.display()))
+        };
+        let bytes = serde_json::to_vec_pretty(&applied).map_err(|error| failed(error.into()))?;
+        durable::write(&self.path, &bytes).map_err(failed)?;
+        *self.applied.lock() = applied;
+        Ok(())
+    }
+
+    async fn blocking(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<(), ChangeError> + Send + 'static,
+    ) -> Result<(), ChangeError> {
+        let this = Arc::clone(self);
+        let done = tokio::task::spawn_blocking(move || work(&this)).await;
+        done.map_err(|error| ChangeError::Failed(error.to_string()))?
+    }
+}
+
+/// The shared settings that a patch changes, as JSON.
+fn shared_values(patch: &Value) -> BTreeMap<String, String> {
+    let given = flat(patch);
+    let value = |key: &str| {
+        // Null for a section resets all its keys.
+        let section = key.split_once('.').and_then(|(section, _)| given.get(section));
+        Some((key.to_owned(), given.get(key).or(section)?.to_string()))
+    };
+    LIVE.into_iter().filter(|key| is_shared(key)).filter_map(value).collect()
+}
