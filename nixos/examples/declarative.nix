@@ -26,8 +26,6 @@
             2
             3
           ];
-      # For a new cluster. One that exists keeps its mode without this line.
-      mount.files = true;
       mesh.tls = {
         ca = "/run/secrets/ca.crt";
         cert = "/run/secrets/node.crt";

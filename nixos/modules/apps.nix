@@ -287,7 +287,7 @@ let
   all = lib.attrValues apps;
   problems = map problemsOf all;
   withUid = make: lib.mkMerge (map make (lib.filter (app: app.uid != null) (lib.attrValues guarded)));
-  allowsGuards = cfg.engine == "embedded" && cfg.settings.mount.files != false;
+  allowsGuards = cfg.engine == "embedded";
 in
 {
   imports = [ ./native.nix ];
@@ -308,7 +308,7 @@ in
         assertions = [
           {
             assertion = (guarded != { } || cfg.addedApps.enable) -> allowsGuards;
-            message = "services.litefs-py: an application needs the embedded engine and `settings.mount.files`.";
+            message = "services.litefs-py: an application needs the embedded engine.";
           }
           {
             assertion = !lib.any (lib.hasSuffix ".service") (servicesOf cfg.apps);

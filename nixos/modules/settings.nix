@@ -87,8 +87,7 @@ section {
     group = string "root" "Group of the files.";
     mode = text "Mode of the files, in octal, as text.";
     files = optional types.bool ''
-      Whether the mount also takes directories and ordinary files; the same on all machines. With `null` a cluster
-      keeps the mode that it has.
+      It has no effect. With `false` the node logs a warning.
     '';
     exec = optional types.bool ''
       Whether programs and libraries on the mount can be executed. They can unless this is `false`.

@@ -109,7 +109,7 @@ pub trait Applications: Send + Sync {
     ) -> Outcome<'a, Box<dyn ByteStream>>;
 }
 
-/// `None`: the node has a flat mount, or LiteFS as its engine.
+/// `None`: the node has LiteFS as its engine.
 type Service = Extension<Option<Arc<dyn Applications>>>;
 
 /// An answer that is not a success: its status code, and what is wrong.
@@ -141,7 +141,7 @@ impl From<ApplicationError> for Rejection {
 type Answer<T> = Result<Json<T>, Rejection>;
 
 fn supported(Extension(service): Service) -> Result<Arc<dyn Applications>, ApplicationError> {
-    let why = "applications need the embedded engine and mount.files";
+    let why = "applications need the embedded engine";
     service.ok_or_else(|| ApplicationError::Refused(why.to_owned()))
 }
 

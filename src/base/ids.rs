@@ -96,7 +96,7 @@ pub struct EntryId {
     pub index: u64,
 }
 
-/// The name of a database: its path on the mount. Without `mount.files` that is one file name, with no leading dot.
+/// The name of a database: its path on the mount.
 ///
 /// The file name has at most 255 bytes less the longest suffix SQLite adds (`-journal`), no control character, and none
 /// of the suffixes that SQLite or the mount uses itself.
@@ -139,7 +139,7 @@ impl DatabaseName {
     /// SQLite opens no longer path (`MAX_PATHNAME`, `os_unix.c`).
     const PATH_BYTES_MAX: usize = 512;
 
-    /// Checks a name of the flat mount.
+    /// Checks a name as LiteFS allows it: one file name, with no leading dot.
     ///
     /// # Errors
     /// Says which rule the name breaks.
@@ -190,7 +190,7 @@ impl DatabaseName {
         self.0 == Self::TREE
     }
 
-    /// Whether a mount without `mount.files` can show it.
+    /// Whether LiteFS can hold it.
     pub fn is_flat(&self) -> bool {
         !self.0.contains('/') && !self.0.starts_with('.')
     }

@@ -270,8 +270,8 @@ async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
             },
         })
         .filter(|one| one.file != one.running)
-        // If the file does not set `mount.files`, the node chooses the value.
-        .filter(|one| one.key != "mount.files" || !one.file.is_null())
+        // `mount.files` has no effect.
+        .filter(|one| one.key != "mount.files")
         .collect();
     if as_json {
         return json(&differing);

@@ -59,7 +59,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let converted = while_showing("converting the databases", || convert(&conversion))
         .map_err(|error| failure(&error))?;
     converted.databases.iter().filter(|one| one.cut).for_each(|one| tell_of_cut(&one.name));
-    if to == EngineKind::Litefs && config.mount.files == Some(true) {
+    if to == EngineKind::Litefs {
         tell(
             "LiteFS holds only databases, so directories and ordinary files stay in the old data directory",
         );

@@ -53,7 +53,7 @@ pub struct InitArgs {
     /// The cluster's name: lower-case letters, digits and hyphens.
     #[arg(long)]
     cluster: String,
-    /// Use a flat mount, which holds only databases in one directory.
+    /// It has no effect, and causes a warning.
     #[arg(long)]
     flat: bool,
     #[command(flatten)]
@@ -75,7 +75,10 @@ pub struct JoinArgs {
 
 /// Sets up a cluster of one node, which others can join.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
-    let ca_key = found(&args.setup, &args.cluster, !args.flat, &args.backup)?;
+    if args.flat {
+        warn_of_flat();
+    }
+    let ca_key = found(&args.setup, &args.cluster, &args.backup)?;
     print(&format!(
         "{} is written. Start the node (systemctl start litefs-py, or litefs-py node), then let others \
          in with litefs-py token create.\nThe CA's key is in {}: once the node has run, move it to a \
@@ -85,16 +88,18 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     ))
 }
 
+pub fn warn_of_flat() {
+    tell("warning: --flat has no effect; the mount also holds directories and ordinary files");
+}
+
 /// Returns the path of the CA's key.
 pub fn found(
     setup: &NodeSetup,
     cluster: &str,
-    has_files: bool,
     backup: &RestoreArgs,
 ) -> Result<PathBuf, Failure> {
     let mut config = setup.begin(cluster, 1, vec![setup.member(1)])?;
     config.bootstrap = true;
-    config.mount.files = Some(has_files);
     let data_dir = &config.data_dir;
     let failed = |error: DataDirectoryError| {
         let exit =
@@ -183,14 +188,15 @@ pub fn enter(
         request_pem,
         unix_ms: unix_ms(),
     };
-    let (admission, has_files) = block_on(ask_all(servers, token, &request))?;
+    let admission = block_on(ask_all(servers, token, &request))?;
     let members = admission.members.iter().map(|member| Member {
         id: member.id.0,
         name: member.name.clone(),
         address: member.address.clone(),
     });
     let mut config = setup.begin(&admission.cluster, admission.node.0, members.collect())?;
-    config.mount.files = Some(has_files);
+    // The cluster may still go back to the release before, which needs this.
+    config.mount.files = Some(true);
     let tls = config.mesh.tls.clone();
     setup.write(
         &mut config,
@@ -240,19 +246,17 @@ fn typed_token(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<St
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Asks the nodes one after the other. The first answer counts, unless it says to try another node. Also returns
-/// whether the cluster has `mount.files`.
+/// Asks the nodes one after the other. The first answer counts, unless it says to try another node.
 async fn ask_all(
     servers: &[String],
     token: &JoinToken,
     request: &JoinRequest,
-) -> Result<(Admission, bool), Failure> {
+) -> Result<Admission, Failure> {
     let mut last = Failure::new(Exit::Usage, "no node to ask: --server".to_owned());
     for _ in 0..ATTEMPTS_MAX {
         for server in servers {
             match ask_to_join(server, token, request).await {
-                Ok(JoinAnswer::Admitted(admission)) => return Ok((*admission, false)),
-                Ok(JoinAnswer::AdmittedWithFiles(admission)) => return Ok((*admission, true)),
+                Ok(JoinAnswer::Admitted(admission) | JoinAnswer::AdmittedFlat(admission)) => return Ok(*admission),
                 Ok(JoinAnswer::Refused(why)) => {
                     let why = format!("{server} refuses: {why}");
                     return Err(Failure::new(Exit::NoPermission, why));

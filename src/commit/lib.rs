@@ -53,8 +53,8 @@ mod retry;
 mod service;
 mod settings;
 mod stop;
-#[cfg(test)]
-mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod transfer;
 mod unavailable;
 mod visibility;

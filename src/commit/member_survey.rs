@@ -107,20 +107,3 @@ impl<'a> MemberSurvey<'a> {
         Ok(answers.len() == self.shared.group.others().len())
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::{EARLIER_VERSION, TestNode, UNREACHABLE};
-
-    #[test]
-    fn an_earlier_version_is_told_from_a_silent_member() {
-        let node = TestNode::serving();
-        *node.group.others.lock() = vec![NodeId(2), EARLIER_VERSION, UNREACHABLE];
-        let survey = MemberSurvey::new(node.databases.shared());
-        let (earlier, silent) = survey.members_without_records().unwrap();
-        assert_eq!(earlier, ["n8"]);
-        assert_eq!(silent, ["n9"]);
-        assert_eq!(survey.member_without_files().unwrap().as_deref(), Some("n8"));
-    }
-}

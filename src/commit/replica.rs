@@ -10,7 +10,7 @@ use super::transfer::durability::all_durable;
 use super::transfer::snapshots::SnapshotInstall;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 use litefs_py_logic::cluster::State;
-use litefs_py_raft::{Applied, IncomingDatabase, Offered, Pages, Replica, SnapshotDatabase};
+use litefs_py_raft::{Applied, IncomingDatabase, Offered, Pages, Replica};
 use litefs_py_store::StoreError;
 
 /// How long a purge waits for a database that an application keeps busy.
@@ -53,28 +53,14 @@ impl Replica for AllDatabases {
         all_durable(&databases, up_to).map_err(not_yet)
     }
 
-    fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>> {
-        self.snapshot_source().databases_for_snapshot(state)
-    }
-
-    fn database(
-        &self,
-        name: &DatabaseName,
-        incarnation: Incarnation,
-        at_least: u64,
-    ) -> io::Result<SnapshotDatabase> {
-        self.visibility().wait_for_fold_of(name, FOLD_TIMEOUT);
-        self.snapshot_source().database_for(name, incarnation, at_least)
-    }
-
     fn offer(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Option<Offered>> {
+    ) -> io::Result<Offered> {
         self.visibility().wait_for_fold_of(name, FOLD_TIMEOUT);
-        self.snapshot_source().offered(name, incarnation, at_least).map(Some)
+        self.snapshot_source().offered(name, incarnation, at_least)
     }
 
     fn pages_here(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
@@ -92,7 +78,7 @@ impl Replica for AllDatabases {
     fn install_snapshot(
         &self,
         state: &State,
-        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+        databases: &mut dyn Iterator<Item = IncomingDatabase>,
     ) -> io::Result<()> {
         SnapshotInstall::new(self.catalog(), state).run(databases)
     }

@@ -1,6 +1,10 @@
-//! For the unit tests: a node that is its own leader, with a log in memory and a store in a temporary directory.
+//! For the tests of this crate and of those above it: nodes in one process over a log in memory. They have the real write
+//! path, locks, state machine and store, but no Raft and no network.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, clippy::missing_errors_doc)]
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -14,10 +18,11 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use crate::consensus::group::{Group, GroupError, Leadership};
-use crate::consensus::rpc::{ProposeCall, UNREADABLE};
+use crate::consensus::rpc::ProposeCall;
 use crate::database::{Database, Shared};
 use crate::databases::AllDatabases;
 use crate::file_api::{DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
+use crate::service::{Fetching, Service};
 use crate::settings::Settings;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
@@ -26,66 +31,164 @@ use litefs_py_logic::sqlite::journal::JournalHeader;
 use litefs_py_logic::sqlite::locks::{PENDING, RESERVED, SHARED_FIRST, SHARED_SIZE};
 use litefs_py_mesh::Call;
 use litefs_py_raft::IncomingDatabase;
+use litefs_py_raft::testing::copy_database;
 use litefs_py_store::{OwnConnection, OwnPages, OwnTransaction, Store};
 
+/// The node that leads at first.
 pub const ME: NodeId = NodeId(1);
 
 /// Only a test that fails waits this long.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Members that behave in a certain way. All others confirm each call.
-pub const EARLIER_VERSION: NodeId = NodeId(8);
-pub const UNREACHABLE: NodeId = NodeId(9);
+pub const TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn name(name: &str) -> DatabaseName {
     DatabaseName::of_path(name).unwrap()
 }
 
-/// A group that records proposals and calls. Its log applies the proposals only if it has a replica.
+/// Waits until the condition is true.
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !holds() {
+        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// What a test does to the nodes of a [`TestLog`].
+#[derive(Default)]
+pub struct Faults {
+    /// These nodes neither make nor answer calls.
+    pub cut: BTreeSet<NodeId>,
+    /// These nodes get no entries, like one that needs a snapshot.
+    pub withheld: BTreeSet<NodeId>,
+    /// The log accepts no proposal.
+    pub lacks_quorum: bool,
+    /// Staged files are on their way, and do not arrive.
+    pub holds_staging: bool,
+}
+
+/// The log that the nodes of a test share. Each entry is applied at once on all nodes.
+#[derive(Default)]
+pub struct TestLog {
+    entries: Mutex<Vec<(EntryId, Command)>>,
+    groups: Mutex<BTreeMap<NodeId, Weak<TestGroup>>>,
+    pub faults: Mutex<Faults>,
+    /// The number of refused proposals.
+    pub refused: AtomicUsize,
+    /// The number of fetches of staged files that have begun.
+    pub stagings: AtomicUsize,
+    /// A sync of the commit mark waits for this lock.
+    pub mark: Mutex<()>,
+    /// The number of syncs of the commit mark that have begun.
+    pub mark_syncs: AtomicUsize,
+}
+
+impl TestLog {
+    pub fn last_index(&self) -> u64 {
+        self.entries.lock().len() as u64
+    }
+
+    fn groups(&self) -> Vec<Arc<TestGroup>> {
+        self.groups.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    fn service(&self, node: NodeId) -> Option<Arc<Service>> {
+        self.groups.lock().get(&node)?.upgrade()?.service.get()?.upgrade()
+    }
+
+    fn deliver(&self, entries: &[(EntryId, Command)]) {
+        let withheld = self.faults.lock().withheld.clone();
+        for group in self.groups().iter().filter(|group| !withheld.contains(&group.me)) {
+            group.apply(entries);
+        }
+    }
+
+    /// Ends all faults, and gives each node the entries after its state.
+    pub fn heal(&self) {
+        let entries = self.entries.lock();
+        *self.faults.lock() = Faults::default();
+        self.deliver(&entries);
+    }
+
+    /// Begins the next term.
+    pub fn elect(&self, leader: NodeId) {
+        for group in self.groups() {
+            let term = group.leadership.borrow().term + 1;
+            let ready = group.me == leader;
+            group.leadership.send_replace(Leadership { term, leader: Some(leader), ready });
+        }
+    }
+}
+
+/// One node's access to a [`TestLog`]. It records the node's proposals and calls. A member that is no [`TestNode`] confirms
+/// each call.
 pub struct TestGroup {
+    me: NodeId,
+    pub log: Arc<TestLog>,
     leadership: watch::Sender<Leadership>,
     pub others: Mutex<Vec<NodeId>>,
     pub in_touch: AtomicBool,
     pub proposed: Mutex<Vec<Command>>,
     pub calls: watch::Sender<Vec<Bytes>>,
+    /// What the entries that the node has got mean.
     pub state: Mutex<State>,
-    replica: OnceLock<Weak<AllDatabases>>,
+    service: OnceLock<Weak<Service>>,
 }
 
 impl TestGroup {
+    /// The group of [`ME`] alone.
     pub fn new(leadership: watch::Sender<Leadership>) -> Self {
         Self {
+            me: ME,
+            log: Arc::default(),
             leadership,
             others: Mutex::default(),
             in_touch: AtomicBool::new(true),
             proposed: Mutex::default(),
             calls: watch::Sender::default(),
             state: Mutex::default(),
-            replica: OnceLock::new(),
+            service: OnceLock::new(),
         }
     }
 
-    /// Applies a command as the next entry of the log.
+    /// Makes a command the next entry of the log.
     pub fn append(&self, command: &Command) {
-        let Some(replica) = self.replica.get().and_then(Weak::upgrade) else { return };
+        let term = self.leadership.borrow().term;
+        let mut entries = self.log.entries.lock();
+        let entry = EntryId { term, index: entries.len() as u64 + 1 };
+        entries.push((entry, command.clone()));
+        self.log.deliver(&entries);
+    }
+
+    /// Gives a withheld node the entries up to this one. Returns before its databases show them.
+    pub fn apply_up_to(&self, index: u64) {
+        self.apply(&self.log.entries.lock()[..index as usize]);
+    }
+
+    fn apply(&self, entries: &[(EntryId, Command)]) {
+        let Some(service) = self.log.service(self.me) else { return };
         let mut state = self.state.lock();
-        let entry = EntryId { term: 1, index: state.applied().index + 1 };
-        let effect = state.apply(entry, command);
-        replica.log_entries().apply(entry, Some(command), Some(effect));
+        for (entry, command) in entries.iter().skip(state.applied().index as usize) {
+            let effect = state.apply(*entry, command);
+            service.databases.log_entries().apply(*entry, Some(command), Some(effect));
+        }
+    }
+
+    fn staged_path(&self, node: NodeId, sha256: [u8; 32]) -> Option<PathBuf> {
+        Some(self.log.service(node)?.databases.shared().staged_path(&sha256))
     }
 }
 
 impl Group for TestGroup {
     fn me(&self) -> NodeId {
-        ME
+        self.me
     }
 
     fn others(&self) -> Vec<NodeId> {
         self.others.lock().clone()
     }
 
-    fn reaches(&self, node: NodeId) -> bool {
-        node != UNREACHABLE
+    fn reaches(&self, _: NodeId) -> bool {
+        true
     }
 
     fn in_touch(&self) -> bool {
@@ -96,7 +199,11 @@ impl Group for TestGroup {
         self.leadership.subscribe()
     }
 
-    fn propose_here(&self, _term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
+    fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
+        if self.log.faults.lock().lacks_quorum || self.leadership.borrow().term != term {
+            self.log.refused.fetch_add(1, Ordering::SeqCst);
+            return async { Err(GroupError::call("not the leader")) }.boxed();
+        }
         self.proposed.lock().push(command.clone());
         self.append(&command);
         async { Ok(()) }.boxed()
@@ -106,40 +213,62 @@ impl Group for TestGroup {
         &self,
         to: NodeId,
         request: Bytes,
-        _: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, GroupError>> {
-        self.calls.send_modify(|calls| calls.push(request));
-        let answer = if to == EARLIER_VERSION {
-            Err(GroupError::call(UNREADABLE))
-        } else {
-            Ok(ProposeCall::write_answer(&()).unwrap())
-        };
-        async { answer }.boxed()
+        self.calls.send_modify(|calls| calls.push(request.clone()));
+        Box::pin(async move {
+            if !self.log.faults.lock().cut.is_disjoint(&[self.me, to].into()) {
+                return Err(GroupError::call("unreachable"));
+            }
+            let Some(service) = self.log.service(to) else { return Ok(ProposeCall::write_answer(&()).unwrap()) };
+            let answer = tokio::time::timeout(timeout, service.call(self.me, &request)).await;
+            answer.map_err(GroupError::call)?.map_err(GroupError::call)
+        })
     }
 
     fn keep_staged(&self, _: [u8; 32], _: u64) {}
 
+    /// It brings the file to all nodes, as Raft would before they apply its entry.
     fn fetch_staged(
         &self,
-        _: NodeId,
-        _: [u8; 32],
+        from: NodeId,
+        sha256: [u8; 32],
         _: u64,
     ) -> BoxFuture<'_, Result<(), GroupError>> {
-        async { Err(GroupError::call("nobody is there")) }.boxed()
+        Box::pin(async move {
+            self.log.stagings.fetch_add(1, Ordering::SeqCst);
+            while self.log.faults.lock().holds_staging {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+            let source = self.staged_path(from, sha256).ok_or(GroupError::Starting)?;
+            let groups = self.log.groups();
+            let paths = groups.iter().filter_map(|group| self.staged_path(group.me, sha256));
+            for path in paths.filter(|path| !path.exists()) {
+                std::fs::copy(&source, path).map_err(GroupError::call)?;
+            }
+            Ok(())
+        })
     }
 
     fn fetch_database(
         &self,
-        _: NodeId,
-        _: DatabaseName,
-        _: Incarnation,
-        _: u64,
+        from: NodeId,
+        name: DatabaseName,
+        incarnation: Incarnation,
+        at_least: u64,
     ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
-        async { Err(GroupError::call("nobody is there")) }.boxed()
+        Box::pin(async move {
+            let databases = &self.log.service(from).ok_or(GroupError::Starting)?.databases;
+            copy_database(&**databases, &name, (incarnation, at_least), &databases.shared().staged)
+                .map_err(GroupError::call)
+        })
     }
 
     fn read_index(&self, _: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
-        async { Ok(self.state.lock().applied().index) }.boxed()
+        Box::pin(async {
+            let lacks_quorum = self.log.faults.lock().lacks_quorum;
+            if lacks_quorum { Err(GroupError::call("no quorum")) } else { Ok(self.log.last_index()) }
+        })
     }
 
     fn lag_ms(&self) -> i64 {
@@ -147,43 +276,75 @@ impl Group for TestGroup {
     }
 
     fn sync_committed_mark(&self) -> std::io::Result<()> {
+        self.log.mark_syncs.fetch_add(1, Ordering::SeqCst);
+        drop(self.log.mark.lock());
         Ok(())
     }
 }
 
+/// A node with a store in a temporary directory.
 pub struct TestNode {
     /// It is dropped first, so that no task outlives the files.
     pub runtime: Runtime,
     pub databases: Arc<AllDatabases>,
     pub group: Arc<TestGroup>,
-    _arbiter: Arc<crate::Arbiter>,
+    _service: Arc<Service>,
     pub directory: TempDir,
 }
 
 impl TestNode {
-    /// A node that has not begun to serve.
-    pub fn replaying() -> Self {
+    /// A node of this log that has not begun to serve.
+    pub fn join(log: &Arc<TestLog>, me: NodeId, others: Vec<NodeId>, settings: Settings) -> Self {
         let directory = TempDir::new().unwrap();
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap();
-        let leadership = Leadership { term: 1, leader: Some(ME), ready: true };
-        let group = Arc::new(TestGroup::new(watch::Sender::new(leadership)));
-        let settings = Settings { lock_wait: TIMEOUT, turn_to_wal: false, ..Settings::default() };
+        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let leadership = Leadership { term: 1, leader: Some(ME), ready: me == ME };
+        let alone = TestGroup::new(watch::Sender::new(leadership));
+        let group = Arc::new(TestGroup { me, log: Arc::clone(log), others: others.into(), ..alone });
         let staged = directory.path().join("staged");
+        std::fs::create_dir(&staged).unwrap();
         let shared =
             Shared::new(group.clone(), runtime.handle().clone(), Boot(1), settings, staged);
         let (store, recovered) = Store::open(directory.path(), SystemTime::now()).unwrap();
         let names = Box::new(|node: NodeId| Some(format!("n{}", node.0)));
         let databases = AllDatabases::new(&shared, store, recovered.databases, names);
-        group.replica.set(Arc::downgrade(&databases)).unwrap();
         let arbiter = databases.with_arbiter(Arc::new(SystemClock::default()));
-        runtime.spawn(Arc::clone(&arbiter).run());
-        Self { runtime, databases, group, _arbiter: arbiter, directory }
+        let service = Arc::new(Service {
+            group: group.clone(),
+            arbiter: Arc::clone(&arbiter),
+            databases: Arc::clone(&databases),
+            fetching: Fetching::default(),
+        });
+        group.service.set(Arc::downgrade(&service)).unwrap();
+        log.groups.lock().insert(me, Arc::downgrade(&group));
+        runtime.spawn(arbiter.run());
+        Self { runtime, databases, group, _service: service, directory }
+    }
+
+    /// A node that is its own leader, and has not begun to serve.
+    pub fn replaying() -> Self {
+        let settings = Settings { lock_wait: TIMEOUT, turn_to_wal: false, ..Settings::default() };
+        Self::join(&Arc::default(), ME, Vec::new(), settings)
     }
 
     pub fn serving() -> Self {
         let node = Self::replaying();
         node.databases.begin_to_serve().unwrap();
         node
+    }
+
+    pub fn state(&self) -> State {
+        self.group.state.lock().clone()
+    }
+
+    /// The databases of `state` as they are now, in the order in which another node installs them.
+    pub fn snapshot(&self, state: &State) -> Vec<IncomingDatabase> {
+        let copies = state.databases().map(|(name, at)| {
+            let wanted = (at.incarnation, state.applied().index);
+            copy_database(&*self.databases, name, wanted, self.directory.path()).unwrap()
+        });
+        let mut databases: Vec<_> = copies.collect();
+        databases.sort_by_key(|database| !database.name.is_tree());
+        databases
     }
 
     /// Makes a transaction with the daemon's own SQLite, without committing it.

@@ -1,4 +1,4 @@
-//! Directories, ordinary files and their locks, for a mount with `mount.files`.
+//! Directories, ordinary files and their locks.
 //!
 //! All of them are rows of one SQLite database, the *tree* ([`tables`], [`tree`]). The cluster replicates, checks and
 //! backs it up like any other. A change of [`names`] is one transaction, or one of the [`records`] of an application's

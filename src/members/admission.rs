@@ -42,11 +42,7 @@ impl Membership {
         match admitted.unwrap_or_else(|_| Err(unavailable("not decided in time; try again"))) {
             Ok(admission) => {
                 tracing::info!(name = request.name, node = %admission.node, "admitted a new node");
-                if self.config.has_files() {
-                    JoinAnswer::AdmittedWithFiles(Box::new(admission))
-                } else {
-                    JoinAnswer::Admitted(Box::new(admission))
-                }
+                JoinAnswer::Admitted(Box::new(admission))
             }
             Err(MemberRefusal::NoLeader(why) | MemberRefusal::Unavailable(why)) => {
                 JoinAnswer::Retry(why)

@@ -113,14 +113,11 @@ impl Membership {
 
     pub(super) async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
         let _same_members = self.busy.lock().await;
-        let flat = || {
-            MemberRefusal::Refused("the leader's mount has no files; set mount.files first".into())
-        };
         let Some(files) = self.files.get() else {
             return Err(if self.config.has_files() {
                 unavailable("the leader is starting")
             } else {
-                flat()
+                MemberRefusal::Refused("LiteFS holds no files".into())
             });
         };
         match files.packer.upgrade().await {

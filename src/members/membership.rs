@@ -30,7 +30,7 @@ use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// With `mount.files`, the files once the node serves them.
+/// The files, once the node serves them.
 pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
 /// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and hands the

@@ -27,8 +27,7 @@ pub struct MountConfig {
     pub data: PathBuf,
     /// The first file handle. It is higher than any that an earlier daemon of this node has used.
     pub first_handle: u64,
-    /// It is `None` unless `mount.files` is set.
-    pub files: Option<Arc<Files>>,
+    pub files: Arc<Files>,
     /// It is `None` in a program other than `litefs-py`, which cannot run the mount's helper.
     pub helper: Option<HelperConfig>,
 }

@@ -129,26 +129,13 @@ impl Shared {
         known.files.sync(kind, Handle(handle.0), Box::new(answer));
     }
 
-    /// Handles `chmod`, `chown`, `truncate` and similar calls. Times are not stored, so setting them succeeds and
-    /// changes nothing.
+    /// Handles `truncate`. `directories` answers all other changes of attributes.
     pub(super) fn change(
         self: &Arc<Self>,
         inode: Option<Inode>,
         wanted: &Attributes,
         reply: Reply,
     ) {
-        let attributes = match self.attributes(inode) {
-            Ok((attributes, _)) => attributes,
-            Err(error) => return reply.error(error),
-        };
-        if !self.ownership.is_already(&attributes, wanted.mode, wanted.owner, wanted.group) {
-            self.refusals.log(
-                "chmod or chown",
-                &inode,
-                &"owner, group and mode of the mount come from the settings; change them there",
-            );
-            return reply.error(Errno::EPERM);
-        }
         let Some(size) = wanted.size else {
             return self.answer_attributes(inode, reply);
         };

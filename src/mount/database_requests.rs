@@ -9,10 +9,6 @@ use super::shared::Shared;
 use crate::nodes::inodes::Inode;
 use litefs_py_fuse::{Errno, INodeNo, Operation, Reply, Request};
 
-/// The reason that is logged when a flat mount refuses `mkdir`, `link`, `rename` and similar calls.
-const FLAT: &str = "the mount is flat and holds databases only, which cannot be renamed or linked; \
-                    set mount.files for directories and other files, and use VACUUM INTO for a copy";
-
 impl Shared {
     /// `node` and `path` replace the inode and the name in the request.
     pub(super) fn answer(
@@ -34,10 +30,6 @@ impl Shared {
             Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
             Operation::GetAttributes => self.get_attributes(thread, inode, reply),
             Operation::SetAttributes(wanted) => self.change(inode, wanted, reply),
-            Operation::Make { name, .. } | Operation::Link { name, .. } => {
-                self.refuse(request.operation.describe().0, name, FLAT, reply);
-            }
-            Operation::Rename { from, to, .. } => self.refuse("rename", &(from, to), FLAT, reply),
             Operation::Unlink { name } => self.unlink(request, path.unwrap_or(name), reply),
             Operation::Open { flags } => self.open(thread, inode, *flags, reply),
             Operation::Create { name, flags, .. } => {
@@ -56,7 +48,6 @@ impl Shared {
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
             Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
             Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
-            Operation::OpenDirectory => self.open_directory(reply),
             Operation::ReadDirectory { handle, offset, len, .. } => {
                 self.read_directory(*handle, *offset, *len, reply);
             }
@@ -64,9 +55,12 @@ impl Shared {
             Operation::FileSystem => self.statfs(reply),
             // After ENOSYS, the kernel would stop sending this request for all files.
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
-            // After ENOSYS, the kernel answers these requests by itself. That is wanted for GETXATTR, which the kernel
-            // would send before each write. It only gets here on a flat mount.
+            // `directories` answers these, or after ENOSYS the kernel does by itself.
             Operation::Other(_)
+            | Operation::Make { .. }
+            | Operation::Link { .. }
+            | Operation::Rename { .. }
+            | Operation::OpenDirectory
             | Operation::GetXattr { .. }
             | Operation::ListXattrs { .. }
             | Operation::SetXattr { .. }

@@ -1,4 +1,4 @@
-//! The directory of a flat mount: lookups, listings, unlinking, and the operations that it refuses.
+//! The names of the files of databases: lookups, listings and unlinking.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
@@ -10,12 +10,11 @@ use super::shared::Shared;
 use super::{process, reach};
 use crate::nodes::caching::NO_CACHING;
 use crate::nodes::inodes::{GENERATION, Inode};
-use crate::nodes::names::{BadName, Name, Part, Special};
+use crate::nodes::names::{self, BadName, Name, Part, Special};
 use crate::nodes::table::KnownDatabase;
-use litefs_py_base::{DatabaseName, NameError, Position};
+use litefs_py_base::{DatabaseName, NameError};
 use litefs_py_fuse::{
-    DirectoryListing, Errno, FileAttr, FileHandle, FileType, FopenFlags, INodeNo, Opened, Reply,
-    Request,
+    DirectoryListing, Errno, FileAttr, FileHandle, FileType, Reply, Request,
 };
 
 /// The errno for an invalid name.
@@ -27,13 +26,10 @@ pub(super) fn refusal(why: &BadName) -> Errno {
     }
 }
 
-const COPIED: &str = "a copy of the main file alone may be incomplete, and removing it would delete the database on all \
-                      nodes; use SQLite's .backup, .restore or VACUUM INTO, and rm to delete it";
-
 impl Shared {
     /// `thread` is the calling thread.
     pub(super) fn lookup(&self, thread: u32, name: &OsStr, reply: Reply) {
-        let found = match self.parse(name) {
+        let found = match names::parse(name) {
             Ok(Name::Special(which)) => self
                 .ownership
                 .special(which, &self.inodes)
@@ -70,9 +66,8 @@ impl Shared {
             reach::note_lookup(known, thread);
         }
         let Some(known) = known.filter(|known| self.is_there(known, part)) else {
-            // With `mount.files`, the database that was just found may be an ordinary file by now.
-            let may_be_file = part == Part::Database && self.inodes.files.is_some();
-            return Err(if may_be_file { Errno::ESTALE } else { Errno::ENOENT });
+            // The database that was just found may be an ordinary file by now.
+            return Err(if part == Part::Database { Errno::ESTALE } else { Errno::ENOENT });
         };
         let mut attributes = self.ownership.part(&known, part, &self.inodes)?;
         if part == Part::Wal {
@@ -95,23 +90,15 @@ impl Shared {
         }
     }
 
-    pub(super) fn open_directory(&self, reply: Reply) {
-        reply.opened(&Opened::new(self.new_listing(), FopenFlags::empty()));
-    }
-
     pub(super) fn new_listing(&self) -> FileHandle {
         let handle = self.next_handle();
         self.listings.0.lock().insert(handle.0, None);
         handle
     }
 
-    pub(super) fn list(&self) -> Vec<Entry> {
-        let directory = |name: &str| Entry {
-            inode: INodeNo::ROOT,
-            kind: FileType::Directory,
-            name: name.into(),
-        };
-        let mut entries = vec![directory("."), directory("..")];
+    /// What only the root directory lists: the generated files, and all files of its databases, as LiteFS does.
+    pub(super) fn list_root(&self) -> Vec<Entry> {
+        let mut entries = Vec::new();
         let mut add = |inode: Inode, name: String| {
             if let Some(inode) = inode.number() {
                 entries.push(Entry { inode, kind: FileType::RegularFile, name: name.into() });
@@ -137,16 +124,8 @@ impl Shared {
 
     /// `offset` is the number of entries that were already returned. `len` is the size of the kernel's buffer in bytes.
     pub(super) fn read_directory(&self, handle: FileHandle, offset: u64, len: u32, reply: Reply) {
-        let listings = || self.listings.0.lock();
-        let known = listings().get(&handle.0).cloned();
-        let listing = match known {
-            None => return reply.error(Errno::EBADF),
-            Some(Some(listing)) => listing,
-            Some(None) => {
-                let listing = Arc::new(self.list());
-                listings().insert(handle.0, Some(Arc::clone(&listing)));
-                listing
-            }
+        let Some(listing) = self.listings.0.lock().get(&handle.0).cloned().flatten() else {
+            return reply.error(Errno::EBADF);
         };
         let given = usize::try_from(offset).unwrap_or(usize::MAX);
         let rest = listing.get(given..).unwrap_or_default();
@@ -164,7 +143,7 @@ impl Shared {
         reply.ok();
     }
 
-    /// Unlinking a journal is a commit point, so the write path answers the request.
+    /// Removes a file beside a database. Unlinking a journal is a commit point, so the write path answers the request.
     pub(super) fn unlink(&self, request: &Request<'_>, name: &OsStr, reply: Reply) {
         let thread = request.thread;
         // The kernel had found the name. If it is gone when the request is sent again, the previous daemon removed it
@@ -172,50 +151,22 @@ impl Shared {
         let missing = |reply: Reply| {
             if request.is_resent() { reply.ok() } else { reply.error(Errno::ENOENT) }
         };
-        let Ok(Name::File(base, part)) = self.parse(name) else {
-            return self.refuse("unlink", &name, "the mount generates this file", reply);
+        let found = match names::parse(name) {
+            Ok(Name::File(base, part)) => part.file().map(|kind| (base, kind)),
+            _ => None,
         };
-        let Some(known) = self.inodes.find(&base) else { return missing(reply) };
-        match (part, part.file()) {
-            (Part::Database, _)
-                if known.copies.take(process::of_thread(thread)).is_some()
-                    && known.files.position() != Position::EMPTY =>
-            {
-                self.refuse("unlink after a copy", &name, COPIED, reply);
-            }
-            (Part::Database, _) => {
-                let removal = self.inodes.removals.begin();
-                let answer = |result| {
-                    done(result, reply);
-                    drop(removal);
-                };
-                self.inodes.databases.unlink(&base, thread, Box::new(answer));
-            }
-            (Part::Journal | Part::Wal | Part::Shm, Some(kind)) if known.files.exists(kind) => {
-                let process = process::of_thread(thread);
-                let removal = self.inodes.removals.begin();
-                let answer = |result| {
-                    done(result, reply);
-                    drop(removal);
-                };
-                known.files.unlink_file(kind, process, Box::new(answer));
-            }
-            (Part::Journal | Part::Wal | Part::Shm, _) => missing(reply),
-            (Part::Position, _) => {
-                self.refuse("unlink", &name, "the mount generates this file", reply);
-            }
-        }
-    }
-
-    /// Logs the reason for the refusal, and answers EPERM.
-    pub(super) fn refuse(
-        &self,
-        what: &'static str,
-        on: &dyn std::fmt::Debug,
-        why: &str,
-        reply: Reply,
-    ) {
-        self.refusals.log(what, on, &why);
-        reply.error(Errno::EPERM);
+        let Some((base, kind)) = found else {
+            self.refusals.log("unlink", &name, &"the mount generates this file");
+            return reply.error(Errno::EPERM);
+        };
+        let Some(known) = self.inodes.find(&base).filter(|known| known.files.exists(kind)) else {
+            return missing(reply);
+        };
+        let removal = self.inodes.removals.begin();
+        let answer = |result| {
+            done(result, reply);
+            drop(removal);
+        };
+        known.files.unlink_file(kind, process::of_thread(thread), Box::new(answer));
     }
 }

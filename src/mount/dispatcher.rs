@@ -1,8 +1,7 @@
 //! The entry point for all requests of the kernel.
 //!
-//! Requests about the files of a database go straight to their handlers. So do all requests of a flat mount, which has
-//! no other files. Every other request becomes a task. Rule 46: the FUSE worker runs that task until it has to wait,
-//! and a waiting task occupies no thread.
+//! Requests about the files of a database go straight to their handlers. Every other request becomes a task.
+//! Rule 46: the FUSE worker runs that task until it has to wait, and a waiting task occupies no thread.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +11,6 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use super::directories::{Directories, is_unsupported_xattr};
 use super::parked::Parked;
 use super::shared::Shared;
-use litefs_py_files::Files;
 use litefs_py_fuse::{self as fuse, Connection, Errno, INodeNo, Operation, Reply, Request};
 
 /// The number of threads on which tasks continue after they have waited.
@@ -20,8 +18,7 @@ const TASK_THREADS: usize = 2;
 
 pub(super) struct Dispatcher {
     shared: Arc<Shared>,
-    /// `None`: the mount is flat.
-    tasks: Option<Arc<Tasks>>,
+    tasks: Arc<Tasks>,
 }
 
 /// Each task keeps this alive, so unmounting does not cancel any task.
@@ -41,38 +38,27 @@ impl Drop for Tasks {
 }
 
 impl Dispatcher {
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        files: Option<Arc<Files>>,
-        connection: &Arc<Connection>,
-    ) -> io::Result<Self> {
-        let start = |files| {
-            let runtime = Builder::new_multi_thread()
-                .worker_threads(TASK_THREADS)
-                .thread_name("fuse-task")
-                .enable_time()
-                .build()?;
-            let directories = Directories::new(Arc::clone(&shared), files, connection)?;
-            runtime.spawn(Arc::clone(&directories.directory_locks).watch());
-            Ok::<_, io::Error>(Arc::new(Tasks {
-                directories,
-                handle: runtime.handle().clone(),
-                runtime: Some(runtime),
-            }))
-        };
-        let tasks = files.map(start).transpose()?;
-        Ok(Self { shared, tasks })
+    pub(super) fn new(shared: Arc<Shared>, connection: &Arc<Connection>) -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(TASK_THREADS)
+            .thread_name("fuse-task")
+            .enable_time()
+            .build()?;
+        let directories = Directories::new(Arc::clone(&shared), connection)?;
+        runtime.spawn(Arc::clone(&directories.directory_locks).watch());
+        let tasks = Tasks { directories, handle: runtime.handle().clone(), runtime: Some(runtime) };
+        Ok(Self { shared, tasks: Arc::new(tasks) })
     }
 
-    fn start_task(&self, tasks: &Arc<Tasks>, request: &Request<'_>, reply: Reply) {
-        let owner = Arc::clone(tasks);
+    fn start_task(&self, request: &Request<'_>, reply: Reply) {
+        let owner = Arc::clone(&self.tasks);
         let message = request.message.to_vec();
         let task = Box::pin(async move {
             if let Some(request) = fuse::parse(&message) {
                 owner.directories.answer(&request, reply).await;
             }
         });
-        Parked::run(&tasks.handle, task, |task| {
+        Parked::run(&self.tasks.handle, task, |task| {
             // The kernel keeps the directory locked while a name is changed.
             let removal =
                 request.operation.describe().1.map(|_| self.shared.inodes.removals.begin());
@@ -86,23 +72,20 @@ impl Dispatcher {
 
 impl fuse::Filesystem for Dispatcher {
     fn answer(&self, request: &Request<'_>, reply: Reply) {
-        let Some(tasks) = &self.tasks else {
-            return self.shared.answer(request.node, None, request, reply);
-        };
+        let directories = &self.tasks.directories;
         if let Operation::Interrupt(number) = request.operation {
-            tasks.directories.interrupts.raise(number);
+            directories.interrupts.raise(number);
             reply.none();
         } else if is_unsupported_xattr(&request.operation) {
             reply.error(Errno::EOPNOTSUPP);
-        } else if let Some(node) = tasks.directories.database_only_inode(request) {
+        } else if let Some(node) = directories.database_only_inode(request) {
             self.shared.answer(node, None, request, reply);
         } else {
-            self.start_task(tasks, request, reply);
+            self.start_task(request, reply);
         }
     }
 
     fn forget(&self, inode: INodeNo, count: u64) {
-        let node = self.tasks.as_ref().map_or(inode, |tasks| tasks.directories.forget(inode));
-        self.shared.forget(node, count);
+        self.shared.forget(self.tasks.directories.forget(inode), count);
     }
 }

@@ -1,5 +1,5 @@
 //! Presents databases and files to the kernel through FUSE. The [`dispatcher`] passes each request to the handlers for
-//! database files, or to [`directories`]. A mount without `mount.files` is *flat*: it has only databases.
+//! database files, or to [`directories`].
 //!
 //! This crate covers only the kernel's side: names, inode numbers, attributes, caching, and the translation of each
 //! request into a call of [`commit::file_api`](litefs_py_commit::file_api). The write path behind that API decides what a
@@ -8,7 +8,7 @@
 //! ```text
 //! kernel -> fuse -> dispatcher -> directories (a task for each request about the tree)
 //!          -> database_requests (one match over all requests)
-//!             -> directory    lookup, readdir, unlink; what is refused
+//!             -> directory    lookup, readdir, unlink
 //!             -> open      open, create, flush, release
 //!             -> shm       passthrough, or through the mount itself
 //!             -> content   read, write, truncate
@@ -63,6 +63,8 @@ mod restart;
 mod session;
 mod shared;
 mod shm_opener;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod waiting;
 mod watch;
 

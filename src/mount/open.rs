@@ -10,16 +10,12 @@ use super::shared::Shared;
 use super::{directory, process, shm_opener};
 use crate::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
 use crate::nodes::inodes::{GENERATION, Inode};
-use crate::nodes::names::{Name, Part};
+use crate::nodes::names::{self, Name, Part};
 use crate::nodes::table::KnownDatabase;
-use litefs_py_base::Position;
 use litefs_py_commit::file_api::{FileKind, Handle, Owner};
 use litefs_py_fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
-
-/// How the names of SQLite's temporary files begin. It creates them with `O_EXCL`, and databases without.
-const TEMPORARY: &str = "etilqs_";
 
 /// SQLite opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do rsync and other programs that copy files.
 pub(super) fn is_like_sqlite(flags: OpenFlags) -> bool {
@@ -173,7 +169,7 @@ impl Shared {
         Ok((opened?, backing))
     }
 
-    /// Handles `open(O_CREAT)` of a name that the kernel's lookup did not find.
+    /// Handles `open(O_CREAT)` of a file beside a database, which the kernel's lookup did not find.
     pub(super) fn create(
         &self,
         request: &Request<'_>,
@@ -220,8 +216,7 @@ impl Shared {
         name: &OsStr,
         flags: OpenFlags,
     ) -> Result<Created, Errno> {
-        let exclusive = flags.is_exclusive();
-        let (base, part) = match self.parse(name) {
+        let (base, part) = match names::parse(name) {
             Ok(Name::File(base, part)) => (base, part),
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
             Err(why) => {
@@ -230,32 +225,10 @@ impl Shared {
             }
         };
         let Some(kind) = part.file() else { return Err(Errno::EACCES) };
-        // The previous daemon may have created the file and been killed before it answered. Only this node knows an
-        // empty database or a journal, and the kernel has kept the directory locked since it found the name free.
-        let is_made = |known: &KnownDatabase| {
-            request.is_resent()
-                && (part != Part::Database || known.files.position() == Position::EMPTY)
-        };
-        let known = match self.inodes.find(&base) {
-            Some(known) if part == Part::Database && exclusive && !is_made(&known) => {
-                return Err(Errno::EEXIST);
-            }
-            Some(known) => known,
-            None if exclusive && base.as_str().starts_with(TEMPORARY) => {
-                let why = "SQLite's temporary files cannot be on the mount; set SQLITE_TMPDIR, or PRAGMA \
-                           temp_store_directory, to another directory";
-                self.refusals.log("create a temporary file", &name, &why);
-                return Err(Errno::EPERM);
-            }
-            None if part == Part::Database => {
-                let created = self.inodes.databases.create(&base);
-                self.inodes.get_or_insert(created.map_err(|e| Errno::from_i32(e.0))?)
-            }
-            None => {
-                let why = "it belongs to a database that does not exist; create the database first";
-                self.refusals.log("create beside no database", &name, &why);
-                return Err(Errno::ENOENT);
-            }
+        let Some(known) = self.inodes.find(&base) else {
+            let why = "it belongs to a database that does not exist; create the database first";
+            self.refusals.log("create beside no database", &name, &why);
+            return Err(Errno::ENOENT);
         };
         // Rule 3: the program would write into the daemon's wal-index, which exists in every journal mode.
         if part == Part::Shm && !known.files.exists(kind) && !is_like_sqlite(flags) {
@@ -268,15 +241,13 @@ impl Shared {
             // name and sends OPEN.
             return Err(Errno::ESTALE);
         }
-        if part != Part::Database {
-            if exclusive && known.files.exists(kind) && !is_made(&known) {
-                return Err(Errno::EEXIST);
-            }
-            known
-                .files
-                .create_file(kind, process::of_thread(request.thread))
-                .map_err(|e| Errno::from_i32(e.0))?;
+        // The previous daemon may have created the file and been killed before it answered. Only this node knows a
+        // journal, and the kernel has kept the directory locked since it found the name free.
+        if flags.is_exclusive() && known.files.exists(kind) && !request.is_resent() {
+            return Err(Errno::EEXIST);
         }
+        let pid = process::of_thread(request.thread);
+        known.files.create_file(kind, pid).map_err(|e| Errno::from_i32(e.0))?;
         Ok(Created { known, part, kind })
     }
 

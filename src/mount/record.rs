@@ -9,9 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::waiting;
 use litefs_py_fuse::Connection;
 
-/// The version of the whole restart state, which is this record and the saved state of each database. A mount with
-/// files has format 2. Version 0.1.0 cannot answer its READDIRPLUS, so it has to mount again. A mount over `io_uring`
-/// has format 3, whose requests no version before 0.4.0 would ever get.
+/// The version of the whole restart state, which is this record and the saved state of each database. The records of
+/// formats 1 and 2 have the same fields.
 const FORMAT: u32 = 3;
 
 /// The name of the file in the data directory.
@@ -25,8 +24,9 @@ pub struct Record {
     /// The minor number of the mount's device, which identifies the connection.
     pub device: u32,
     pub max_write: u32,
+    /// False for a flat mount, whose kernel connection lacks the features that files need.
     #[serde(default)]
-    pub has_files: bool,
+    has_files: bool,
 }
 
 /// Why the previous daemon's mount cannot be resumed.
@@ -36,8 +36,8 @@ pub enum NotResumable {
     Ended,
     #[error("the node's engine was changed")]
     OtherEngine,
-    #[error("mount.files was changed")]
-    OtherFiles,
+    #[error("the previous daemon's mount was flat")]
+    Flat,
     #[error("the previous daemon's mount uses io_uring, which this one cannot: {0}")]
     NoRings(io::Error),
     #[error("the node did not start in time")]
@@ -59,7 +59,7 @@ fn boot() -> io::Result<String> {
 /// Reads the previous daemon's record.
 ///
 /// # Errors
-/// The record is missing, unreadable, of an unknown format, or from before a reboot.
+/// The record is missing, unreadable, of an unknown format, of a flat mount, or from before a reboot.
 pub fn read(data: &Path) -> Result<Record, NotResumable> {
     #[derive(Deserialize)]
     struct Version {
@@ -76,22 +76,20 @@ pub fn read(data: &Path) -> Result<Record, NotResumable> {
         return Err(NotResumable::Format(found.format));
     }
     let record: Record = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
-    if record.boot == boot()? { Ok(record) } else { Err(NotResumable::NothingLeft) }
+    if record.boot != boot()? {
+        return Err(NotResumable::NothingLeft);
+    }
+    if record.has_files { Ok(record) } else { Err(NotResumable::Flat) }
 }
 
 /// Writes the record atomically.
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write(data: &Path, device: u32, connection: &Connection, has_files: bool) -> io::Result<()> {
+pub fn write(data: &Path, device: u32, connection: &Connection) -> io::Result<()> {
     waiting::reset(data);
-    let format = match (connection.uses_io_uring(), has_files) {
-        (true, _) => FORMAT,
-        (false, true) => 2,
-        (false, false) => 1,
-    };
     let max_write = connection.max_write();
-    let record = Record { format, boot: boot()?, device, max_write, has_files };
+    let record = Record { format: FORMAT, boot: boot()?, device, max_write, has_files: true };
     let beside = data.join("mount.new");
     fs::write(&beside, serde_json::to_vec(&record)?)?;
     fs::rename(beside, data.join(NAME))
@@ -102,4 +100,25 @@ pub fn forget(data: &Path) {
     waiting::reset(data);
     // If it stays, the next start finds that the mount has ended.
     let _ = fs::remove_file(data.join(NAME));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_records_of_all_formats_are_resumed_unless_their_mount_was_flat() {
+        let data = tempfile::tempdir().unwrap();
+        let read_with = |fields: &str| {
+            let boot = boot().unwrap();
+            let text = format!(r#"{{"boot":"{boot}","device":7,"max_write":4096,{fields}}}"#);
+            fs::write(data.path().join(NAME), text).unwrap();
+            read(data.path()).map(|record| record.device)
+        };
+        assert_eq!(read_with(r#""format":2,"has_files":true"#).unwrap(), 7);
+        assert_eq!(read_with(r#""format":3,"has_files":true"#).unwrap(), 7);
+        assert!(matches!(read_with(r#""format":1"#), Err(NotResumable::Flat)));
+        assert!(matches!(read_with(r#""format":3,"has_files":false"#), Err(NotResumable::Flat)));
+        assert!(matches!(read_with(r#""format":4"#), Err(NotResumable::Format(4))));
+    }
 }

@@ -13,7 +13,7 @@ use super::config::MountConfig;
 use super::mountpoint::{self, MountError};
 use super::record::{self, NotResumable};
 use super::session::{Mount, start_helper};
-use super::shared::Shared;
+use super::shared::{Shared, ShmSharing};
 use super::waiting;
 use crate::nodes::names::Special;
 use litefs_py_commit::file_api::Databases;
@@ -37,7 +37,6 @@ impl InheritedMount {
         path: &Path,
         data: &Path,
         descriptors: &[RawFd],
-        has_files: bool,
     ) -> Result<Self, NotResumable> {
         let descriptors = fuse::inherited_descriptors(descriptors);
         let record = record::read(data)?;
@@ -46,9 +45,6 @@ impl InheritedMount {
         let device = mountpoint::device_of(path)?;
         if connection.has_ended() || device != Some(record.device) {
             return Err(NotResumable::Ended);
-        }
-        if record.has_files != has_files {
-            return Err(NotResumable::OtherFiles);
         }
         let time_left = waiting::time_left(data);
         if time_left.is_zero() {
@@ -66,8 +62,8 @@ impl InheritedMount {
     /// From now on the databases' changes reach the kernel's cache. Requests wait until [`PausedMount::serve`].
     pub fn connect(self, config: MountConfig, databases: Arc<dyn Databases>) -> PausedMount {
         let shared = Shared::of(&config, databases);
-        shared.set_passthrough(true);
-        start_helper(&self.connection, &config, true);
+        shared.set_shm_sharing(ShmSharing::Passthrough);
+        start_helper(&self.connection, &config, &shared);
         shared.inodes.resume(&self.connection);
         PausedMount { connection: self.connection, shared, config }
     }
@@ -121,7 +117,7 @@ impl Mount {
     /// The mount has ended, or the file cannot be written.
     pub fn write_restart_record(&self) -> io::Result<()> {
         let device = mountpoint::device_of(&self.path)?.ok_or(io::ErrorKind::NotFound)?;
-        record::write(&self.data, device, &self.connection, self.files.is_some())
+        record::write(&self.data, device, &self.connection)
     }
 
     /// Stops serving without unmounting, so that the next daemon can resume the mount. It blocks.

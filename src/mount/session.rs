@@ -18,7 +18,7 @@ use super::config::MountConfig;
 use super::dispatcher::Dispatcher;
 use super::mountpoint::{self, MountError, SOURCE};
 use super::record;
-use super::shared::Shared;
+use super::shared::{Shared, ShmSharing};
 use super::waiting::WAIT_MAX;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_files::Files;
@@ -48,7 +48,7 @@ pub struct Mount {
     /// The data directory.
     pub(super) data: PathBuf,
     passthrough: bool,
-    pub files: Option<Arc<Files>>,
+    pub files: Arc<Files>,
     pub(super) connection: Arc<Connection>,
     ended: watch::Receiver<bool>,
     finished: mpsc::Receiver<()>,
@@ -71,15 +71,16 @@ impl Mount {
         )?;
         let shared = Shared::of(&config, databases);
         // Without passthrough, the helper has to answer for a killed daemon, which it can only do through `/dev/fuse`.
-        let io_uring = config.passthrough && config.helper.is_some() && geteuid().is_root();
-        let mut connection = mount(&config, &shared, io_uring)?;
+        let may_use_rings = config.passthrough && config.helper.is_some() && geteuid().is_root();
+        let transport = if may_use_rings { Transport::IoUring } else { Transport::Device };
+        let mut connection = mount(&config, &shared, transport)?;
         if connection.uses_io_uring() && !shared.passthrough() {
             mountpoint::clear(&config.path)?;
-            connection = mount(&config, &shared, false)?;
+            connection = mount(&config, &shared, Transport::Device)?;
         }
         drop(bare);
         shared.inodes.use_connection(&connection);
-        start_helper(&connection, &config, shared.passthrough());
+        start_helper(&connection, &config, &shared);
         Self::run(connection, shared, config)
     }
 
@@ -92,7 +93,7 @@ impl Mount {
         let MountConfig { path, data, files, .. } = config;
         let failed = |source| MountError::Mount { path: path.clone(), source };
         let passthrough = shared.passthrough();
-        let dispatcher = Dispatcher::new(shared, files.clone(), &connection).map_err(failed)?;
+        let dispatcher = Dispatcher::new(shared, &connection).map_err(failed)?;
         let workers = fuse::serve(&connection, &Arc::new(dispatcher), &path).map_err(failed)?;
         let (end, ended) = watch::channel(false);
         let (finish, finished) = mpsc::channel();
@@ -198,37 +199,41 @@ impl Drop for Mount {
 }
 
 /// Starts the process that lets this daemon die at once if it is killed (Rule 75).
-pub(super) fn start_helper(connection: &Connection, config: &MountConfig, passthrough: bool) {
+pub(super) fn start_helper(connection: &Connection, config: &MountConfig, shared: &Shared) {
     let Some(helper) = config.helper else { return };
     // The wait of the programs is counted only from the next daemon's start.
     let resume_timeout = if helper.has_fd_store { WAIT_MAX * 2 } else { Duration::ZERO };
-    if let Err(error) = connection.start_helper(&config.path, resume_timeout, !passthrough) {
+    if let Err(error) = connection.start_helper(&config.path, resume_timeout, !shared.passthrough()) {
         tracing::warn!(%error, "cannot start the mount's helper; the node may hang if it is killed");
     }
+}
+
+/// How the kernel is asked to pass its requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Device,
+    IoUring,
 }
 
 fn mount(
     config: &MountConfig,
     shared: &Shared,
-    io_uring: bool,
+    transport: Transport,
 ) -> Result<Arc<Connection>, MountError> {
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
-    let mut for_files = Features(0);
-    if config.files.is_some() {
-        shared.inodes.bindings.clear().map_err(failed)?;
-        // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
-        for_files = Features::ATOMIC_O_TRUNC
-            .union(Features::FLOCK_LOCKS)
-            .union(Features::READDIRPLUS)
-            .union(Features::HANDLE_KILLPRIV_V2);
-    }
+    shared.inodes.bindings.clear().map_err(failed)?;
+    // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
+    let for_files = Features::ATOMIC_O_TRUNC
+        .union(Features::FLOCK_LOCKS)
+        .union(Features::READDIRPLUS)
+        .union(Features::HANDLE_KILLPRIV_V2);
     let options = MountOptions {
         source: SOURCE,
         allow_other: config.allow_other,
         exec: config.exec,
         workers: WORKERS,
-        io_uring,
+        io_uring: transport == Transport::IoUring,
         // With explicit invalidation only `notify` drops pages, and a change of time or size does not. With parallel
         // directory operations, an unanswered unlink blocks as little as the kernel allows.
         wanted: Features::POSIX_LOCKS
@@ -244,9 +249,9 @@ fn mount(
         let why = "the kernel does not forward POSIX locks to FUSE";
         return Err(failed(io::Error::new(io::ErrorKind::Unsupported, why)));
     }
-    shared.set_passthrough(
-        agreed.contains(Features::PASSTHROUGH) && supports_passthrough(&connection, &config.data),
-    );
+    let passes_through =
+        agreed.contains(Features::PASSTHROUGH) && supports_passthrough(&connection, &config.data);
+    shared.set_shm_sharing(if passes_through { ShmSharing::Passthrough } else { ShmSharing::Mount });
     Ok(connection)
 }
 

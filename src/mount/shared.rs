@@ -1,6 +1,5 @@
 //! The state that all request handlers share.
 
-use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +12,6 @@ use super::listings::Listings;
 use super::lock_caches::Offers;
 use super::refusals::Refusals;
 use crate::nodes::attributes::Ownership;
-use crate::nodes::names::{self, BadName, Name};
 use crate::nodes::special::Texts;
 use crate::nodes::table::InodeTable;
 use litefs_py_commit::file_api::Databases;
@@ -22,10 +20,18 @@ use litefs_py_fuse::{Errno, FileAttr, FileHandle, Reply};
 /// The maximum length of a name in bytes, as for any file on Linux.
 const NAME_MAX: u32 = 255;
 
+/// How applications and the daemon come to map the same wal-index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShmSharing {
+    Passthrough,
+    /// The daemon opens the shm on its own mount.
+    Mount,
+}
+
 pub(super) struct Shared {
     pub(super) inodes: InodeTable,
     pub(super) ownership: Ownership,
-    /// The attributes of the root directory as they were last read, with `mount.files`.
+    /// The attributes of the root directory as they were last read.
     pub(super) top_directory: Mutex<FileAttr>,
     pub(super) texts: Texts,
     pub(super) listings: Listings,
@@ -51,7 +57,7 @@ impl Shared {
         Arc::new(Self {
             inodes: InodeTable::new(
                 databases,
-                config.files.clone(),
+                Arc::clone(&config.files),
                 config.data.join("files/inodes"),
             ),
             ownership,
@@ -67,17 +73,13 @@ impl Shared {
         })
     }
 
-    pub(super) fn parse(&self, name: &OsStr) -> Result<Name, BadName> {
-        names::parse(name, self.inodes.files.is_some())
-    }
-
     /// This does not change after the first request.
     pub(super) fn passthrough(&self) -> bool {
         self.passthrough.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_passthrough(&self, on: bool) {
-        self.passthrough.store(on, Ordering::Release);
+    pub(super) fn set_shm_sharing(&self, sharing: ShmSharing) {
+        self.passthrough.store(sharing == ShmSharing::Passthrough, Ordering::Release);
     }
 
     /// A handle is unique for the life of the mount.

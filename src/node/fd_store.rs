@@ -36,7 +36,7 @@ pub fn is_available() -> bool {
 
 /// Returns the previous daemon's mount, if it can be resumed. Otherwise applications have to open their databases
 /// again, and the log says why.
-pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
+pub fn inherited(config: &Config) -> Option<InheritedMount> {
     let stored = sd_notify::listen_fds_with_names().ok()?;
     let stored: Vec<_> =
         stored.filter(|(_, name)| name == MOUNT_DESCRIPTOR).map(|(number, _)| number).collect();
@@ -45,7 +45,7 @@ pub fn inherited(config: &Config, has_files: bool) -> Option<InheritedMount> {
     }
     let path = &config.mount.path;
     let found = if config.engine == EngineKind::Embedded {
-        InheritedMount::find(path, &config.data_dir, &stored, has_files)
+        InheritedMount::find(path, &config.data_dir, &stored)
     } else {
         Err(NotResumable::OtherEngine)
     };

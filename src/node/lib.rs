@@ -97,8 +97,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node could not start, or a failure stopped it.
 pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeError> {
     let mut signals = StopSignals::new()?;
-    let has_files = health::known_mount_mode(&config).unwrap_or(true);
-    let inherited = fd_store::inherited(&config, has_files);
+    let inherited = fd_store::inherited(&config);
     let opened = restart::open_data_directory(&config, inherited.is_some()).await;
     let directory = opened
         .inspect_err(|why| fd_store::end_mount_if_final(&config, inherited.is_some(), why))?;
@@ -170,8 +169,9 @@ async fn start(
     let certificates = Arc::new(Certificates::read(config)?);
     let mesh = members::make_mesh(config, &roster, &certificates)?;
     let mut file = config.clone();
-    file.mount.files =
-        Some(health::decide_mount_mode(config, &mesh, roster.others(me), founded).await);
+    if file.mount.files.replace(true) == Some(false) && file.has_files() {
+        tracing::warn!("mount.files has no effect, and the mount holds directories and files; remove the setting");
+    }
     let runtime_config = Arc::new(RuntimeConfig::open(&directory, file));
     let config = &runtime_config.running();
 

@@ -109,10 +109,8 @@ pub fn snapshots() -> Vec<Vec<u8>> {
             position: Position { txid: Txid(9), checksum: Checksum(Checksum::FLAG | 5) },
         };
         [
-            encode(&Request::Database(header.clone())),
-            encode(&Request::DatabasePages(header.clone())),
+            encode(&Request::Database(header)),
             encode(&Part::Offer(offer)),
-            encode(&Part::Database(header)),
         ]
     });
     let vote = WireVote { term: 3, node: 1, committed: true };
@@ -122,7 +120,6 @@ pub fn snapshots() -> Vec<Vec<u8>> {
         encode(&Part::Chunk(Bytes::from_static(b"bytes"))),
         encode(&Part::Failed("a reason".into())),
         encode(&Reply::Installed(vote)),
-        encode(&Request::SnapshotPages { vote, meta: WireMeta::default() }),
         encode(&Part::Round { last: true }),
         encode(&Part::Pages { numbers: vec![1, 3], lz4: Bytes::from_static(b"pages") }),
         encode(&Reply::Ready),

@@ -44,6 +44,8 @@ mod spare_streams;
 mod staged_name;
 mod state;
 mod state_file;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod transfer_progress;
@@ -64,7 +66,7 @@ pub use offline::founding::{found, has_log};
 pub use offline::survivor::{Survivor, go_on_alone, look};
 pub use page_source::Offered;
 pub use page_source::Pages;
-pub use replica::{Applied, Content, IncomingDatabase, Replica, SnapshotDatabase};
+pub use replica::{Applied, Content, IncomingDatabase, Replica};
 pub use staged_name::StagedName;
 use state_file::StateFileError;
 pub use transfer_progress::DatabaseTransfer;

@@ -158,7 +158,7 @@ impl RaftNode {
         let halt = Halt::open(&config.directory)?;
         let directory = |source| RaftError::Directory { path: config.directory.clone(), source };
         let disk = Directory::new(&config.directory.join("log")).map_err(directory)?;
-        Inbox::clean(&config.directory, SystemTime::now()).map_err(directory)?;
+        crate::snapshot::pages::clean(&config.directory, SystemTime::now()).map_err(directory)?;
         let (file, content) = StateFile::open(&config.directory)?;
         let empty = content.is_none() && disk.list().map_err(directory)?.is_empty();
         let nothing_to_forget = config.peers.is_empty() || config.newcomer;

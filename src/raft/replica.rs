@@ -28,17 +28,8 @@ pub struct Applied {
     pub learners: Option<BTreeSet<NodeId>>,
 }
 
-/// A database on its way to another node.
-pub struct SnapshotDatabase {
-    pub name: DatabaseName,
-    pub incarnation: Incarnation,
-    /// The last log entry that the bytes hold.
-    pub index: u64,
-    /// An LTX file with all pages.
-    pub reader: Box<dyn io::Read + Send>,
-}
-
 /// A database from another node.
+#[derive(Clone)]
 pub struct IncomingDatabase {
     pub name: DatabaseName,
     pub incarnation: Incarnation,
@@ -49,9 +40,8 @@ pub struct IncomingDatabase {
 }
 
 /// The content of a database from another node.
+#[derive(Clone)]
 pub enum Content {
-    /// An LTX file.
-    Ltx(Box<dyn io::Read + Send>),
     /// A file of pages, which may be moved into the database's place.
     Pages(Arc<ReceivedPages>),
     /// This node already has the database at this position ([`Replica::is_at`]).
@@ -59,12 +49,12 @@ pub enum Content {
 }
 
 impl Content {
-    /// The bytes of a page, if that is known before it is read.
+    /// The bytes of a page, if any pages have come.
     #[must_use]
     pub fn page_size(&self) -> Option<u32> {
         match self {
             Content::Pages(pages) => Some(pages.file().page_size),
-            Content::Ltx(_) | Content::Here(_) => None,
+            Content::Here(_) => None,
         }
     }
 }
@@ -96,38 +86,18 @@ pub trait Replica: Send + Sync + 'static {
     /// has found no room, and this is called again. Any other error: the disk failed, and the node stops.
     fn make_durable(&self, up_to: EntryId) -> io::Result<()>;
 
-    /// All databases of `state`, each as of the entry of `state` or a later one. May block.
-    ///
-    /// # Errors
-    /// A database cannot be read. The snapshot is tried again.
-    fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>>;
-
-    /// This incarnation of a database, as of the entry `at_least` or a later one, for a node whose own copy is lost or
-    /// damaged, and must not be served (Rule 13). May block.
+    /// This incarnation of a database, as of the entry `at_least` or a later one, for a snapshot or for a node whose own
+    /// copy is lost or damaged (Rule 13). May block.
     ///
     /// # Errors
     /// The database is not here, or not current enough. The other node tries again, or asks another
     /// node.
-    fn database(
+    fn offer(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<SnapshotDatabase>;
-
-    /// Like [`Replica::database`], but page by page; `None`: the database can only be sent as an
-    /// LTX file. May block.
-    ///
-    /// # Errors
-    /// Like [`Replica::database`].
-    fn offer(
-        &self,
-        _name: &DatabaseName,
-        _incarnation: Incarnation,
-        _at_least: u64,
-    ) -> io::Result<Option<Offered>> {
-        Ok(None)
-    }
+    ) -> io::Result<Offered>;
 
     /// This node's own database of this name, whatever its incarnation and position. Pages that it
     /// shares with an incoming database are not sent.
@@ -152,6 +122,6 @@ pub trait Replica: Send + Sync + 'static {
     fn install_snapshot(
         &self,
         state: &State,
-        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+        databases: &mut dyn Iterator<Item = IncomingDatabase>,
     ) -> io::Result<()>;
 }

@@ -57,12 +57,12 @@ class Bench:
             self.filled = True
         return self._cluster
 
-    def fresh_cluster(self, nodes=3, directory=None, flat=False):
+    def fresh_cluster(self, nodes=3, directory=None):
         """One that nobody has used, in place of the one that there was."""
         self.remove_cluster()
         self.made += 1
         directory = directory or self.directory / f"dev{self.made}"
-        self._cluster = DevCluster(directory, nodes=nodes, program=self.options.program, flat=flat)
+        self._cluster = DevCluster(directory, nodes=nodes, program=self.options.program)
         return self._cluster.start()
 
     def remove_cluster(self):

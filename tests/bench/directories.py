@@ -41,11 +41,7 @@ STEPS = {
 
 def files(bench: Bench) -> None:
     bench.needs(8e6 * LARGE_MB * bench.options.runs)
-    flat = transactions(bench, bench.fresh_cluster(flat=True))
     cluster = bench.fresh_cluster()
-    with_files = transactions(bench, cluster)
-    what = "small transactions with mount.files"
-    bench.note(what, "/s", with_files, flat, Reach(ratio=1), "without")
     beside_peers(bench, cluster)
     commits_beside_a_large_file(bench, cluster)
     backup_of_a_small_change(bench, cluster)
@@ -55,12 +51,6 @@ def files(bench: Bench) -> None:
 
 def file_work(*arguments: object, deadline: float = 4 * LONG) -> dict[str, float]:
     return json.loads(run(sys.executable, FILE_WORK, *arguments, deadline=deadline).stdout)
-
-
-def transactions(bench: Bench, cluster: DevCluster) -> list[float]:
-    database = cluster.leader().db(DB)
-    work("prepare", database)
-    return bench.runs(("writes", database, bench.options.seconds, "FULL"))[0]
 
 
 def make_archive(directory: Path) -> Path:

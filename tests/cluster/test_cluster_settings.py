@@ -140,26 +140,13 @@ def test_a_restart_by_dev_ends_if_the_majority_is_lost_meanwhile(cluster):
     cluster.has_restarted(first)
 
 
-@pytest.mark.parametrize("is_new", [True, False])
-def test_without_mount_files_a_cluster_keeps_its_mode(tmp_path, is_new):
-    """A new cluster has files enabled. A flat cluster stays flat, even on a node that has lost its disk."""
+def test_asking_for_a_flat_mount_gives_a_warning_and_a_full_mount(tmp_path):
     with taking_down() as clusters:
-        cluster = DevCluster(tmp_path / "dev", flat=not is_new)
+        cluster = DevCluster(tmp_path / "dev", nodes=1, settings={"files: null": "files: false"})
+        cluster.options.append("--flat")
         clusters.append(cluster)
-        if is_new:
-            cluster.set_up()
-        else:
-            cluster.start().stop()
-            # Version 0.1.0 did not have this file.
-            for node in cluster.nodes:
-                (node.data / "mount-files").unlink()
-        cluster.configure({f"  files: {json.dumps(is_new)}\n": ""})
-        cluster.start()
-        emptied = cluster.node("n3")
-        cluster.kill(emptied)
-        shutil.rmtree(emptied.data)
-        cluster.restart(emptied)
-        for node in cluster.nodes:
-            assert running(node, "mount")["files"] is is_new
-            assert node.by_socket("/config")[1]["file"]["mount"]["files"] is is_new
-            assert (run("mkdir", node.mount / node.name, check=False).returncode == 0) is is_new
+        (node,) = cluster.start().nodes
+        assert "--flat has no effect" in cluster.dev_log.read_text()
+        node.wait_for_log("mount.files has no effect")
+        assert running(node, "mount")["files"] is True
+        run("mkdir", node.mount / "directory")

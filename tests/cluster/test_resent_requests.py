@@ -12,7 +12,7 @@ from crashes import crash_before_answer
 
 from harness import SqlError
 from harness.applications import Program
-from harness.tiers import singles, slow
+from harness.tiers import slow
 
 
 @pytest.fixture(scope="module")
@@ -58,10 +58,10 @@ CALLS = {
 }
 
 
-@singles(flat=[True, False], call=CALLS)
-def test_a_resent_file_call_succeeds(make_cluster, flat, call):
+@pytest.mark.parametrize("call", CALLS)
+def test_a_resent_file_call_succeeds(make_cluster, call):
     before, code, suffixes = CALLS[call]
-    cluster = make_cluster(nodes=1, flat=flat)
+    cluster = make_cluster(nodes=1)
     (node,) = cluster.nodes
     with Program(node.mount) as program:
         for number in itertools.count(1):

@@ -243,20 +243,3 @@ def test_litestream_beside_an_application(programs, tmp_path):
         replicator.terminate()
         end_process(replicator)
     assert b("os.listdir('.app.db-litestream')")
-
-
-def test_the_databases_of_a_flat_mount_survive_enabling_files(make_cluster, program_in):
-    cluster = make_cluster(nodes=1, flat=True)
-    cluster.create("app.db", TABLE, ROWS)
-    for old, new in [("false", "true"), ("true", "false")]:
-        cluster.configure({f"files: {old}": f"files: {new}"})
-        cluster.restart(cluster.nodes[0])
-        program = program_in(cluster.nodes[0].mount)
-        assert sql(program, "app.db", COUNT) == "40"
-        assert program("os.stat('app.db').st_mode") == 0o100660
-        names = {".lag", "app.db", "app.db-pos", "app.db-shm", "app.db-wal"}
-        assert set(program("os.listdir()")) == names
-        assert program.errno("os.mkdir('folder')") == (None if new == "true" else "EPERM")
-    upload = {"bytes": 4096, "sha256": "0" * 64}
-    code, answer = cluster.nodes[0].by_socket("/databases/a%2Fb/import", "POST", upload)
-    assert code == 400 and "mount.files" in answer["error"]

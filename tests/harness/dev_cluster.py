@@ -15,17 +15,16 @@ from harness.programs import PROGRAM
 
 class DevCluster(Cluster):
     def __init__(
-        self, directory, nodes=3, program=None, settings=None, user=None, flat=False, witness=False, litefs=None
+        self, directory, nodes=3, program=None, settings=None, user=None, witness=False, litefs=None
     ):  # fmt: skip
         """`settings` maps lines of each node's configuration to their replacements, before the first start. `user`
-        is the uid and gid that run the cluster instead of root. With `flat`, the mount takes only databases
-        (`--flat`). `litefs` is the path of a LiteFS, which is then the engine."""
+        is the uid and gid that run the cluster instead of root. `litefs` is the path of a LiteFS, which is then the engine."""
         super().__init__(directory)
         self.count, self.program, self.litefs = nodes, Path(program or PROGRAM), litefs
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
         self.options = (
-            ["--flat"] * flat + ["--witness"] * witness + ["--engine=litefs"] * bool(litefs)
+            ["--witness"] * witness + ["--engine=litefs"] * bool(litefs)
         )
         self.dev_log = self.directory.with_suffix(".dev.log")
         if litefs:

@@ -398,7 +398,6 @@ def test_the_module_changes_the_mode_of_no_mount_by_itself(evaluate):
         assert {"backup", "webhooks"}.isdisjoint(made["source"])
     (made,) = evaluate(module("settings.mount = { files = false; exec = false; };"))["made"]
     assert made["source"] == {"mount": {"files": False, "exec": False}}
-    assert evaluate(f"(import {DECLARATIVE})")["configuration"]["mount"]["files"] is True
 
 
 def test_the_native_library_is_preloaded_by_a_path_that_no_upgrade_changes(evaluate):

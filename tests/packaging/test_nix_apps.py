@@ -155,7 +155,6 @@ STATE = 'StateDirectory = "web";'
 @pytest.mark.parametrize(
     ("settings", "service", "said"),
     [
-        ("apps.web = { }; settings.mount.files = false;", STATE, "needs the embedded engine"),
         ('addedApps.enable = true; engine = "litefs";', STATE, "needs the embedded engine"),
         (
             'apps.web = { }; apps.all = { service = "web"; everyMachine = true; };',

@@ -155,7 +155,6 @@ impl Cluster {
             config.data_dir = directory.join("disk/data");
             config.mount.path = directory.join("mount");
             config.mount.passthrough = passthrough;
-            config.mount.files = Some(true);
             config.mesh.listen = at(ports[id as usize - 1]);
             config.mesh.tls.ca = tls.join("ca.crt");
             config.mesh.tls.cert = tls.join("node.crt");

@@ -17,10 +17,7 @@ use crate::transactions::{Locks, Transaction, history, snapshot};
 #[test]
 fn a_database_that_is_installed_survives_a_cut_at_every_operation() {
     for wal in [true, false] {
-        for as_pages in [false, true] {
-            let subject = Install { as_pages, ..Install::new(wal) };
-            everywhere("install", &subject, Effort::asked(1, 20).sparing(3));
-        }
+        everywhere("install", &Install::new(wal), Effort::asked(1, 20).sparing(3));
     }
 }
 
@@ -36,8 +33,6 @@ enum Note {
 
 struct Install {
     wal: bool,
-    /// It comes as a file of pages, not as LTX.
-    as_pages: bool,
     ours: Vec<Transaction>,
     theirs: Transaction,
 }
@@ -56,7 +51,7 @@ impl Install {
         ];
         let theirs = history(PAGE_SIZE, wal, &common);
         let theirs = snapshot(PAGE_SIZE, theirs.last().unwrap());
-        Self { wal, as_pages: false, ours: history(PAGE_SIZE, wal, &common), theirs }
+        Self { wal, ours: history(PAGE_SIZE, wal, &common), theirs }
     }
 }
 
@@ -138,29 +133,12 @@ impl Subject for Install {
             notes(Note::Durable(number + 1));
         }
         notes(Note::Installing);
-        match (self.wal, self.as_pages) {
-            (true, false) => database.snapshot_installer().append_snapshot(
-                &self.theirs.ltx[..],
-                INSTALLED,
-                THEIRS,
-            ),
-            (false, false) => database.snapshot_installer().install_in_place(
-                &self.theirs.ltx[..],
-                INSTALLED,
-                THEIRS,
-            ),
-            (true, true) => database.snapshot_installer().append_pages(
-                &self.pages(directory),
-                INSTALLED,
-                THEIRS,
-            ),
-            (false, true) => database.snapshot_installer().install_pages_in_place(
-                &self.pages(directory),
-                INSTALLED,
-                THEIRS,
-            ),
+        let (installer, pages) = (database.snapshot_installer(), self.pages(directory));
+        if self.wal {
+            installer.append_pages(&pages, INSTALLED, THEIRS).unwrap();
+        } else {
+            installer.install_pages_in_place(&pages, INSTALLED, THEIRS).unwrap();
         }
-        .unwrap();
         database.checkpoints().make_durable(INSTALLED, 0).unwrap();
         notes(Note::Installed);
     }
@@ -206,7 +184,7 @@ impl Subject for Install {
         {
             database
                 .snapshot_installer()
-                .install_in_place(&self.theirs.ltx[..], INSTALLED, THEIRS)
+                .install_pages_in_place(&self.pages(directory), INSTALLED, THEIRS)
                 .unwrap();
             database.checkpoints().make_durable(INSTALLED, 0).unwrap();
             notes(Note::Installed);

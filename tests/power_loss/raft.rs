@@ -1,20 +1,19 @@
 //! Raft on one node: the log with its segments, votes, marks and purges, the state file, and the staged
 //! files that entries name.
 
-use std::io::Read;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use litefs_py_base::{
-    Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
+    Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid,
 };
-use litefs_py_logic::cluster::{Command, Commit, Effect, Payload, State};
+use litefs_py_logic::cluster::{Command, Commit, Payload};
 use litefs_py_mesh::{Ca, Identity, Mesh, MeshConfig, Peer};
+use litefs_py_raft::testing::{TestDatabases, TestReplica};
 use litefs_py_raft::{
-    Applied, Compaction, IncomingDatabase, LogConfig, Member, RaftConfig, RaftNode, Replica,
-    SnapshotDatabase, StagedDirectory, StagedFiles, stage,
+    Compaction, LogConfig, Member, RaftConfig, RaftNode, StagedDirectory, StagedFiles, stage,
 };
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
@@ -36,8 +35,8 @@ enum Note {
     Committed(usize),
     /// This node led in this term.
     Led(u64),
-    /// The databases hold durably so many transactions, the last of them by this entry.
-    Durable(usize, EntryId),
+    /// The databases hold this durably.
+    Durable(TestDatabases),
 }
 
 struct Group {
@@ -76,83 +75,16 @@ fn is_staged(number: usize) -> bool {
     number % 7 == 5
 }
 
-/// The database: its transactions' bytes, each checked when it comes.
-struct Transactions {
-    staged: Arc<dyn StagedFiles>,
-    /// How many transactions, and by which entry the last came.
-    now: Mutex<(usize, EntryId)>,
-    durable: Mutex<Vec<(usize, EntryId)>>,
-}
-
-impl Replica for Transactions {
-    fn begins(&self, _: &State) -> std::io::Result<()> {
-        Ok(())
-    }
-
-    fn applied(&self, applied: Applied) {
-        let mut now = self.now.lock().unwrap();
-        let (Some(Command::Commit(commit)), Some(Effect::Accepted { index, .. })) =
-            (applied.command, applied.effect)
-        else {
-            return;
-        };
-        // The entries after the state file are delivered again.
-        if index <= now.1.index {
-            return;
-        }
-        let number = commit.id.sequence as usize;
-        assert_eq!(number, now.0, "transactions come one after the other");
-        let bytes = match commit.payload {
-            Payload::Inline(bytes) => bytes.to_vec(),
-            Payload::Staged { sha256, .. } => {
-                let mut bytes = Vec::new();
-                let mut file = self.staged.open(sha256).expect("the staged file is there");
-                file.read_to_end(&mut bytes).unwrap();
-                bytes
-            }
-        };
-        assert!(bytes == content(number), "transaction {number} has other bytes");
-        *now = (number + 1, applied.entry);
-    }
-
-    fn make_durable(&self, _: EntryId) -> std::io::Result<()> {
-        let now = *self.now.lock().unwrap();
-        self.durable.lock().unwrap().push(now);
-        Ok(())
-    }
-
-    fn databases_for_snapshot(&self, _: &State) -> std::io::Result<Vec<SnapshotDatabase>> {
-        Err(std::io::ErrorKind::Unsupported.into())
-    }
-
-    fn database(
-        &self,
-        _: &DatabaseName,
-        _: Incarnation,
-        _: u64,
-    ) -> std::io::Result<SnapshotDatabase> {
-        Err(std::io::ErrorKind::Unsupported.into())
-    }
-
-    fn install_snapshot(
-        &self,
-        _: &State,
-        _: &mut dyn Iterator<Item = std::io::Result<IncomingDatabase>>,
-    ) -> std::io::Result<()> {
-        Err(std::io::ErrorKind::Unsupported.into())
-    }
-}
-
 struct Life<'a> {
     of: &'a Group,
     node: RaftNode,
-    replica: Arc<Transactions>,
+    replica: Arc<TestReplica>,
     staged: Arc<dyn StagedFiles>,
     term: u64,
 }
 
 impl Group {
-    async fn begin(&self, directory: &Path, durable: (usize, EntryId)) -> Life<'_> {
+    async fn begin(&self, directory: &Path, durable: TestDatabases) -> Life<'_> {
         // As the node's data directory does at each start.
         for part in ["raft", "staged"] {
             std::fs::create_dir_all(directory.join(part)).unwrap();
@@ -171,11 +103,7 @@ impl Group {
         let staged =
             StagedDirectory::open(&directory.join("staged")).expect("the staged files open");
         let staged: Arc<dyn StagedFiles> = Arc::new(staged.keeping(Duration::ZERO));
-        let replica = Arc::new(Transactions {
-            staged: Arc::clone(&staged),
-            now: Mutex::new(durable),
-            durable: Mutex::default(),
-        });
+        let replica = TestReplica::new(durable, Arc::clone(&staged));
         let config = RaftConfig {
             bootstrap: Some([(ME, member)].into()),
             heartbeat: Duration::from_millis(10),
@@ -196,8 +124,16 @@ impl Group {
 }
 
 impl Life<'_> {
+    /// How many transactions the database has. It checks that they are whole, and in their order.
     fn count(&self) -> usize {
-        self.replica.now.lock().unwrap().0
+        let database = self.replica.databases().remove(&self.of.database);
+        let bytes = database.map(|database| database.bytes).unwrap_or_default();
+        let (mut rest, mut count) = (&bytes[..], 0);
+        while !rest.is_empty() {
+            rest = rest.strip_prefix(&content(count)[..]).expect("the next transaction's bytes");
+            count += 1;
+        }
+        count
     }
 
     /// The next transaction.
@@ -235,10 +171,10 @@ impl Life<'_> {
     async fn compact(&self, notes: &mut dyn FnMut(Note)) {
         // What the databases hold is noted before the state file is written, so that it is known at
         // every cut in between.
-        let (count, entry) = *self.replica.now.lock().unwrap();
-        notes(Note::Durable(count, entry));
+        let databases = self.replica.databases();
+        notes(Note::Durable(databases.clone()));
         self.node.compact().await.unwrap();
-        assert!(self.replica.durable.lock().unwrap().iter().all(|(n, _)| *n <= count));
+        assert!(self.replica.databases() == databases);
     }
 }
 
@@ -247,7 +183,7 @@ impl Subject for Group {
 
     fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
         live(|| async {
-            let mut durable = (0, EntryId::default());
+            let mut durable = TestDatabases::new();
             for _ in 0..3 {
                 let life = self.begin(directory, durable).await;
                 notes(Note::Led(life.term));
@@ -255,7 +191,7 @@ impl Subject for Group {
                     life.commit(notes).await;
                 }
                 life.compact(notes).await;
-                durable = *life.replica.now.lock().unwrap();
+                durable = life.replica.databases();
                 for _ in 0..4 {
                     life.commit(notes).await;
                 }
@@ -267,12 +203,12 @@ impl Subject for Group {
     fn start(&self, directory: &Path, known: &[Note], go_on: Option<Notes<'_, Note>>) {
         let mut committed = 0;
         let mut led = 0;
-        let mut durable = (0, EntryId::default());
+        let mut durable = TestDatabases::new();
         for note in known {
             match note {
                 Note::Committed(number) => committed = number + 1,
                 Note::Led(term) => led = *term,
-                Note::Durable(count, entry) => durable = (*count, *entry),
+                Note::Durable(databases) => durable.clone_from(databases),
             }
         }
         live(|| async {

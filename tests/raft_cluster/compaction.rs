@@ -25,7 +25,7 @@ async fn a_compacted_node_starts_again() {
             (status.log_bytes < 20_000 && status.purged.is_some()).then_some(status)
         })
         .await;
-        let durable_to = world.running[&leader].replica.inner.lock().unwrap().durable_to;
+        let durable_to = world.running[&leader].replica.state.lock().durable_to;
         assert!(durable_to.index >= status.purged.unwrap().index);
         for _ in 0..10 {
             world.write("a.db", 50).await;
@@ -35,7 +35,7 @@ async fn a_compacted_node_starts_again() {
         world.start(leader).await;
         // The committed data is there immediately after the start.
         let database = world.running[&leader].replica.databases().into_values().next().unwrap();
-        let told = world.running[&leader].replica.inner.lock().unwrap().applied.len();
+        let told = world.running[&leader].replica.state.lock().applied.len();
         assert!(database.bytes.len() >= expected - 50, "round {round}");
         assert!(told < 30, "{told} entries told again");
         assert_eq!(world.leader().await, leader);
@@ -70,7 +70,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     }
     world.start(behind).await;
     world.converged(leader).await;
-    assert_eq!(world.running[&behind].replica.inner.lock().unwrap().snapshots, 1);
+    assert_eq!(world.running[&behind].replica.state.lock().snapshots, 1);
     // A leader that has not heard of the end of its snapshot sends another one.
     until("the leader's note of it", || async {
         (world.node(leader).status().peers[&behind].lag == 0).then_some(())
@@ -81,7 +81,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     world.write("b.db", 10).await;
     world.start(behind).await;
     world.converged(leader).await;
-    assert_eq!(world.running[&behind].replica.inner.lock().unwrap().snapshots, 0);
+    assert_eq!(world.running[&behind].replica.state.lock().snapshots, 0);
 }
 
 /// A snapshot of databases larger than a frame. Rule 73: the tree is read last, so it has the files of all their rows.
@@ -101,7 +101,7 @@ async fn a_new_node_gets_large_databases() {
     world.start(NodeId(2)).await;
     world.node(leader).add_learner(NodeId(2), world.member(NodeId(2))).await.unwrap();
     world.converged(leader).await;
-    assert_eq!(world.running[&NodeId(2)].replica.inner.lock().unwrap().snapshots, 1);
-    let sent = world.running[&leader].replica.inner.lock().unwrap().sent.clone();
+    assert_eq!(world.running[&NodeId(2)].replica.state.lock().snapshots, 1);
+    let sent = world.running[&leader].replica.state.lock().sent.clone();
     assert_eq!(sent.iter().position(DatabaseName::is_tree), Some(2), "{sent:?}");
 }

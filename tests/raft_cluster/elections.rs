@@ -90,8 +90,7 @@ async fn without_a_quorum_no_proposal_succeeds() {
     }
     let payload = litefs_py_logic::cluster::Payload::Inline(vec![1].into());
     let command = world.commit(leader, "a.db", payload);
-    let term = world.node(leader).leadership().borrow().term;
-    let proposed = world.propose(leader, term, command);
+    let proposed = world.propose(leader, command);
     assert!(timeout(Duration::from_millis(500), proposed).await.is_err());
     assert!(world.node(leader).read_index(Duration::from_millis(200)).await.is_err());
     until("an old quorum", || async {
@@ -137,9 +136,8 @@ async fn latency_of_a_proposal() {
     for _ in 0..2_000 {
         let payload = litefs_py_logic::cluster::Payload::Inline(vec![1; 500].into());
         let command = world.commit(leader, "a.db", payload);
-        let term = world.node(leader).leadership().borrow().term;
         let began = Instant::now();
-        world.propose(leader, term, command).await.unwrap();
+        world.propose(leader, command).await.unwrap();
         times.push(began.elapsed());
     }
     times.sort();

@@ -3,6 +3,5 @@
 
 mod compaction;
 mod elections;
-mod replica;
 mod staged;
 mod world;

@@ -25,7 +25,7 @@ async fn followers_fetch_staged_files() {
     let name = stage(&world.running[&leader].staged, &bytes).unwrap();
     let payload = Payload::Staged { sha256: name.sha256, len: name.len };
     let command = world.commit(leader, "a.db", payload);
-    world.propose(leader, term, command).await.unwrap();
+    world.propose(leader, command).await.unwrap();
     world.converged(leader).await;
     for running in world.running.values() {
         assert_eq!(running.replica.databases().into_values().next().unwrap().bytes, bytes);
@@ -66,9 +66,8 @@ async fn large_commit_without_a_node() -> (World, NodeId, NodeId) {
     world.kill(absent).await;
     let name = stage(&world.running[&leader].staged, &vec![7; 500_000]).unwrap();
     let payload = Payload::Staged { sha256: name.sha256, len: name.len };
-    let term = world.node(leader).leadership().borrow().term;
     let command = world.commit(leader, "a.db", payload);
-    world.propose(leader, term, command).await.unwrap();
+    world.propose(leader, command).await.unwrap();
     world.converged(leader).await;
     world.node(leader).compact().await.unwrap();
     (world, leader, absent)
@@ -91,7 +90,7 @@ async fn a_large_transaction_frees_its_space_without_further_writes() {
     assert!(world.node(leader).status().log_bytes > 500_000, "it stays for the absent node");
     world.start(absent).await;
     world.converged(leader).await;
-    assert_eq!(world.running[&absent].replica.inner.lock().unwrap().snapshots, 0);
+    assert_eq!(world.running[&absent].replica.state.lock().snapshots, 0);
     until_nothing_is_staged(&world).await;
 }
 

@@ -19,13 +19,12 @@ use litefs_py_logic::cluster::{Command, Commit, Payload};
 use litefs_py_mesh::{
     Ca, Handlers, Listening, Mesh, MeshConfig, NoJoins, NoStreams, Peer, PeerEventKind,
 };
+use litefs_py_raft::testing::{TestDatabases, TestReplica};
 use litefs_py_raft::{
     Compaction, LogConfig, Member, ProposeError, RaftConfig, RaftNode, StagedDirectory, StagedFiles,
 };
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::replica::{Database, TestReplica};
 
 /// A generous timeout, which allows for a busy machine.
 pub const SOON: Duration = Duration::from_mins(1);
@@ -46,7 +45,7 @@ pub struct World {
     peers: Vec<Peer>,
     directories: BTreeMap<NodeId, TempDir>,
     pub running: BTreeMap<NodeId, Running>,
-    durable: BTreeMap<NodeId, BTreeMap<DatabaseName, Database>>,
+    durable: BTreeMap<NodeId, TestDatabases>,
     pub compaction: Compaction,
     /// How long a staged file stays that no entry refers to.
     pub retention: Duration,
@@ -164,7 +163,7 @@ impl World {
             StagedDirectory::open(&directory.join("staged")).unwrap().keeping(self.retention),
         );
         let durable = self.durable.get(&id).cloned().unwrap_or_default();
-        let replica = Arc::new(TestReplica::new(durable, Arc::clone(&staged)));
+        let replica = TestReplica::new(durable, Arc::clone(&staged));
         let members = self.peers.iter().take(self.first);
         let members: BTreeMap<_, _> = members.map(|peer| (peer.id, self.member(peer.id))).collect();
         let others = members.keys().copied().filter(|peer| *peer != id).collect();
@@ -221,8 +220,7 @@ impl World {
         // Only so that the directory can be opened again in the same process.
         node.stop().await;
         drop(node);
-        let inner = replica.inner.lock().unwrap();
-        self.durable.insert(id, inner.durable.clone());
+        self.durable.insert(id, replica.state.lock().durable.clone());
     }
 
     pub fn directory(&self, id: NodeId) -> &std::path::Path {
@@ -270,22 +268,9 @@ impl World {
     }
 
     /// Proposes a command on the leader, and waits until it is applied there.
-    pub async fn propose(
-        &self,
-        leader: NodeId,
-        term: u64,
-        command: Command,
-    ) -> Result<EntryId, ProposeError> {
+    pub async fn propose(&self, leader: NodeId, command: Command) -> Result<EntryId, ProposeError> {
         let Running { node, replica, .. } = &self.running[&leader];
-        let id = command.id();
-        let mut applied = node.applied();
-        node.submit(leader, term, command).await?;
-        loop {
-            if let Some(entry) = replica.entry_of(id) {
-                return Ok(entry);
-            }
-            applied.changed().await.map_err(|error| ProposeError::Stopped(error.to_string()))?;
-        }
+        replica.propose(node, command).await
     }
 
     /// Commits this many bytes, and waits until the leader has applied them.
@@ -296,8 +281,7 @@ impl World {
         let patience = if self.election == NEVER { SOON } else { Duration::from_secs(1) };
         until("a commit", || async {
             let leader = self.leader().await;
-            let term = self.node(leader).leadership().borrow().term;
-            timeout(patience, self.propose(leader, term, command.clone())).await.ok()?.ok()
+            timeout(patience, self.propose(leader, command.clone())).await.ok()?.ok()
         })
         .await
     }

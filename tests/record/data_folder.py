@@ -45,7 +45,7 @@ def rows(node, name, first, last):
 
 def main():
     with tempfile.TemporaryDirectory() as directory:
-        cluster = DevCluster(Path(directory) / "dev", nodes=1, settings=SETTINGS, flat=True)
+        cluster = DevCluster(Path(directory) / "dev", nodes=1, settings=SETTINGS)
         try:
             (node,) = cluster.start().nodes
             fill(cluster, node)

@@ -6,7 +6,6 @@ import signal
 import subprocess
 
 import backups
-import flat
 import nodes
 import pair
 import pytest
@@ -125,13 +124,14 @@ def test_a_pair_of_a_release_keeps_its_loan_and_its_added_application(places, ar
 
 
 @pytest.mark.parametrize("archive", FLAT, ids=lambda path: path.parent.name)
-def test_a_flat_cluster_of_a_release_stays_flat_and_keeps_its_data(places, archive):
+def test_a_flat_cluster_of_a_release_gets_files_and_keeps_its_data(places, archive):
     install(archive, places)
     start_all(places)
     expected = read(archive.with_name("flat.json"))
     check_shown(places, expected)
+    places["n1"].sh("mkdir /litefs/directory; head -c 5M /dev/urandom >/litefs/directory/file")
     check_new_writes(places, expected["n1"]["databases"])
-    flat.check_is_flat(places)
+    assert places["n3"].sh("wc -c </litefs/directory/file").stdout.strip() == str(5 << 20)
 
 
 @pytest.mark.parametrize("archive", UNFINISHED, ids=lambda path: path.parent.name)

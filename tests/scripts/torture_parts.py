@@ -61,7 +61,7 @@ def cargo(minutes: int, test: str, *arguments: str) -> Part:
     command = ["cargo", "test", "--locked", "--profile=dev", f"--test={test}"]
     commands = [cached("debug", *command, "--no-run"), [*command, "--", *arguments]]
     return Part(
-        Step("", commands, count_cargo), (*PROGRAM, f"tests/{test}", "tests/common"), minutes
+        Step("", commands, count_cargo), (*PROGRAM, f"tests/{test}"), minutes
     )
 
 
@@ -153,7 +153,6 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "nemesis-litefs": nemesis(12, *series, "--litefs"),
         "nemesis-io-uring": over_io_uring(nemesis(12, *series)),
         "nemesis-write-behind": nemesis(6, "run", chosen, "--write-behind", "--seconds=300"),
-        "nemesis-flat": nemesis(6, "run", chosen, "--flat", "--seconds=300"),
         "nemesis-versions": beside(FIRST_RELEASE, nemesis(12, *series)),
         "nemesis-previous": beside(PREVIOUS_RELEASE, nemesis(12, *series)),
         "operator": nemesis(6, *operator),

@@ -23,7 +23,7 @@ use litefs_py_node::wiring::{self, Wiring};
 use litefs_py_raft::links::{Links, Stream};
 use litefs_py_raft::{
     Applied, Compaction, IncomingDatabase, LogConfig, Member, Offered, Pages, RaftConfig,
-    RaftError, RaftHandlers, RaftNode, Replica, SnapshotDatabase,
+    RaftError, RaftHandlers, RaftNode, Replica,
 };
 use litefs_py_store::StoreError;
 use tokio::runtime::{Builder, Handle};
@@ -283,25 +283,12 @@ impl Replica for Observed {
         self.databases.make_durable(up_to)
     }
 
-    fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>> {
-        self.databases.databases_for_snapshot(state)
-    }
-
-    fn database(
-        &self,
-        name: &DatabaseName,
-        incarnation: Incarnation,
-        at_least: u64,
-    ) -> io::Result<SnapshotDatabase> {
-        self.databases.database(name, incarnation, at_least)
-    }
-
     fn offer(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Option<Offered>> {
+    ) -> io::Result<Offered> {
         self.databases.offer(name, incarnation, at_least)
     }
 
@@ -320,15 +307,13 @@ impl Replica for Observed {
     fn install_snapshot(
         &self,
         state: &State,
-        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+        databases: &mut dyn Iterator<Item = IncomingDatabase>,
     ) -> io::Result<()> {
         add(&COUNTS.snapshots);
         self.sim.ledger.lock().unwrap().installs(self.me, state.applied().index);
         // A database in the snapshot may be ahead of the state, and has an index of its own.
         let mut databases = databases.inspect(|incoming| {
-            if let Ok(incoming) = incoming {
-                self.sim.ledger.lock().unwrap().installs(self.me, incoming.index);
-            }
+            self.sim.ledger.lock().unwrap().installs(self.me, incoming.index);
         });
         self.databases.install_snapshot(state, &mut databases)
     }

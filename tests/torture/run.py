@@ -38,7 +38,6 @@ from version_faults import (
     EARLIER,
     can_leave_wal,
     is_known_exit,
-    knows_files,
     knows_members,
     left_out,
     limits,
@@ -74,8 +73,6 @@ def settings(seed, nodes):
 class Run:
     # Whether all nodes have events with ids.
     has_events = not EARLIER
-    # Whether all nodes can have `mount.files`.
-    has_files = not EARLIER or knows_files()
     subscribers = ()
 
     def __init__(self, options, directory):
@@ -86,7 +83,6 @@ class Run:
         if options.write_behind:
             # On a fast machine, that application writes up to 12 MB a second, which the nodes keep for three minutes.
             self.settings["disk"] = "4g"
-        self.settings["files"] = self.has_files = self.has_files and not options.flat
         nodes = directory / "nodes"
         self.daemons = SupervisedCluster(
             nodes, options.nodes, newest_build(), self.events, self.settings
@@ -160,13 +156,10 @@ class Run:
         self.leave_wal(names, random.Random(f"{seed}:journals"))
         names = sorted([*names, STILL])
         directory = self.directory / f"round-{number}"
-        if self.has_files:
-            run("mkdir", self.daemons.nodes[0].mount / directory.name)
-            clients += file_judge.plan(self.daemons.nodes, directory, not EARLIER)
-        else:
-            self.check_flat_mounts(directory.name)
+        run("mkdir", self.daemons.nodes[0].mount / directory.name)
+        clients += file_judge.plan(self.daemons.nodes, directory, not EARLIER)
         uploads = f"{directory.name}/{file_worker.UPLOADS}"
-        restores_directory = self.has_files and self.settings["backup"]
+        restores_directory = self.settings["backup"]
         if restores_directory:
             final.shell(self.daemons.nodes[0], uploads, "CREATE TABLE uploads(name);", mode="rwc")
         behind = WriteBehind(self.daemons.nodes, directory) if self.options.write_behind else None
@@ -234,8 +227,7 @@ class Run:
 
     def verdict(self, directory, databases, begin):
         before = len(self.report.problems)
-        if self.has_files:
-            self.look_at_files(directory)
+        self.look_at_files(directory)
         tally, found = judge.judge(directory, self.daemons, databases, self.events)
         for name, anomalies in found.items():
             for anomaly in anomalies:
@@ -261,12 +253,6 @@ class Run:
         )
         if len(self.report.problems) == before and not self.options.keep:
             shutil.rmtree(directory)
-
-    def check_flat_mounts(self, name):
-        for node in self.daemons.nodes:
-            with contextlib.suppress(OSError):
-                (node.mount / name).mkdir()
-                self.problem("not flat", f"the mount of {node.name} takes a directory")
 
     def look_at_files(self, directory):
         nodes = self.daemons.nodes
@@ -367,7 +353,6 @@ def parse():
     )
     parser.add_argument("--first", default="", help="faults with which each round begins")
     parser.add_argument("--without", default="", help="faults that are left out")
-    parser.add_argument("--flat", action="store_true", help="a mount that takes only databases")
     parser.add_argument(
         "--write-behind", action="store_true", help="also run an application that has it"
     )
@@ -385,8 +370,8 @@ def parse():
         name for name in FAULTS if options.nodes == 2 or name not in witness_faults.NAMES
     ]
     impossible = left_out()
-    if options.flat or EARLIER:
-        impossible |= dict.fromkeys(file_faults.NAMES, "needs files, and this version on all nodes")
+    if EARLIER:
+        impossible |= dict.fromkeys(file_faults.NAMES, "needs this version on all nodes")
     options.left_out = {name: why for name, why in impossible.items() if name in picked + first}
     options.first = [name for name in first if name not in impossible]
     options.faults = [name for name in picked if name not in [*without, *options.left_out]]

@@ -142,7 +142,6 @@ class SupervisedCluster(Cluster):
             "mount": {
                 "path": str(node.mount),
                 "passthrough": self.settings["passthrough"],
-                **({"files": self.settings["files"]} if "files" in self.settings else {}),
                 # The directories of a run are removed when it is over.
                 "immutable": "off",
             },

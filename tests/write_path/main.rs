@@ -1,28 +1,25 @@
 //! The write path from a stock SQLite client to the files of other nodes, over a log in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
+mod client;
+mod cluster;
 mod snapshots;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Client, Cluster, Newcomer, eventually, sqlite};
-use litefs_py_base::DatabaseName;
+use client::{Client, sqlite};
+use cluster::Cluster;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::testing::{TestNode, until as eventually};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
 use litefs_py_commit::{Database, Settings};
 use litefs_py_logic::sqlite::locks;
 
-/// Runs a test that needs mounts within a runtime of its own.
 fn with_cluster(nodes: u64, settings: Settings, test: impl FnOnce(&Cluster)) {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let _inside = runtime.enter();
-    let cluster = Cluster::start(nodes, settings);
-    test(&cluster);
+    test(&Cluster::start(nodes, settings));
 }
 
 #[test]
@@ -79,19 +76,19 @@ fn a_commit_waits_for_the_log() {
         });
         let mut reader = Client::open(&path);
         assert_eq!(reader.run("select count(*) from t"), "0");
-        cluster.stop_log(true);
-        let before = cluster.refused();
+        cluster.log.faults.lock().lacks_quorum = true;
+        let before = cluster.log.refused.load(Ordering::SeqCst);
         let writer = {
             let path = path.clone();
             std::thread::spawn(move || sqlite(&path, "insert into t values(1)"))
         };
-        eventually("it is proposed again and again", || cluster.refused() > before + 2);
+        eventually("it is proposed again and again", || cluster.log.refused.load(Ordering::SeqCst) > before + 2);
         assert_eq!(reader.run("select count(*) from t"), "0");
         // That includes a new reader that runs as root. SQLite then changes the owner of the WAL, whose inode is
         // locked.
         assert_eq!(sqlite(&path, "select count(*) from t"), Ok("0".into()));
         assert!(!writer.is_finished());
-        cluster.stop_log(false);
+        cluster.log.heal();
         assert_eq!(writer.join().unwrap(), Ok(String::new()));
         assert_eq!(reader.run("select count(*) from t"), "1");
     });
@@ -116,14 +113,14 @@ fn nothing_is_applied_beneath_a_holder() {
         assert_eq!(app.run("update t set a = a + 1"), "");
         // Cut off, it cannot say what it holds to the leader of another term.
         cluster.cut(2);
-        cluster.lead(1);
+        cluster.log.elect(NodeId(1));
         assert_eq!(sqlite(&path(1), "update t set a = a + 10"), Ok(String::new()));
-        let entries = cluster.entries();
-        cluster.heal();
+        let entries = cluster.log.last_index();
+        cluster.log.heal();
         let barrier = |limit| {
             let barrier =
                 cluster.nodes[1].databases.visibility().barrier(Duration::from_millis(limit));
-            tokio::runtime::Handle::current().block_on(barrier)
+            cluster.nodes[1].runtime.block_on(barrier)
         };
         let too_early = barrier(300).unwrap_err().to_string();
         assert!(too_early.contains("does not show"), "{too_early}");
@@ -131,7 +128,7 @@ fn nothing_is_applied_beneath_a_holder() {
         assert!(lag >= 300, "what readers do not see yet counts as lag: {lag}");
         assert!(shows(2, "0"));
         assert!(app.run("commit").starts_with("error"));
-        assert_eq!(cluster.entries(), entries, "not even proposed");
+        assert_eq!(cluster.log.last_index(), entries, "not even proposed");
         barrier(10_000).unwrap();
         assert!(shows(2, "10"));
         assert_eq!(cluster.nodes[1].databases.lag_ms(), 0);
@@ -274,7 +271,7 @@ fn a_deleted_database_stays_on_disk_until_the_commit_mark_is_durable() {
         assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
         let file = cluster.database(1, "app.db").store().directory().join("database");
         let syncs = || cluster.log.mark_syncs.load(Ordering::SeqCst);
-        let slow_disk = cluster.log.mark.lock().unwrap();
+        let slow_disk = cluster.log.mark.lock();
         let before = syncs();
         let deletion = std::thread::spawn(move || std::fs::remove_file(path));
         eventually("the deletion has begun", || syncs() > before || !file.exists());
@@ -310,7 +307,7 @@ fn a_file_without_its_directory_is_refused() {
         eventually("it is in WAL mode", || {
             sqlite(&path, "pragma journal_mode") == Ok("wal".into())
         });
-        let elsewhere = cluster.directory.path().join("elsewhere");
+        let elsewhere = cluster.nodes[0].directory.path().join("elsewhere");
         std::fs::create_dir(&elsewhere).unwrap();
         std::fs::write(elsewhere.join("app.db"), "").unwrap();
         let bound = |sql: &str| {
@@ -375,7 +372,7 @@ fn a_restart_leaves_a_waiting_writer_to_the_next_daemon() {
         let reserved = request(7, LockFile::Database, byte(locks::RESERVED), LockKind::Exclusive);
         let waiting = send(&cluster.database(2, "app.db"), reserved);
         let make_way = cluster.nodes[1].databases.closing().make_way(Duration::ZERO);
-        assert!(tokio::runtime::Handle::current().block_on(make_way));
+        assert!(cluster.nodes[1].runtime.block_on(make_way));
 
         assert_eq!(holder.run("rollback"), "");
         // The lock goes to the second node first, and only comes back if nobody uses it there.
@@ -511,14 +508,14 @@ fn a_large_transaction_is_not_forgotten_over_many_small_ones() {
                 .iter()
                 .all(|path| sqlite(path, "pragma journal_mode") == Ok("wal".into()))
         });
-        cluster.hold_staging(true);
+        cluster.log.faults.lock().holds_staging = true;
         let writer =
             std::thread::spawn(move || sqlite(&large, "insert into t values(randomblob(500000))"));
-        eventually("its file is on its way", || cluster.staging() == 1);
+        eventually("its file is on its way", || cluster.log.stagings.load(Ordering::SeqCst) > 0);
         let many = litefs_py_logic::cluster::KEPT_VERDICTS + 50;
         let inserts = "insert into t values(1);".repeat(many);
         assert_eq!(sqlite(&small, &inserts), Ok(String::new()));
-        cluster.hold_staging(false);
+        cluster.log.heal();
         assert_eq!(writer.join().unwrap(), Ok(String::new()));
         eventually("both nodes have it", || {
             (1..=2).all(|node| {
@@ -532,15 +529,15 @@ const RESERVED: ByteRange = ByteRange { start: locks::RESERVED, end: locks::RESE
 
 /// Returns a node that has applied half of a log of so many rows, its database, and the number of entries in the half
 /// and in the whole log.
-fn halfway(cluster: &Cluster, rows: usize) -> (Newcomer, Arc<Database>, usize, usize) {
+fn halfway(cluster: &Cluster, rows: usize) -> (TestNode, Arc<Database>, u64, u64) {
     let path = cluster.path(1, "app.db");
     assert_eq!(sqlite(&path, "create table t(a)"), Ok(String::new()));
     let writes = "insert into t values(randomblob(2000));".repeat(rows);
     assert_eq!(sqlite(&path, &writes), Ok(String::new()));
-    let half = cluster.entries() / 2;
-    let all = cluster.entries();
-    let mut newcomer = cluster.newcomer(Settings::default());
-    newcomer.more(half);
+    let half = cluster.log.last_index() / 2;
+    let all = cluster.log.last_index();
+    let newcomer = cluster.newcomer();
+    newcomer.group.apply_up_to(half);
     let database = newcomer.databases.find(&DatabaseName::new("app.db").unwrap()).unwrap();
     (newcomer, database, half, all)
 }
@@ -550,17 +547,17 @@ fn halfway(cluster: &Cluster, rows: usize) -> (Newcomer, Arc<Database>, usize, u
 #[test]
 fn serving_begins_while_entries_still_arrive() {
     with_cluster(1, Settings::default(), |cluster| {
-        let (mut newcomer, database, half, all) = halfway(cluster, 500);
+        let (newcomer, database, half, all) = halfway(cluster, 500);
         let mut serves = database.begin_to_serve().unwrap();
-        newcomer.more(all);
+        newcomer.group.apply_up_to(all);
         while !serves {
             serves = database.begin_to_serve().unwrap();
         }
-        assert!(database.state().shows(half as u64) && !database.state().shows(all as u64));
+        assert!(database.state().shows(half) && !database.state().shows(all));
         assert!(!newcomer.databases.visibility().delay().is_zero(), "something waits to be shown");
         newcomer.databases.begin_to_serve().unwrap();
-        assert!(!database.state().shows(all as u64), "it waited for the rest");
-        eventually("the rest is applied, too", || database.state().shows(all as u64));
+        assert!(!database.state().shows(all), "it waited for the rest");
+        eventually("the rest is applied, too", || database.state().shows(all));
         assert!(newcomer.databases.visibility().delay().is_zero());
         assert_eq!(database.store().head(), cluster.database(1, "app.db").store().head());
     });
@@ -570,18 +567,18 @@ fn serving_begins_while_entries_still_arrive() {
 #[test]
 fn a_stop_keeps_what_is_applied() {
     with_cluster(1, Settings::default(), |cluster| {
-        let (mut newcomer, database, half, all) = halfway(cluster, 300);
+        let (newcomer, database, half, all) = halfway(cluster, 300);
         eventually("half of it is applied", || database.begin_to_serve().unwrap());
         // The node may apply entries as fast as they come, so the last one comes after the stop.
-        newcomer.more(all - 1);
+        newcomer.group.apply_up_to(all - 1);
         newcomer.databases.closing().keep_what_is_applied(Duration::ZERO).unwrap();
-        newcomer.more(all);
+        newcomer.group.apply_up_to(all);
         let kept = database.store().record().applied.index;
-        assert!((half as u64..all as u64).contains(&kept), "{kept} of {all}");
+        assert!((half..all).contains(&kept), "{kept} of {all}");
         newcomer.databases.begin_to_serve().unwrap();
-        let more = newcomer.databases.visibility().until_all_show(all as u64);
+        let more = newcomer.databases.visibility().until_all_show(all);
         let more = async { tokio::time::timeout(Duration::from_millis(300), more).await };
-        assert!(tokio::runtime::Handle::current().block_on(more).is_err(), "more is applied");
+        assert!(newcomer.runtime.block_on(more).is_err(), "more is applied");
         assert_eq!(database.store().record().applied.index, kept);
     });
 }

@@ -4,14 +4,15 @@ use std::sync::mpsc::{self, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::common::{Client, Cluster, eventually, sqlite};
-use crate::{RESERVED, with_cluster};
+use crate::client::{Client, sqlite};
+use crate::cluster::Cluster;
+use crate::{RESERVED, eventually, with_cluster};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::{LockFile, LockKind};
 use litefs_py_commit::Settings;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_logic::cluster::State;
-use litefs_py_raft::{Content, IncomingDatabase, Replica};
+use litefs_py_raft::Replica;
 
 /// An installation on another thread. It takes one database, or goes on to its end, for each message.
 struct Installation {
@@ -23,8 +24,7 @@ impl Installation {
     /// The snapshot has `state`, and the first node's databases as they are now. Returns when the second node asks for
     /// the first database.
     fn begin(cluster: &Cluster, state: &State) -> Self {
-        let mut snapshot = cluster.nodes[0].databases.databases_for_snapshot(state).unwrap();
-        snapshot.sort_by_key(|database| !database.name.is_tree());
+        let snapshot = cluster.nodes[0].snapshot(state);
         let node = cluster.nodes[1].databases.clone();
         let state = state.clone();
         let (steps, next_step) = mpsc::channel();
@@ -34,12 +34,7 @@ impl Installation {
             let mut incoming = std::iter::from_fn(|| {
                 let _only_the_first_is_awaited = asks.send(());
                 let _all_steps_if_closed = next_step.recv();
-                let database = snapshot.next()?;
-                let name = database.name;
-                let incarnation = database.incarnation;
-                let index = database.index;
-                let content = Content::Ltx(database.reader);
-                Some(Ok(IncomingDatabase { name, incarnation, index, content }))
+                snapshot.next()
             });
             node.install_snapshot(&state, &mut incoming).unwrap();
         });
@@ -178,7 +173,7 @@ fn local_pages_are_compared_while_a_commit_keeps_readers_out() {
         let writer = insert(cluster, 2, 1);
         eventually("the cluster has committed it", || rows(cluster, 1) == "0,1");
         let meanwhile = second_page();
-        cluster.heal();
+        cluster.log.heal();
         assert_eq!(writer.join().unwrap(), Ok(String::new()));
         assert!(meanwhile == Some(committed));
     });

@@ -42,7 +42,6 @@ in
       settings = {
         cluster = "app";
         node.id = 3;
-        mount.files = true;
         members =
           map
             (number: {

@@ -150,8 +150,8 @@ pub struct MountSettings {
     /// Whether the directory under the mount is made immutable (`chattr +i`), so that no program creates a database in
     /// it while nothing is mounted. Run `chattr -i` before you remove the directory.
     pub immutable: Immutable,
-    /// Whether the mount also holds directories and ordinary files. If it is not set, a new cluster holds them, and an
-    /// existing cluster keeps its mode. LiteFS ignores this setting.
+    /// It has no effect, and `false` causes a warning. The mount of the embedded engine always holds directories and
+    /// ordinary files.
     pub files: Option<bool>,
     /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect. LiteFS ignores
     /// this setting.
@@ -459,7 +459,7 @@ const fn default_scrub_interval() -> Duration {
 impl Config {
     /// Whether the mount holds directories and ordinary files.
     pub fn has_files(&self) -> bool {
-        self.mount.files == Some(true) && self.engine == EngineKind::Embedded
+        self.engine == EngineKind::Embedded
     }
 
     /// The address at which the other members reach this node. It is empty if `members` does not list the node.

@@ -239,7 +239,7 @@ fn choose_place(contents: &mut Contents, mount: &Mount, args: &Args) -> Result<(
             .values()
             .any(|item| !matches!(item, Item::Database(..) | Item::Damaged(_)))
     {
-        let why = "this mount holds no directories and files; set mount.files, or restore to a plain directory";
+        let why = "LiteFS holds no directories and files; restore to a plain directory";
         return Err(Failure::new(Exit::Config, why));
     }
     if let Some(new_name) = &args.new_name {

@@ -46,7 +46,6 @@ pub struct Shape {
     pub nodes: Option<u8>,
     pub has_witness: bool,
     pub engine: EngineKind,
-    pub is_flat: bool,
 }
 
 /// The directory of a cluster.
@@ -217,7 +216,6 @@ fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
 
 fn make(dir: &Path, shape: Shape) -> Result<SavedLayout, Failure> {
     let engine = shape.engine;
-    let files = !shape.is_flat;
     let count = shape.nodes.unwrap_or(NODES_DEFAULT - u8::from(shape.has_witness));
     let each = if engine == EngineKind::Litefs { 3 } else { 2 };
     let ports = free_ports(each * usize::from(count) + 1)?;
@@ -243,7 +241,7 @@ fn make(dir: &Path, shape: Shape) -> Result<SavedLayout, Failure> {
     make_directory(&certificates)?;
     ca.write(&certificates).map_err(|error| file_failure("fill", &certificates, &error))?;
     for (id, node) in (1..).zip(&nodes) {
-        make_node(node, id, &members, &ca, engine, files)?;
+        make_node(node, id, &members, &ca, engine)?;
     }
     let text =
         serde_json::to_string_pretty(&saved).map_err(|error| file_failure("write", dir, &error))?;
@@ -257,7 +255,6 @@ fn make_node(
     members: &[Member],
     ca: &Ca,
     engine: EngineKind,
-    files: bool,
 ) -> Result<(), Failure> {
     let tls = node.dir.join("tls");
     let data = node.data();
@@ -275,7 +272,6 @@ fn make_node(
     if let Some(port) = node.litefs_port {
         config.litefs.port = port;
     }
-    config.mount.files = Some(files);
     config.data_dir = data;
     config.mount.path = node.mount();
     config.mount.owner = rustix::process::getuid().as_raw().to_string();

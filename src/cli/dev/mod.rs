@@ -47,7 +47,7 @@ pub struct Args {
     /// The engine of a new cluster.
     #[arg(long, value_parser = engine, default_value = "embedded")]
     engine: EngineKind,
-    /// Give a new cluster flat mounts, which hold only databases in one directory.
+    /// It has no effect, and causes a warning.
     #[arg(long)]
     flat: bool,
     /// How long to wait for the nodes to become ready, such as 60s.
@@ -95,11 +95,13 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 if args.witness && args.engine != EngineKind::Embedded {
                     return Err(Failure::new(Exit::Usage, "a witness needs --engine embedded"));
                 }
+                if args.flat {
+                    super::join::warn_of_flat();
+                }
                 let shape = Shape {
                     nodes: args.nodes,
                     has_witness: args.witness,
                     engine: args.engine,
-                    is_flat: args.flat,
                 };
                 let layout = Layout::prepare(dir, shape)?;
                 supervisor::run(&layout, args.timeout).await

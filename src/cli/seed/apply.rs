@@ -282,8 +282,7 @@ fn enter(own: &OwnMachine) -> Result<String, Failure> {
     let entered = if let Step::Join(members) = step {
         join_through(own, &members, &setup)
     } else {
-        let has_files = settings.mount.files.unwrap_or(true);
-        join::found(&setup, &seed.cluster, has_files, &RestoreArgs::default()).map(|_| None)
+        join::found(&setup, &seed.cluster, &RestoreArgs::default()).map(|_| None)
     };
     own.is_entering.store(false, Ordering::SeqCst);
     if let Some(why) = entered? {

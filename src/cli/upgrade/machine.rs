@@ -239,7 +239,7 @@ impl Machine {
 
     /// Returns when this machine's applications run elsewhere. If one cannot, it may come back here.
     fn drain(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
-        // Without files there are no applications, and a node that stops hands over the leadership by itself.
+        // With LiteFS there are no applications, and a node that stops hands over the leadership by itself.
         if !self.target.running_config()?.has_files() {
             return Ok(());
         }

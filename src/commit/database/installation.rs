@@ -1,6 +1,5 @@
 //! Replaces the content of a database with a snapshot, under the daemon's write lock.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,14 +75,6 @@ pub fn install(
             store.exclusive_use().end_wal()?;
         }
         match content {
-            Content::Ltx(reader) => {
-                let reader = io::BufReader::with_capacity(1 << 20, reader);
-                if appends {
-                    store.snapshot_installer().append_snapshot(reader, entry, incarnation)?;
-                } else {
-                    store.snapshot_installer().install_in_place(reader, entry, incarnation)?;
-                }
-            }
             // Later entries have only advanced the database from there.
             Content::Here(at) if store.head().txid >= at.txid => {}
             Content::Here(_) => return Err(store.gone_back()),

@@ -268,7 +268,6 @@ mod tests {
     use super::*;
     use crate::file_api::{DatabaseFiles, Errno, FileKind, Handle};
     use crate::testing::TestNode;
-    use litefs_py_raft::Content;
 
     #[test]
     fn a_missing_database_cannot_be_opened_until_a_copy_is_in_place() {
@@ -282,15 +281,8 @@ mod tests {
         assert_eq!(open(), Err(Errno(libc::EIO)));
         assert_eq!(database.size(FileKind::Database), Ok(2 * 4096));
 
-        let incarnation = database.state().begin_fetch().unwrap();
-        let copy = source
-            .databases
-            .snapshot_source()
-            .database_for(&original.name, incarnation, 1)
-            .unwrap();
-        let content = Content::Ltx(copy.reader);
-        let incoming =
-            IncomingDatabase { name: copy.name, incarnation, index: copy.index, content };
+        let incoming = source.snapshot(&source.state()).remove(0);
+        assert_eq!(database.state().begin_fetch(), Some(incoming.incarnation));
         put_in_place(node.databases.catalog(), database, incoming).unwrap();
         assert!(lost.list().is_empty());
         assert_eq!(open(), Ok(()));

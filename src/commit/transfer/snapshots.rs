@@ -35,7 +35,7 @@ impl<'a> SnapshotInstall<'a> {
     /// Replaces all databases with those of the snapshot, and makes them durable.
     pub(crate) fn run(
         self,
-        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+        databases: &mut dyn Iterator<Item = IncomingDatabase>,
     ) -> io::Result<()> {
         let shared = self.catalog.shared();
         let state = self.state;
@@ -47,7 +47,7 @@ impl<'a> SnapshotInstall<'a> {
         shared.cache_time_left().into_iter().for_each(std::thread::sleep);
         self.take_verdicts();
         for incoming in databases {
-            self.install(incoming?).map_err(io::Error::other)?;
+            self.install(incoming).map_err(io::Error::other)?;
         }
         for database in self.catalog.all() {
             let lives = state
@@ -216,17 +216,8 @@ mod tests {
         let other = node.commit(&name("other.db"), "CREATE TABLE b(x)");
         let uncommitted = node.create("new.db");
 
-        let state = source.group.state.lock();
-        let sent = source.databases.snapshot_source().databases_for_snapshot(&state).unwrap();
-        let mut incoming = sent.into_iter().map(|it| {
-            let content = Content::Ltx(it.reader);
-            Ok(IncomingDatabase {
-                name: it.name,
-                incarnation: it.incarnation,
-                index: it.index,
-                content,
-            })
-        });
+        let state = source.state();
+        let mut incoming = source.snapshot(&state).into_iter();
         SnapshotInstall::new(node.databases.catalog(), &state).run(&mut incoming).unwrap();
 
         assert_eq!(node.databases.position_of(&original.name), original.store().position());

@@ -49,7 +49,7 @@ pub enum Command {
     Abandon {
         id: TransactionId,
     },
-    /// Like `Delete`, and refused unless the database is at `base`. Only nodes with `mount.files` propose it.
+    /// Like `Delete`, and refused unless the database is at `base`.
     DeleteAt {
         id: TransactionId,
         database: DatabaseName,

@@ -44,15 +44,14 @@ pub struct JoinRequest {
 /// The answer to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    Admitted(Box<Admission>),
+    /// Only a flat leader of the release before answers this.
+    AdmittedFlat(Box<Admission>),
     /// The token, the name or the address is not accepted.
     Refused(String),
     /// The cluster has no leader or no quorum, so the new node should retry.
     #[serde(rename = "Later")]
     Retry(String),
-    /// The node is admitted to a cluster with `mount.files`. An earlier version can read neither this answer nor the
-    /// log.
-    AdmittedWithFiles(Box<Admission>),
+    Admitted(Box<Admission>),
 }
 
 /// Everything that a new node needs to start.

@@ -52,9 +52,9 @@ pub(crate) struct Directories {
 impl Directories {
     pub fn new(
         shared: Arc<Shared>,
-        files: Arc<Files>,
         connection: &Arc<Connection>,
     ) -> io::Result<Self> {
+        let files = Arc::clone(&shared.inodes.files);
         let minor = mountpoint::device_of(&mountpoint::resolve(&shared.path))?;
         let minor = minor.ok_or(io::ErrorKind::NotFound)?;
         let cache = FileCache::new(connection, shared.path.clone());

@@ -1,4 +1,4 @@
-//! The special handling of databases on a mount that also has ordinary files (database-is-a-file).
+//! The special handling of databases among ordinary files (database-is-a-file).
 //!
 //! While SQLite uses a database on this node, only SQLite changes it. Otherwise it is one complete file, and a call
 //! that changes it, or puts a file beside it, makes an ordinary file of it first.
@@ -15,7 +15,7 @@ use super::xattrs::is_about_xattrs;
 use crate::listings::Entry;
 use crate::nodes::inodes::{Inode, instance_of, node_of};
 use crate::nodes::names::Part;
-use crate::nodes::table::KnownDatabase;
+use crate::nodes::table::{CachedPages, KnownDatabase};
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
@@ -32,7 +32,7 @@ pub fn path_of(name: &DatabaseName, suffix: &str) -> Vec<u8> {
 }
 
 /// Whether the `-wal` and the `-shm` of a database are visible. In the root directory they stay until a program removes
-/// them, as on a flat mount.
+/// them.
 pub fn shows_wal(known: &KnownDatabase) -> bool {
     known.files.is_used()
         || (known.name.split().0.is_empty() && !known.is_wal_removed.load(Ordering::Relaxed))
@@ -76,7 +76,7 @@ impl Call<'_> {
         });
         let shared = Arc::clone(&self.directories.shared);
         let node = instance.transpose()?.map(node_of);
-        self.files.notifier.pool().run(move || shared.inodes.set_main(&known, node, true)).await
+        self.files.notifier.pool().run(move || shared.inodes.set_main(&known, node, CachedPages::Outdated)).await
     }
 
     /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends
@@ -378,7 +378,7 @@ impl Call<'_> {
         (companions, main_files)
     }
 
-    /// Whether to list a name that a flat mount would list in the root directory.
+    /// Whether to list a name of [`Shared::list_root`](crate::shared::Shared::list_root).
     pub fn is_listed(&self, entry: &Entry) -> bool {
         match Inode::of(entry.inode) {
             Some(Inode::Part { slot, part: Part::Wal | Part::Shm }) => {

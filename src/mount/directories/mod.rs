@@ -1,7 +1,7 @@
-//! The mount with `mount.files`, which has directories and ordinary files as well as databases.
+//! Directories and ordinary files, and the databases among them.
 //!
 //! Each request from the dispatcher becomes a [`call`]. [`routing`] finds out what it refers to, and sends the answer.
-//! SQLite's operations on the files of a database are passed on to the same handlers that a flat mount uses.
+//! SQLite's operations on the files of a database are passed on to the handlers in `database_requests`.
 
 mod call;
 mod content;

@@ -1,4 +1,4 @@
-//! The owner, mode, size and times of files, and the changes that `chmod` and `chown` may make.
+//! The owner, mode, size and times of files.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -125,20 +125,6 @@ impl Ownership {
         Ok(FileAttr { node, ctime, nlink, ..own.attributes(number, perm, size, mtime) })
     }
 
-    /// Whether the requested mode and owner are the present ones. When SQLite runs as root, it gives each journal and
-    /// WAL the owner of its database, which they already have here.
-    pub(crate) fn is_already(
-        self,
-        attributes: &FileAttr,
-        mode: Option<u32>,
-        owner: Option<u32>,
-        group: Option<u32>,
-    ) -> bool {
-        mode.is_none_or(|m| m & 0o7777 == u32::from(attributes.perm))
-            && owner.is_none_or(|o| o == self.owner)
-            && group.is_none_or(|g| g == self.group)
-    }
-
     fn attributes(&self, ino: INodeNo, perm: u16, size: u64, modified: SystemTime) -> FileAttr {
         FileAttr {
             node: ino,
@@ -175,16 +161,5 @@ mod tests {
         assert_eq!(ownership(0o660).directory().perm, 0o770);
         assert_eq!(ownership(0o640).directory().perm, 0o750);
         assert_eq!(ownership(0o664).directory().perm, 0o775);
-    }
-
-    #[test]
-    fn only_a_change_that_changes_nothing_is_accepted() {
-        let ownership = ownership(0o660);
-        let file = ownership.attributes(INodeNo(20), 0o660, 0, SystemTime::UNIX_EPOCH);
-        assert!(ownership.is_already(&file, Some(0o100_660), Some(7), Some(8)));
-        assert!(ownership.is_already(&file, None, None, None));
-        assert!(!ownership.is_already(&file, Some(0o644), None, None));
-        assert!(!ownership.is_already(&file, None, Some(0), None));
-        assert!(!ownership.is_already(&file, None, None, Some(0)));
     }
 }

@@ -83,14 +83,13 @@ pub(crate) enum BadName {
     Name(#[from] NameError),
 }
 
-/// Parses a name in a flat mount, or a path.
-pub(crate) fn parse(name: &OsStr, is_path: bool) -> Result<Name, BadName> {
+/// Parses a path within the mount.
+pub(crate) fn parse(name: &OsStr) -> Result<Name, BadName> {
     let database = |name: &str| {
-        if is_path && name != DatabaseName::TREE {
-            DatabaseName::of_path(name)
-        } else {
-            DatabaseName::new(name)
+        if name == DatabaseName::TREE {
+            return Err(NameError::Dot(name.to_owned()));
         }
+        DatabaseName::of_path(name)
     };
     let name = name.to_str().ok_or(BadName::Encoding)?;
     if let Some(special) = Special::ALL.into_iter().find(|s| s.name() == name) {
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     fn name(text: &str) -> Result<Name, BadName> {
-        parse(OsStr::new(text), false)
+        parse(OsStr::new(text))
     }
 
     fn file(base: &str, part: Part) -> Name {
@@ -143,7 +142,7 @@ mod tests {
     fn invalid_names_are_not_parsed() {
         assert_eq!(name("app.db-mj0A1B2C9FF"), Err(BadName::SuperJournal));
         assert!(matches!(name("app.db-mj0A1B2C9F"), Ok(Name::File(..))), "eight digits");
-        assert!(matches!(name(".hidden"), Err(BadName::Name(NameError::Dot(_)))));
+        assert!(matches!(name(DatabaseName::TREE), Err(BadName::Name(NameError::Dot(_)))));
         assert!(matches!(name("-wal"), Err(BadName::Name(NameError::Empty))));
         assert!(matches!(name("app.db-wal-wal"), Err(BadName::Name(NameError::Suffix(..)))));
         assert!(matches!(name(&"x".repeat(248)), Err(BadName::Name(NameError::TooLong(248)))));
@@ -157,7 +156,7 @@ mod tests {
             bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..40)
         ) {
             use std::os::unix::ffi::OsStrExt;
-            let _ = parse(OsStr::from_bytes(&bytes), true);
+            let _ = parse(OsStr::from_bytes(&bytes));
         }
     }
 }

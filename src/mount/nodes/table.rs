@@ -34,7 +34,7 @@ pub(crate) struct KnownDatabase {
     pub(crate) name: DatabaseName,
     pub(crate) slot: u64,
     pub(crate) shm: Shm,
-    /// The inode of the database file. With `mount.files` it is decided when a program first asks.
+    /// The inode of the database file. It is decided when a program first asks.
     pub(crate) main: OnceLock<INodeNo>,
     pub(crate) copies: Copies,
     /// A program has removed its `-wal` or `-shm` since it was last opened.
@@ -113,9 +113,16 @@ impl KnownDatabase {
     }
 }
 
+/// What the kernel may have cached for an inode that a database gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CachedPages {
+    Valid,
+    Outdated,
+}
+
 pub(crate) struct InodeTable {
     pub(crate) databases: Arc<dyn Databases>,
-    pub(crate) files: Option<Arc<Files>>,
+    pub(crate) files: Arc<Files>,
     pub(crate) bindings: Bindings,
     known: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
     /// The size of the table at which the next sweep runs.
@@ -127,7 +134,7 @@ pub(crate) struct InodeTable {
 impl InodeTable {
     pub(crate) fn new(
         databases: Arc<dyn Databases>,
-        files: Option<Arc<Files>>,
+        files: Arc<Files>,
         bindings: PathBuf,
     ) -> Self {
         Self {
@@ -155,7 +162,7 @@ impl InodeTable {
             let known = self.get_or_insert(files);
             let node = bound.get(&known.slot).copied();
             if known.main.get().is_none() && (node.is_some() || known.files.is_open()) {
-                self.set_main(&known, node, false);
+                self.set_main(&known, node, CachedPages::Valid);
             }
             if let Some((id, open)) = inherited {
                 known.shm.resume(connection.known_backing(id), open, known.files.as_ref());
@@ -189,17 +196,13 @@ impl InodeTable {
         self.databases.get(&known.name).is_some_and(|files| files.slot() == known.slot)
     }
 
-    /// Finds the database in the table, or adds it. On a flat mount, a new one also gets its kernel cache.
+    /// Finds the database in the table, or adds it.
     pub(crate) fn get_or_insert(&self, files: Arc<dyn DatabaseFiles>) -> Arc<KnownDatabase> {
         let slot = files.slot();
         if let Some(known) = self.of(slot) {
             return known;
         }
         let fresh = Arc::new(KnownDatabase::new(files));
-        // This comes first, because whoever finds the database in the table may make the kernel read the file.
-        if self.files.is_none() {
-            self.set_main(&fresh, None, false);
-        }
         let mut table = self.known.write();
         if let Some(known) = table.get(&slot) {
             return known.clone();
@@ -214,16 +217,15 @@ impl InodeTable {
         fresh
     }
 
-    /// Gives the database file the inode of an entry, or else that of its slot. `is_cached` says that the kernel may
-    /// have cached other content for that inode.
-    pub(crate) fn set_main(&self, known: &KnownDatabase, node: Option<INodeNo>, is_cached: bool) {
+    /// Gives the database file the inode of an entry, or else that of its slot.
+    pub(crate) fn set_main(&self, known: &KnownDatabase, node: Option<INodeNo>, pages: CachedPages) {
         let Some(node) = node.or(Inode::Part { slot: known.slot, part: Part::Database }.number())
         else {
             return;
         };
         if let Some(cache) = self.cache_at(known, node).map(Arc::new) {
             known.files.use_cache(cache.clone());
-            if is_cached {
+            if pages == CachedPages::Outdated {
                 cache.invalidate(0, 0);
             }
         }
@@ -243,11 +245,10 @@ impl InodeTable {
 
     /// The tree's entry beneath a database. While the tree cannot be read, it returns the last known entry.
     pub(crate) fn entry(&self, known: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
-        let Some(files) = &self.files else { return Ok(None) };
-        let now = files.revision();
+        let now = self.files.revision();
         let mut seen = known.entry.lock();
         if seen.as_ref().is_none_or(|(then, _)| *then != now)
-            && let Ok(entry) = files.entry_at(known.name.as_str().as_bytes())
+            && let Ok(entry) = self.files.entry_at(known.name.as_str().as_bytes())
         {
             *seen = Some((now, entry.map(Arc::new)));
         }
@@ -277,7 +278,7 @@ impl InodeTable {
 
     fn drop_if_gone(&self, known: &KnownDatabase) {
         // References from before it was a database, or from the previous daemon, were not counted.
-        if self.is_current(known) || (self.files.is_some() && known.files.is_open()) {
+        if self.is_current(known) || known.files.is_open() {
             return;
         }
         let mut table = self.known.write();

@@ -1,73 +1,44 @@
 //! A mount for one test, which is always unmounted afterwards, and the programs that use it.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Output, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use super::local::LocalDatabases;
-use crate::{Mount, MountConfig};
+use super::spy::{Probes, Spy};
+use crate::MountConfig;
+use crate::testing::MountedNode;
+use litefs_py_commit::file_api::Databases;
+use litefs_py_commit::testing::TestNode;
+pub use litefs_py_commit::testing::until;
 
-/// The timeout for anything that must happen, long enough for a busy machine.
-pub const SOON: Duration = Duration::from_secs(20);
-
-/// The order of the fields unmounts before the directories are removed.
 pub struct Fixture {
-    pub mount: Option<Mount>,
-    pub databases: Arc<LocalDatabases>,
-    pub path: PathBuf,
-    _directories: tempfile::TempDir,
-}
-
-/// Fails the test on a machine where it cannot mount.
-pub fn require_fuse() {
-    let device = std::fs::File::options().read(true).write(true).open("/dev/fuse");
-    assert!(device.is_ok(), "the tests of the mount need /dev/fuse: {device:?}");
-    assert!(rustix::process::geteuid().is_root(), "the tests of the mount need root");
-}
-
-pub fn config(path: &Path, data: &Path, passthrough: bool) -> MountConfig {
-    MountConfig {
-        path: path.to_owned(),
-        owner: 0,
-        group: 0,
-        mode: 0o660,
-        allow_other: true,
-        exec: false,
-        passthrough,
-        immutable: false,
-        helper: None,
-        data: data.to_owned(),
-        files: None,
-        first_handle: 1,
-    }
+    pub node: MountedNode,
+    pub probes: Arc<Probes>,
 }
 
 impl Fixture {
-    pub fn start(passthrough: bool) -> Self {
-        Self::with(passthrough, |_| ())
+    pub fn start() -> Self {
+        Self::with(|_| ())
     }
 
-    pub fn with(passthrough: bool, change: impl FnOnce(&mut MountConfig)) -> Self {
-        require_fuse();
-        let directories = tempfile::tempdir().unwrap();
-        // Other users must be able to reach the mount through this directory.
-        let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(directories.path(), open).unwrap();
-        let path = directories.path().join("mnt");
-        let data = directories.path().join("data");
-        std::fs::create_dir(&path).unwrap();
-        std::fs::create_dir(&data).unwrap();
-        let databases = Arc::new(LocalDatabases::new(&data));
-        let mut config = config(&path, &data, passthrough);
-        change(&mut config);
-        let mount = Mount::start(config, databases.clone()).unwrap();
-        Self { mount: Some(mount), databases, path, _directories: directories }
+    pub fn with(change: impl FnOnce(&mut MountConfig)) -> Self {
+        let node = TestNode::serving();
+        let probes = Arc::<Probes>::default();
+        let spy = Spy::<dyn Databases>(node.databases.clone(), Arc::clone(&probes));
+        Self { node: MountedNode::start(node, Arc::new(spy), change), probes }
+    }
+
+    pub fn without_passthrough() -> Self {
+        Self::with(|config| config.passthrough = false)
+    }
+
+    /// One mount with passthrough, and then one without.
+    pub fn both() -> impl Iterator<Item = Self> {
+        [Self::start, Self::without_passthrough].into_iter().map(|start: fn() -> Self| start())
     }
 
     pub fn file(&self, name: &str) -> String {
-        self.path.join(name).to_str().unwrap().to_owned()
+        self.node.path.join(name).to_str().unwrap().to_owned()
     }
 
     /// Runs the shell on a database; it waits for locks.
@@ -83,41 +54,6 @@ impl Fixture {
             .args(["-bail", "-cmd", ".timeout 10000", &self.file(database), sql])
             .output()
             .unwrap()
-    }
-
-    /// Runs a script that is too long for an argument, whatever it prints.
-    pub fn script(&self, database: &str, sql: &str) {
-        let mut shell = Command::new("sqlite3")
-            .args(["-bail", &self.file(database)])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        shell.stdin.take().unwrap().write_all(sql.as_bytes()).unwrap();
-        assert!(shell.wait().unwrap().success());
-    }
-
-    /// Closes the daemon's own files on the mount, which would keep it busy.
-    pub fn close_own(&self) {
-        for database in self.databases.databases.lock().unwrap().values() {
-            database.through_mount.lock().unwrap().take();
-        }
-    }
-}
-
-impl Drop for Fixture {
-    fn drop(&mut self) {
-        self.close_own();
-        self.mount.take();
-    }
-}
-
-/// Waits until the condition is true.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + SOON;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

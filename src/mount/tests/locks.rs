@@ -5,7 +5,7 @@ use super::fixture::{Fixture, Python, until};
 /// Knows `struct flock` as 64-bit Linux has it: type, whence, start, length, process.
 fn with_lock_helpers(path: &str) -> Python {
     let mut python = Python::start();
-    python.run(&format!("f = os.open('{path}', os.O_RDWR | os.O_CREAT)"));
+    python.run(&format!("f = os.open('{path}', os.O_RDWR)"));
     python.run(
         "pack = lambda kind, start, length: struct.pack('hhqqi4x', kind, 0, start, length, 0)",
     );
@@ -18,50 +18,56 @@ fn with_lock_helpers(path: &str) -> Python {
     python
 }
 
+/// A file of a database that stays one whichever of its bytes programs lock.
+fn shm(fixture: &Fixture) -> String {
+    fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n)");
+    fixture.file("app.db-shm")
+}
+
 #[test]
 fn getlk_is_exact() {
-    let fixture = Fixture::start(true);
-    let path = fixture.file("app.db");
+    let fixture = Fixture::start();
+    let path = shm(&fixture);
     let mut one = with_lock_helpers(&path);
     let mut two = with_lock_helpers(&path);
-    assert_eq!(one.run("put(fcntl.F_RDLCK, 100, 10)"), "");
-    assert_eq!(two.run("get(fcntl.F_WRLCK, 105, 1)"), format!("R 100 10 {}", one.id()));
-    assert_eq!(two.run("get(fcntl.F_RDLCK, 105, 1)"), "U 105 1 0");
-    assert_eq!(two.run("get(fcntl.F_WRLCK, 110, 1)"), "U 110 1 0", "behind its end");
-    assert_eq!(one.run("get(fcntl.F_WRLCK, 105, 1)"), "U 105 1 0", "its own");
-    assert_eq!(two.run("put(fcntl.F_RDLCK, 105, 1)"), "");
-    assert!(one.run("put(fcntl.F_WRLCK, 100, 10)").contains("BlockingIOError"));
+    assert_eq!(one.run("put(fcntl.F_RDLCK, 200, 10)"), "");
+    assert_eq!(two.run("get(fcntl.F_WRLCK, 205, 1)"), format!("R 200 10 {}", one.id()));
+    assert_eq!(two.run("get(fcntl.F_RDLCK, 205, 1)"), "U 205 1 0");
+    assert_eq!(two.run("get(fcntl.F_WRLCK, 210, 1)"), "U 210 1 0", "behind its end");
+    assert_eq!(one.run("get(fcntl.F_WRLCK, 205, 1)"), "U 205 1 0", "its own");
+    assert_eq!(two.run("put(fcntl.F_RDLCK, 205, 1)"), "");
+    assert!(one.run("put(fcntl.F_WRLCK, 200, 10)").contains("BlockingIOError"));
     assert_eq!(two.run("put(fcntl.F_UNLCK, 0, 0)"), "");
-    assert_eq!(one.run("put(fcntl.F_WRLCK, 100, 0)"), "", "to the end of the file");
-    assert_eq!(two.run("get(fcntl.F_RDLCK, 1 << 40, 1)"), format!("W 100 0 {}", one.id()));
+    assert_eq!(one.run("put(fcntl.F_WRLCK, 200, 0)"), "", "to the end of the file");
+    assert_eq!(two.run("get(fcntl.F_RDLCK, 1 << 40, 1)"), format!("W 200 0 {}", one.id()));
 }
 
 #[test]
 fn locks_end_with_a_close_by_their_owner_and_with_a_kill() {
-    let fixture = Fixture::start(true);
-    let path = fixture.file("app.db");
+    let fixture = Fixture::start();
+    let path = shm(&fixture);
     let mut one = with_lock_helpers(&path);
     let mut two = with_lock_helpers(&path);
-    let files = fixture.databases.database("app.db");
-    one.run("put(fcntl.F_WRLCK, 0, 1)");
-    assert_eq!(files.held_locks(), 1);
+    let mut observer = with_lock_helpers(&path);
+    let mut is_free = || observer.run("get(fcntl.F_WRLCK, 200, 1)").starts_with('U');
+    one.run("put(fcntl.F_WRLCK, 200, 1)");
+    assert!(!is_free());
     // fcntl(2): any close of the file by the process ends its locks.
     one.run(&format!("os.close(os.open('{path}', os.O_RDONLY))"));
-    assert_eq!(files.held_locks(), 0);
-    two.run("put(fcntl.F_WRLCK, 0, 1)");
+    assert!(is_free());
+    two.run("put(fcntl.F_WRLCK, 200, 1)");
     two.kill();
-    until("the killed holder's lock is free", || files.held_locks() == 0);
+    until("the killed holder's lock is free", &mut is_free);
     // Open-file-description locks: with the last close of what was opened.
-    assert_eq!(one.run("fcntl.fcntl(f, 37, pack(fcntl.F_WRLCK, 0, 1)) and None"), "");
-    assert_eq!(files.held_locks(), 1);
+    assert_eq!(one.run("fcntl.fcntl(f, 37, pack(fcntl.F_WRLCK, 200, 1)) and None"), "");
+    assert!(!is_free());
     one.run("os.close(f)");
-    until("the description's lock is free", || files.held_locks() == 0);
+    until("the description's lock is free", &mut is_free);
 }
 
 #[test]
 fn a_killed_writer_leaves_no_lock_and_no_change() {
-    for passthrough in [true, false] {
-        let fixture = Fixture::start(passthrough);
+    for fixture in Fixture::both() {
         for mode in ["wal", "delete"] {
             let name = format!("{mode}.db");
             fixture.sql(
@@ -87,15 +93,16 @@ fn a_killed_writer_leaves_no_lock_and_no_change() {
 }
 
 #[test]
-fn flock_stays_with_the_kernel_and_other_files_take_no_locks() {
-    let fixture = Fixture::start(true);
+fn a_database_takes_flock_and_generated_files_take_no_locks() {
+    let fixture = Fixture::start();
+    fixture.sql("app.db", "CREATE TABLE t(n)");
     let path = fixture.file("app.db");
     let mut one = with_lock_helpers(&path);
     let mut two = with_lock_helpers(&path);
     let whole = "fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)";
     assert_eq!(one.run(whole), "");
     assert!(two.run(whole).contains("BlockingIOError"));
-    assert_eq!(fixture.databases.database("app.db").held_locks(), 0);
+    fixture.sql("app.db", "INSERT INTO t VALUES(1)");
     let mut pos = Python::start();
     pos.run(&format!("f = os.open('{}', os.O_RDONLY)", fixture.file("app.db-pos")));
     assert!(pos.run("fcntl.lockf(f, fcntl.LOCK_SH | fcntl.LOCK_NB)").contains("No locks"));

@@ -1,11 +1,11 @@
-//! The real mount, driven by stock SQLite, over plain local files: no replication.
+//! The real mount, driven by stock SQLite, on one node with the real write path.
 //!
 //! These tests need `/dev/fuse` and the permission to mount.
 
 mod cost;
 mod directory;
 mod fixture;
-mod local;
 mod locks;
 mod session;
+mod spy;
 mod sqlite;

@@ -5,23 +5,22 @@ use std::io::{ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use super::fixture::{Fixture, Python, SOON, config, require_fuse, until};
-use super::local::LocalDatabases;
-use crate::{Mount, MountConfig, MountError};
+use super::fixture::{Fixture, Python, until};
+use crate::testing::config;
+use crate::{Mount, MountError};
+use litefs_py_commit::testing::{TIMEOUT, TestNode};
 
 fn is_mounted(path: &Path) -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     table.lines().any(|line| line.split(' ').nth(4) == path.to_str())
 }
 
-fn start(config: MountConfig) -> Result<Mount, MountError> {
-    let databases = Arc::new(LocalDatabases::new(&config.data));
-    Mount::start(config, databases)
+fn start(node: &TestNode, path: &Path) -> Result<Mount, MountError> {
+    Mount::start(config(node, path), node.databases.clone())
 }
 
 fn mount_nobody_serves(source: &str, path: &Path) -> File {
@@ -34,14 +33,14 @@ fn mount_nobody_serves(source: &str, path: &Path) -> File {
 
 #[test]
 fn it_unmounts_cleanly() {
-    let mut fixture = Fixture::start(true);
-    let path = fixture.path.clone();
+    let mut fixture = Fixture::start();
+    let path = fixture.node.path.clone();
     assert!(is_mounted(&path));
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     let line = table.lines().find(|l| l.contains(path.to_str().unwrap())).unwrap();
     assert!(line.contains("- fuse.litefs-py litefs-py "), "{line}");
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n)");
-    let mount = fixture.mount.take().unwrap();
+    let mount = fixture.node.mount.take().unwrap();
     let ended = mount.ended();
     assert!(!*ended.borrow());
     mount.stop().unwrap();
@@ -52,19 +51,19 @@ fn it_unmounts_cleanly() {
 /// bounded-answer: a program that keeps a file open gets ENOTCONN, and does not block the unmount.
 #[test]
 fn an_open_file_does_not_block_the_unmount() {
-    let mut fixture = Fixture::start(true);
+    let mut fixture = Fixture::start();
     let mut holder = Python::start();
     let opened = holder.run(&format!("f = open('{}', 'a')", fixture.file("app.db")));
     assert_eq!(opened, "");
-    fixture.mount.take().unwrap().stop().unwrap();
-    assert!(!is_mounted(&fixture.path));
+    fixture.node.mount.take().unwrap().stop().unwrap();
+    assert!(!is_mounted(&fixture.node.path));
     assert!(holder.run("print(os.pread(f.fileno(), 1, 0))").contains("ERROR"));
 }
 
 #[test]
 fn a_panic_of_a_test_leaves_no_mount_behind() {
-    let fixture = Fixture::start(false);
-    let path = fixture.path.clone();
+    let fixture = Fixture::without_passthrough();
+    let path = fixture.node.path.clone();
     let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || {
         fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n)");
         panic!("asked for by this test");
@@ -75,38 +74,37 @@ fn a_panic_of_a_test_leaves_no_mount_behind() {
 
 #[test]
 fn a_handler_that_panics_answers_and_the_mount_goes_on() {
-    let fixture = Fixture::start(true);
+    let fixture = Fixture::start();
+    fixture.sql("app.db", "CREATE TABLE t(n)");
     for _ in 0..4 {
-        let error = File::create(fixture.file("panic.db")).unwrap_err();
+        *fixture.probes.while_sizing.lock() = Some(Box::new(|| panic!("asked for by this test")));
+        let error = fs::metadata(fixture.file("app.db")).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO));
     }
-    // The panic poisons the mutex of the fake lock table, but none of the mount's.
     assert_eq!(fs::read_to_string(fixture.file(".lag")).unwrap(), "0\n");
 }
 
 #[test]
 fn an_external_unmount_is_noticed() {
-    let mut fixture = Fixture::start(true);
-    let ended = fixture.mount.as_ref().unwrap().ended();
-    unmount(&fixture.path, UnmountFlags::empty()).unwrap();
+    let mut fixture = Fixture::start();
+    let ended = fixture.node.mount.as_ref().unwrap().ended();
+    unmount(&fixture.node.path, UnmountFlags::empty()).unwrap();
     until("the end is noticed", || *ended.borrow());
-    fixture.mount.take().unwrap().stop().unwrap();
+    fixture.node.mount.take().unwrap().stop().unwrap();
 }
 
 #[test]
 fn the_mount_of_a_dead_daemon_is_cleared() {
-    require_fuse();
+    let node = TestNode::serving();
     let directories = tempfile::tempdir().unwrap();
     let path = directories.path().join("mnt");
-    let data = directories.path().join("data");
     fs::create_dir(&path).unwrap();
-    fs::create_dir(&data).unwrap();
     for _ in 0..2 {
         // A mount whose device is closed is what a killed daemon leaves.
         drop(mount_nobody_serves("litefs-py", &path));
     }
     assert_eq!(fs::metadata(&path).unwrap_err().kind(), ErrorKind::NotConnected);
-    let mount = start(config(&path, &data, true)).unwrap();
+    let mount = start(&node, &path).unwrap();
     assert_eq!(fs::read_to_string(path.join(".lag")).unwrap(), "0\n");
     mount.stop().unwrap();
     assert!(!is_mounted(&path), "both are gone");
@@ -117,7 +115,8 @@ fn the_mount_of_a_dead_daemon_is_cleared() {
 #[ignore = "runs as the child of another test"]
 fn a_daemon_to_be_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from) else { return };
-    let mount = start(config(&directory.join("mnt"), &directory.join("data"), false)).unwrap();
+    let node = TestNode::serving();
+    let mount = start(&node, &directory.join("mnt")).unwrap();
     let mut ended = mount.ended();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(ended.wait_for(|ended| *ended)).unwrap();
@@ -125,18 +124,15 @@ fn a_daemon_to_be_killed() {
 
 const DIRECTORY_VARIABLE: &str = "LITEFS_PY_TEST_DIRECTORY";
 
-/// The daemon has a file of its own mount open, whose pages an application has changed.
 #[test]
 fn a_killed_daemon_ends_and_its_mount_is_cleared() {
-    require_fuse();
+    let node = TestNode::serving();
     let directories = tempfile::tempdir().unwrap();
     let path = directories.path().join("mnt");
-    let data = directories.path().join("data");
     fs::create_dir(&path).unwrap();
-    fs::create_dir(&data).unwrap();
     let mut daemon = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "tests::session::a_daemon_to_be_killed", "--ignored"])
-        .env(DIRECTORY_VARIABLE, directories.path())
+        .envs([DIRECTORY_VARIABLE, "TMPDIR"].map(|name| (name, directories.path())))
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
@@ -148,7 +144,7 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
     let write = "c.execute('pragma journal_mode=wal'); c.execute('create table t(n)')";
     assert_eq!(application.run(write), "");
     daemon.kill().unwrap();
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + TIMEOUT;
     while daemon.try_wait().unwrap().is_none() {
         if Instant::now() > deadline {
             unmount(&path, UnmountFlags::FORCE | UnmountFlags::DETACH).unwrap();
@@ -157,7 +153,7 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(application.run("c.execute('select * from t').fetchall()").contains("ERROR"));
-    let mount = start(config(&path, &data, true)).unwrap();
+    let mount = start(&node, &path).unwrap();
     assert_eq!(fs::read_to_string(path.join(".lag")).unwrap(), "0\n");
     drop(application);
     mount.stop().unwrap();
@@ -167,17 +163,15 @@ fn a_killed_daemon_ends_and_its_mount_is_cleared() {
 /// bounded-answer: our own unresponsive mount is aborted, but that of another file system is not.
 #[test]
 fn only_our_own_unresponsive_mount_is_aborted() {
-    require_fuse();
+    let node = TestNode::serving();
     let directories = tempfile::tempdir().unwrap();
     let path = directories.path().join("mnt");
-    let data = directories.path().join("data");
     fs::create_dir(&path).unwrap();
-    fs::create_dir(&data).unwrap();
     let _other = mount_nobody_serves("other", &path);
-    assert!(matches!(start(config(&path, &data, true)), Err(MountError::Unresponsive { .. })));
+    assert!(matches!(start(&node, &path), Err(MountError::Unresponsive { .. })));
     unmount(&path, UnmountFlags::FORCE | UnmountFlags::DETACH).unwrap();
     let mut ours = mount_nobody_serves("litefs-py", &path);
-    start(config(&path, &data, true)).unwrap().stop().unwrap();
+    start(&node, &path).unwrap().stop().unwrap();
     // A program that hangs in one of its requests is released.
     let ended = ours.read(&mut vec![0; 1 << 16]);
     assert_eq!(ended.unwrap_err().raw_os_error(), Some(libc::ENODEV));
@@ -186,11 +180,8 @@ fn only_our_own_unresponsive_mount_is_aborted() {
 
 #[test]
 fn an_unusable_mount_point_is_refused() {
-    require_fuse();
     let directories = tempfile::tempdir().unwrap();
-    let data = directories.path().join("data");
-    fs::create_dir(&data).unwrap();
-    let at = |name: &str| start(config(&directories.path().join(name), &data, true));
+    let at = |name: &str| start(&TestNode::serving(), &directories.path().join(name));
     assert!(matches!(at("none"), Err(MountError::Missing { .. })));
     fs::write(directories.path().join("file"), "").unwrap();
     assert!(matches!(at("file"), Err(MountError::NotADirectory { .. })));
@@ -215,12 +206,11 @@ fn an_unusable_mount_point_is_refused() {
 /// While nothing is mounted, no program can create a database in the mount point.
 #[test]
 fn the_unmounted_mount_point_is_immutable() {
-    let mut fixture = Fixture::with(true, |config| config.immutable = true);
+    let mut fixture = Fixture::with(|config| config.immutable = true);
     fixture.sql("app.db", "CREATE TABLE t(a)");
-    fixture.close_own();
-    fixture.mount.take().unwrap().stop().unwrap();
-    let made = std::fs::write(fixture.path.join("app.db"), "not replicated");
-    let directory = std::fs::File::open(&fixture.path).unwrap();
+    fixture.node.mount.take().unwrap().stop().unwrap();
+    let made = std::fs::write(fixture.node.path.join("app.db"), "not replicated");
+    let directory = std::fs::File::open(&fixture.node.path).unwrap();
     let cleared = rustix::fs::ioctl_setflags(&directory, rustix::fs::IFlags::empty());
     assert!(cleared.is_ok(), "this test needs a temporary directory with chattr +i: {cleared:?}");
     assert_eq!(made.unwrap_err().kind(), std::io::ErrorKind::PermissionDenied);

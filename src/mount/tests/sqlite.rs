@@ -1,18 +1,21 @@
 //! Stock SQLite on the mount.
 
+use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use super::fixture::{Fixture, Python, until};
-use litefs_py_commit::file_api::FileKind;
+use litefs_py_base::ports::KernelCache;
+use litefs_py_commit::file_api::{DatabaseFiles, Errno};
+use litefs_py_commit::testing::name;
 
 const MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
 
 #[test]
 fn every_journal_mode_writes_and_reads_with_and_without_passthrough() {
-    for passthrough in [true, false] {
-        let fixture = Fixture::start(passthrough);
+    for fixture in Fixture::both() {
         for mode in MODES {
             let name = format!("{mode}.db");
             let set = format!("PRAGMA journal_mode={mode}");
@@ -30,8 +33,7 @@ fn every_journal_mode_writes_and_reads_with_and_without_passthrough() {
 
 #[test]
 fn two_processes_write_to_one_database() {
-    for passthrough in [true, false] {
-        let fixture = Fixture::start(passthrough);
+    for fixture in Fixture::both() {
         for mode in ["wal", "delete"] {
             let name = format!("two-{mode}.db");
             fixture.sql(&name, &format!("PRAGMA journal_mode={mode}; CREATE TABLE t(who, n);"));
@@ -60,8 +62,7 @@ fn two_processes_write_to_one_database() {
 /// WAL is cached.
 #[test]
 fn a_commit_is_seen_by_open_readers_at_once() {
-    for passthrough in [true, false] {
-        let fixture = Fixture::start(passthrough);
+    for fixture in Fixture::both() {
         fixture
             .sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n); INSERT INTO t VALUES(0)");
         let connect =
@@ -82,8 +83,8 @@ fn a_commit_is_seen_by_open_readers_at_once() {
 
 #[test]
 fn rule_3_the_daemon_has_the_shm_before_any_application() {
-    let fixture = Fixture::start(false);
-    assert!(!fixture.mount.as_ref().unwrap().passthrough());
+    let fixture = Fixture::without_passthrough();
+    assert!(!fixture.node.mount.as_ref().unwrap().passthrough());
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n);");
     let connect = format!(
         "c = sqlite3.connect('{}', isolation_level=None); c.execute('insert into t values(1)')",
@@ -96,42 +97,38 @@ fn rule_3_the_daemon_has_the_shm_before_any_application() {
     for reader in &mut readers {
         assert_eq!(reader.answer(), "");
     }
-    let files = fixture.databases.database("app.db");
-    assert!(!files.opened_too_early.load(Ordering::SeqCst));
-    // What the applications map is what the daemon reads: wal.c, WalIndexHdr: iVersion.
-    let shared = files.through_mount.lock().unwrap();
-    let mut version = [0; 4];
-    std::os::unix::fs::FileExt::read_exact_at(shared.as_ref().unwrap(), &mut version, 0).unwrap();
-    assert_eq!(u32::from_ne_bytes(version), 3_007_000);
+    assert!(!fixture.probes.is_shm_opened_early.load(Ordering::SeqCst));
+    // The daemon has read the wal-index that the applications map.
+    assert_eq!(fixture.sql("app.db", "SELECT count(*) FROM t"), "3");
 }
 
 #[test]
 fn with_passthrough_the_backing_file_is_the_live_wal_index() {
-    let fixture = Fixture::start(true);
-    let has_passthrough = fixture.mount.as_ref().unwrap().passthrough();
+    let fixture = Fixture::start();
+    let has_passthrough = fixture.node.mount.as_ref().unwrap().passthrough();
     assert!(has_passthrough, "this test needs FUSE passthrough (Linux 6.9)");
     let mut writer = Python::start();
     let connect =
         format!("c = sqlite3.connect('{}', isolation_level=None)", fixture.file("app.db"));
     writer.run(&connect);
     writer.run("c.execute('pragma journal_mode=wal'); c.execute('create table t(n)')");
-    let files = fixture.databases.database("app.db");
+    let backing = fixture.node.databases.find(&name("app.db")).unwrap().shm_backing().unwrap();
     let frames = || {
         // wal.c, WalIndexHdr: mxFrame.
-        let shm = std::fs::read(files.path(FileKind::Shm)).unwrap();
-        u32::from_ne_bytes(shm[16..20].try_into().unwrap())
+        let mut count = [0; 4];
+        backing.file.read_exact_at(&mut count, 16).unwrap();
+        u32::from_ne_bytes(count)
     };
     let before = frames();
     assert_eq!(writer.run("c.execute('insert into t values(1)') and None"), "");
     assert!(frames() > before);
-    assert_eq!(files.counts.reads.load(Ordering::SeqCst).min(1), 1, "the database was read");
 }
 
 /// The mount's part of no-lost-ack and invisible-until-committed: COMMIT returns when the write path answers, and fails
 /// if that refuses it. Other programs can read meanwhile.
 #[test]
 fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
-    let fixture = Fixture::start(true);
+    let fixture = Fixture::start();
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n); INSERT INTO t VALUES(1)");
     let connect =
         format!("c = sqlite3.connect('{}', isolation_level=None)", fixture.file("app.db"));
@@ -140,17 +137,18 @@ fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
     writer.run(&connect);
     reader.run(&connect);
     reader.run("c.execute('select * from t').fetchall()");
-    let files = fixture.databases.database("app.db");
-    for granted in [false, true] {
-        files.gate.closed.store(true, Ordering::SeqCst);
+    let held = &fixture.probes.held;
+    for verdict in [Err(Errno(libc::EIO)), Ok(())] {
+        let granted = verdict.is_ok();
+        *held.lock() = Some(Vec::new());
         writer.send("c.execute('insert into t values(2)') and None");
-        until("the write is held", || !files.gate.held.lock().unwrap().is_empty());
+        until("the write is held", || held.lock().as_ref().is_some_and(|held| !held.is_empty()));
         let count = "print(c.execute('select count(*) from t').fetchone()[0])";
         assert_eq!(reader.run(count), "1", "a reader goes on, and does not see it");
         assert_eq!(fixture.sql("other.db", "CREATE TABLE IF NOT EXISTS t(n); SELECT 7"), "7");
-        files.gate.closed.store(false, Ordering::SeqCst);
-        for write in files.gate.held.lock().unwrap().drain(..) {
-            write(granted);
+        let writes = held.lock().take();
+        for write in writes.unwrap() {
+            write(verdict);
         }
         let said = writer.answer();
         assert_eq!(said.contains("disk I/O error"), !granted, "{said}");
@@ -160,7 +158,7 @@ fn a_held_commit_keeps_nobody_else_waiting_and_a_refused_one_fails() {
 
 #[test]
 fn backup_and_vacuum_into_the_mount() {
-    let fixture = Fixture::start(true);
+    let fixture = Fixture::start();
     let outside = tempfile::tempdir().unwrap();
     let source = outside.path().join("source.db");
     let make = "CREATE TABLE t(b); WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n \
@@ -175,31 +173,34 @@ fn backup_and_vacuum_into_the_mount() {
     for name in ["backup.db", "vacuum.db"] {
         assert_eq!(fixture.sql(name, "SELECT count(*) FROM t; PRAGMA integrity_check"), "300\nok");
     }
-    // Copying over an existing database needs a truncate, which the write path decides on.
     let copied = Command::new("cp").arg(&source).arg(fixture.file("backup.db")).status().unwrap();
     assert!(copied.success());
-    let files = fixture.databases.database("backup.db");
-    assert_eq!(files.counts.truncates.load(Ordering::SeqCst), 1);
     assert_eq!(fixture.sql("backup.db", "PRAGMA integrity_check"), "ok");
+}
+
+/// A database `raw.db` whose main file has this content, and the kernel's cache of it.
+fn raw_database(fixture: &Fixture, content: Vec<u8>) -> (File, Arc<dyn KernelCache>) {
+    fixture.node.commit(&name("raw.db"), "CREATE TABLE t(n)");
+    *fixture.probes.content.lock() = Some(content);
+    let file = File::open(fixture.file("raw.db")).unwrap();
+    (file, fixture.probes.cache.lock().clone().unwrap())
 }
 
 /// Rule 16: the kernel drops its pages after an explicit invalidation, and only then.
 #[test]
 fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
-    let fixture = Fixture::start(true);
+    let fixture = Fixture::start();
     let len = 1 << 20;
     let grown = (1 << 20) + (16 << 10);
-    std::fs::write(fixture.file("raw.db"), vec![b'a'; len]).unwrap();
-    let files = fixture.databases.database("raw.db");
-    let cache = files.cache.get().unwrap();
+    let (_, cache) = raw_database(&fixture, vec![b'a'; len]);
     let read = || std::fs::read(fixture.file("raw.db")).unwrap();
-    let reads = || files.counts.reads.load(Ordering::SeqCst);
+    let reads = || fixture.probes.reads.load(Ordering::SeqCst);
     assert_eq!(read().len(), len);
     let before = reads();
     // The time changes, and the kernel has to ask for it because it caches no attributes.
     let time = || std::fs::metadata(fixture.file("raw.db")).unwrap().modified().unwrap();
     let old = time();
-    files.txid.fetch_add(1, Ordering::SeqCst);
+    *fixture.probes.committed_ms.lock() = Some(1000);
     cache.invalidate(1 << 40, 1);
     assert_ne!(time(), old);
     assert_eq!(read().len(), len);
@@ -207,7 +208,7 @@ fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
     // The daemon changes the middle and grows the file.
     let mut changed = vec![b'a'; grown];
     changed[256 << 10..768 << 10].fill(b'b');
-    std::fs::write(files.path(FileKind::Database), &changed).unwrap();
+    *fixture.probes.content.lock() = Some(changed.clone());
     cache.invalidate(256 << 10, 512 << 10);
     cache.invalidate(1 << 20, 0);
     assert_eq!(read(), changed);
@@ -221,19 +222,15 @@ fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
 /// database.
 #[test]
 fn rule_16_a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanwhile() {
-    let fixture = Fixture::start(true);
-    std::fs::write(fixture.file("raw.db"), vec![b'a'; 1 << 16]).unwrap();
-    let reader = std::fs::File::open(fixture.file("raw.db")).unwrap();
-    let files = fixture.databases.database("raw.db");
-    let cache = files.cache.get().unwrap();
+    let fixture = Fixture::start();
+    let (reader, cache) = raw_database(&fixture, vec![b'a'; 1 << 16]);
     let page = vec![b'b'; 4096];
-    let daemon = std::fs::File::options().write(true).open(files.path(FileKind::Database)).unwrap();
-    daemon.write_all_at(&page, 1 << 16).unwrap();
+    fixture.probes.content.lock().as_mut().unwrap().extend(&page);
     cache.grown(1 << 16, &page);
     cache.invalidate(1 << 16, 4096);
     // Another thread invalidates, because a worker must not. The worker waits for it.
-    let other = std::sync::Arc::clone(cache);
-    *files.while_sizing.lock().unwrap() = Some(Box::new(move || {
+    let other = Arc::clone(&cache);
+    *fixture.probes.while_sizing.lock() = Some(Box::new(move || {
         std::thread::spawn(move || other.invalidate(0, 4096)).join().unwrap();
     }));
     let mut read = vec![0; 4096];

@@ -13,7 +13,7 @@ use litefs_py_events::{Backlog, Fact, Placement, read_backlog, write_backlog};
 use litefs_py_logic::cluster::State;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_raft::{
-    Applied, IncomingDatabase, Membership, Offered, Pages, Replica, SnapshotDatabase,
+    Applied, IncomingDatabase, Membership, Offered, Pages, Replica,
 };
 
 /// How many changes of the applications may wait for their reader.
@@ -105,24 +105,11 @@ impl Replica for Recorder {
     fn install_snapshot(
         &self,
         state: &State,
-        databases: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+        databases: &mut dyn Iterator<Item = IncomingDatabase>,
     ) -> io::Result<()> {
         *self.backlog.lock() = Backlog::begin(state.applied(), None);
         *self.applications.lock() = Arc::clone(state.applications());
         self.databases.install_snapshot(state, databases)
-    }
-
-    fn databases_for_snapshot(&self, state: &State) -> io::Result<Vec<SnapshotDatabase>> {
-        self.databases.databases_for_snapshot(state)
-    }
-
-    fn database(
-        &self,
-        name: &DatabaseName,
-        incarnation: Incarnation,
-        at_least: u64,
-    ) -> io::Result<SnapshotDatabase> {
-        self.databases.database(name, incarnation, at_least)
     }
 
     fn offer(
@@ -130,7 +117,7 @@ impl Replica for Recorder {
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Option<Offered>> {
+    ) -> io::Result<Offered> {
         self.databases.offer(name, incarnation, at_least)
     }
 

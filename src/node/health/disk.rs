@@ -32,8 +32,8 @@ const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 /// A node makes new files all the time, such as when it opens a database.
 const RESERVE_INODES: u64 = 32;
 
-/// What a node without files needs for its log and its databases. A small disk needs less.
-const FLAT_RESERVE_BYTES: u64 = 128 << 20;
+/// What a node with LiteFS needs for its log and its databases. A small disk needs less.
+const LITEFS_RESERVE_BYTES: u64 = 128 << 20;
 
 /// `O_DIRECT` needs an address and a length that are multiples of the disk's sector (open(2)).
 #[repr(align(4096))]
@@ -63,7 +63,7 @@ impl DiskWatch {
             reserve_bytes: if parts.config.has_files() {
                 RESERVE_BYTES
             } else {
-                FLAT_RESERVE_BYTES
+                LITEFS_RESERVE_BYTES
             },
             raft: Arc::clone(&parts.raft),
             probe_timer: SyncTimer::default(),

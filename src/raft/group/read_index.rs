@@ -132,15 +132,12 @@ async fn unconfirmed_index(raft: &Raft) -> Result<EntryId, RaftError> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use futures::FutureExt;
-    use futures::future::BoxFuture;
     use tokio::sync::{mpsc, oneshot};
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::links::{LinkError, Stream};
-    use litefs_py_mesh::Purpose;
+    use crate::testing::CallLinks;
 
     const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };
     const REPLACED: WireAppended =
@@ -148,30 +145,15 @@ mod tests {
 
     type Call = (u64, oneshot::Sender<WireAppended>);
 
-    /// Hands each call to the test, which answers it.
-    struct Held(mpsc::UnboundedSender<Call>);
-
-    impl Links for Held {
-        fn call(
-            &self,
-            to: u64,
-            _: u8,
-            _: Bytes,
-            _: Duration,
-        ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
-            let (sender, answer) = oneshot::channel();
-            self.0.send((to, sender)).unwrap();
-            async move { Ok(crate::wire::encode(&answer.await.unwrap())) }.boxed()
-        }
-
-        fn stream(&self, _: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
-            std::future::pending().boxed()
-        }
-    }
-
+    /// A leader that hands each call to the test, which answers it.
     fn leader() -> (Arc<ReadIndex>, mpsc::UnboundedReceiver<Call>) {
         let (sender, calls) = mpsc::unbounded_channel();
-        (Arc::new(ReadIndex::new(NodeId(1), Arc::new(Held(sender)))), calls)
+        let links = CallLinks::new(move |to| {
+            let (tell, answer) = oneshot::channel();
+            sender.send((to, tell)).unwrap();
+            async move { Ok(crate::wire::encode(&answer.await.unwrap())) }.boxed()
+        });
+        (Arc::new(ReadIndex::new(NodeId(1), links)), calls)
     }
 
     fn read(leader: &Arc<ReadIndex>, sets: &[&[u64]]) -> JoinHandle<bool> {

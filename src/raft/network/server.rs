@@ -251,25 +251,15 @@ impl Services {
 
     async fn transfer(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
         match receive(&mut *stream.receiver, "a request").await? {
-            Request::SnapshotPages { vote, meta } => {
-                self.check_append(from, vote, meta.applied)?;
-                let install = |data| self.install(vote, meta, data);
-                let received =
-                    snapshots::receive_by_pages(&self.inbox, from, stream, install).await;
-                received.inspect_err(|error| self.health.note_failure(error.to_string()))
-            }
             Request::Snapshot { vote, meta } => {
                 self.check_append(from, vote, meta.applied)?;
                 let install = |data| self.install(vote, meta, data);
-                let received = snapshots::receive_as_ltx(&self.inbox, stream, install).await;
+                let received =
+                    snapshots::receive_snapshot(&self.inbox, from, stream, install).await;
                 received.inspect_err(|error| self.health.note_failure(error.to_string()))
             }
-            Request::DatabasePages(wanted) => {
-                database::send_by_pages(&self.inbox, from, wanted, stream).await
-            }
-            Request::Database(wanted) => {
-                database::send_as_ltx(&self.inbox.replica, wanted, stream).await
-            }
+            Request::Database(wanted) => database::send(&self.inbox, from, wanted, stream).await,
+            Request::LtxSnapshot(retired) | Request::LtxDatabase(retired) => match retired {},
             Request::Staged { sha256, len } => {
                 self.staged.send(StagedName { sha256, len }, stream).await
             }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::replica::{Content, IncomingDatabase};
 use litefs_py_base::{DatabaseName, Incarnation};
 
 /// Comes before the bytes of a database.
@@ -14,6 +15,12 @@ pub struct DatabaseHeader {
 }
 
 impl DatabaseHeader {
+    /// The database, now that its content has arrived.
+    pub fn with(self, content: Content) -> IncomingDatabase {
+        let Self { name, incarnation, index } = self;
+        IncomingDatabase { name, incarnation, index, content }
+    }
+
     /// Whether this is the wanted database, at least as current as asked for.
     pub fn satisfies(&self, wanted: &Self) -> bool {
         self.name == wanted.name

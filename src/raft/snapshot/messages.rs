@@ -10,20 +10,21 @@ use super::header::DatabaseHeader;
 use crate::snapshot::offer::Offer;
 use crate::wire::{WireMeta, WireVote};
 
+/// Keeps the number of a variant that is no longer sent. It cannot be decoded.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Retired {}
+
 /// What the stream is opened for.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Install this snapshot; each database comes as an LTX file.
-    Snapshot { vote: WireVote, meta: WireMeta },
+    LtxSnapshot(Retired),
     /// Send this staged file.
     Staged { sha256: [u8; 32], len: u64 },
-    /// Send this database as an LTX file, at least as current as the header says.
+    LtxDatabase(Retired),
+    /// Install this snapshot. Answered by `Ready`.
+    Snapshot { vote: WireVote, meta: WireMeta },
+    /// Send this database, at least as current as the header says.
     Database(DatabaseHeader),
-    /// Like `Snapshot`, but databases come page by page where that is possible. Answered by
-    /// `Ready`.
-    SnapshotPages { vote: WireVote, meta: WireMeta },
-    /// Like `Database`, but page by page.
-    DatabasePages(DatabaseHeader),
 }
 
 /// A part of what is sent.
@@ -31,8 +32,7 @@ pub enum Request {
 pub enum Part {
     /// The replicated state follows, in chunks.
     State,
-    /// A database follows as an LTX file, in chunks.
-    Database(DatabaseHeader),
+    LtxDatabase(Retired),
     Chunk(Bytes),
     /// The item is complete.
     End,
@@ -62,10 +62,26 @@ pub enum Reply {
     /// The snapshot is installed, or was not needed; with the vote of the receiver.
     Installed(WireVote),
     Failed(String),
-    /// The receiver can take databases page by page.
+    /// The receiver takes the snapshot.
     Ready,
     /// A part of the set of missing pages.
     Missing(Bytes),
     /// The pages of a round have arrived.
     RoundReceived,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{decode, encode};
+    use litefs_py_base::{DatabaseName, Incarnation};
+
+    #[test]
+    fn retired_variants_keep_their_numbers_and_are_refused() {
+        let name = DatabaseName::new("a").unwrap();
+        let header = DatabaseHeader { name, incarnation: Incarnation(5), index: 7 };
+        assert_eq!(encode(&Request::Database(header))[..], [1, 4, 1, b'a', 5, 7]);
+        assert_eq!(encode(&Part::End)[..], [1, 3]);
+        assert!(decode::<Request>("a request", &[1, 2, 1, b'a', 5, 7]).is_err());
+    }
 }

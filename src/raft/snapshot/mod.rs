@@ -4,7 +4,7 @@
 //! later one ([`data`]). The leader sends it to a node whose next entries are no longer in the log
 //! ([`send`]), which installs it once it has arrived completely ([`receive`]). A node with a
 //! damaged database fetches a single one ([`database`]). Databases go page by page, so that only
-//! missing pages are sent ([`pages`]), or, to an older version, as LTX files. Each transfer has a
+//! missing pages are sent ([`pages`]). Each transfer has a
 //! `bulk` stream of its own ([`messages`], [`transfer`]).
 
 pub mod data;
@@ -15,6 +15,5 @@ pub mod offer;
 pub mod pages;
 pub mod receive;
 pub mod send;
-mod spool;
 pub mod staged;
 pub mod transfer;

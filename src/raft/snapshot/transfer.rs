@@ -4,10 +4,8 @@
 //! receiver writes to files first, and hands on only what has arrived completely, so that an
 //! installation never has to wait for the network.
 
-use std::fs::File;
 use std::future::Future;
-use std::io::{self, Read, Write};
-use std::path::Path;
+use std::io::{self, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +14,6 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::messages::{Part, Reply};
-use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
 use crate::types::Vote;
 use crate::wire::{decode, encode};
@@ -117,18 +114,6 @@ pub async fn receive_state(receiver: &mut dyn Receiver) -> Result<State, LinkErr
         bytes.extend_from_slice(&chunk);
     }
     State::decode(&bytes).map_err(|error| LinkError::new(error.to_string()))
-}
-
-/// Writes a database that comes as LTX into a file.
-pub async fn receive_ltx(receiver: &mut dyn Receiver, file: &Path) -> Result<(), LinkError> {
-    let failed =
-        |error: io::Error| LinkError::new(format!("cannot store a received database: {error}"));
-    let mut writer = File::create(file).map_err(failed)?;
-    while let Some(chunk) = receive_chunk(receiver).await? {
-        writer =
-            blocking(move || writer.write_all(&chunk).map(|()| writer)).await.map_err(failed)?;
-    }
-    Ok(())
 }
 
 /// Tells the other side, while `work` runs, that this node is still working.

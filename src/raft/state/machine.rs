@@ -225,7 +225,8 @@ impl RaftStateMachine<Types> for Machine {
         let shared = Arc::clone(&self.0);
         let installed = now.clone();
         blocking(move || {
-            shared.replica.install_snapshot(&installed.state, &mut *snapshot.databases()?)?;
+            let mut databases = snapshot.into_databases()?.into_iter();
+            shared.replica.install_snapshot(&installed.state, &mut databases)?;
             let meta = WireMeta::of(installed.applied.as_ref(), &installed.membership);
             shared.file.write(&meta, &installed.state)?;
             Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::network::{Net, NetLinks};
-use super::recorder;
+use crate::testing::TestReplica;
 use super::witness_cluster::{member, until};
 use crate::endpoints::{PreVoteCall, VoteCall};
 use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
@@ -37,7 +37,7 @@ impl Survivors {
                 ..RaftConfig::new(NodeId(id), directory.path().join(id.to_string()))
             };
             let links = Arc::new(NetLinks { net: Arc::clone(&net), id });
-            let node = RaftNode::start_with(config, links, recorder(), Arc::new(NoStagedFiles));
+            let node = RaftNode::start_with(config, links, TestReplica::empty(), Arc::new(NoStagedFiles));
             let node = node.await.unwrap();
             net.join(id, &node.inner.services);
             nodes.push(node);

@@ -8,64 +8,26 @@ use std::process::Command as Process;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use openraft::raft::TransferLeaderRequest;
-use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::network::{Net, NetLinks};
 use super::witness_cluster::{member, until};
-use super::{Recorder, SMALL_LOG, propose, recorder};
-use crate::endpoints::{SampleCall, VoteCall};
+use super::SMALL_LOG;
+use crate::testing::TestReplica;
+use crate::endpoints::VoteCall;
 use crate::group::view::View;
-use crate::history::messages::Sample;
-use crate::links::{LinkError, Links, Stream};
 use crate::log::Mark;
 use crate::wire::{WireVote, WireVoteRequest, encode};
 use crate::{Compaction, NoStagedFiles, RaftConfig, RaftError, RaftNode, go_on_alone, look};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::Command;
-use litefs_py_mesh::{Call, Purpose};
-
-#[derive(Default)]
-struct Faults {
-    /// Leaders find no fork in their followers' samples.
-    has_empty_samples: bool,
-    /// This node gets heartbeats, but no entries.
-    starved: Option<u64>,
-}
-
-struct FaultyLinks(NetLinks, Arc<Mutex<Faults>>);
-
-impl Links for FaultyLinks {
-    fn call(
-        &self,
-        to: u64,
-        method: u8,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
-        if method == SampleCall::NUMBER && self.1.lock().has_empty_samples {
-            let empty = Sample { term: 0, committed: None, marks: Vec::new() };
-            return Box::pin(async move { Ok(encode(&empty)) });
-        }
-        self.0.call(to, method, request, timeout)
-    }
-
-    fn stream(&self, to: u64, purpose: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
-        if self.1.lock().starved == Some(to) {
-            return Box::pin(async { Err(LinkError { why: "starved".into(), unreachable: true }) });
-        }
-        self.0.stream(to, purpose)
-    }
-}
+use litefs_py_mesh::Call;
 
 struct Group {
     net: Arc<Net>,
-    faults: Arc<Mutex<Faults>>,
     directories: BTreeMap<u64, TempDir>,
-    running: BTreeMap<u64, (RaftNode, Arc<Recorder>)>,
+    running: BTreeMap<u64, (RaftNode, Arc<TestReplica>)>,
     sequence: u64,
 }
 
@@ -76,7 +38,6 @@ impl Group {
     async fn new(size: u64) -> Self {
         let mut group = Self {
             net: Net::new(0),
-            faults: Arc::default(),
             directories: (1..=size).map(|id| (id, tempfile::tempdir().unwrap())).collect(),
             running: BTreeMap::new(),
             sequence: 0,
@@ -106,13 +67,12 @@ impl Group {
 
     async fn start_with(&mut self, config: RaftConfig) -> Result<(), RaftError> {
         let id = config.id.0;
-        let links = NetLinks { net: Arc::clone(&self.net), id };
-        let links = Arc::new(FaultyLinks(links, Arc::clone(&self.faults)));
-        let recorder = recorder();
-        let node = RaftNode::start_with(config, links, recorder.clone(), Arc::new(NoStagedFiles));
+        let links = Arc::new(NetLinks { net: Arc::clone(&self.net), id });
+        let replica = TestReplica::empty();
+        let node = RaftNode::start_with(config, links, replica.clone(), Arc::new(NoStagedFiles));
         let node = node.await?;
         self.net.join(id, &node.inner.services);
-        self.running.insert(id, (node, recorder));
+        self.running.insert(id, (node, replica));
         Ok(())
     }
 
@@ -177,10 +137,10 @@ impl Group {
         let mut last = EntryId::default();
         for _ in 0..count {
             let command = self.next_command();
-            let (node, recorder) = &self.running[&leader];
-            last = propose(node, recorder, command).await.unwrap();
+            let (node, replica) = &self.running[&leader];
+            last = replica.propose(node, command).await.unwrap();
         }
-        let starved = self.faults.lock().starved;
+        let starved = *self.net.starved.lock().unwrap();
         for id in self.running.keys().filter(|id| Some(**id) != starved) {
             until("the entries", || *self.node(*id).applied().borrow() == Some(last)).await;
         }
@@ -287,7 +247,7 @@ async fn rule_103_a_node_halts_until_the_operator_chooses_its_history() {
 async fn rule_103_a_follower_of_an_older_version_notices_a_fork_by_itself() {
     for new_entries in [1, 20] {
         let (mut group, _) = restored_followers(3, 10).await;
-        group.faults.lock().has_empty_samples = true;
+        *group.net.has_empty_samples.lock().unwrap() = true;
         group.commit(2, new_entries).await;
         group.assert_halts(1).await;
     }
@@ -297,7 +257,7 @@ async fn rule_103_a_follower_of_an_older_version_notices_a_fork_by_itself() {
 #[tokio::test]
 async fn rule_103_the_entries_after_the_committed_mark_stay_too() {
     let mut group = Group::new(3).await;
-    group.faults.lock().has_empty_samples = true;
+    *group.net.has_empty_samples.lock().unwrap() = true;
     group.stop([2, 3]).await;
     let images = group.images([2, 3]);
     group.start([2, 3]).await;
@@ -402,7 +362,7 @@ async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
     let mut group = Group::new(3).await;
     group.stop([2, 3]).await;
     let image = group.images([2]);
-    group.faults.lock().starved = Some(3);
+    *group.net.starved.lock().unwrap() = Some(3);
     group.start([2, 3]).await;
     let last = group.commit(1, 5).await;
     let heard = || group.node(3).leader_committed().map(|(_, index)| index);
@@ -420,7 +380,7 @@ async fn rule_106_a_node_that_has_heard_of_a_commit_elects_nobody_without_it() {
     until("its campaign", || group.node(3).status().term > last.term).await;
     assert_eq!([2, 3].map(|id| group.node(id).lacks_committed()), [false, true]);
 
-    group.faults.lock().starved = None;
+    *group.net.starved.lock().unwrap() = None;
     group.start([1]).await;
     group.elect(1).await;
     group.commit(1, 1).await;
@@ -433,7 +393,7 @@ async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_ne
     let mut group = Group::new(3).await;
     group.stop_all().await;
     let images = group.images([1, 2]);
-    group.faults.lock().starved = Some(3);
+    *group.net.starved.lock().unwrap() = Some(3);
     group.start(1..=3).await;
     group.elect(1).await;
     let term = group.node(1).status().term;
@@ -444,7 +404,7 @@ async fn rule_120_a_node_that_knows_another_leader_of_the_term_follows_in_the_ne
     group.elect(2).await;
     assert_eq!(group.node(2).status().term, term);
 
-    group.faults.lock().starved = None;
+    *group.net.starved.lock().unwrap() = None;
     group.start([3]).await;
     group.elect_after_stepping_down(2, term).await;
     assert_eq!(group.marks(3), group.marks(2));
@@ -472,7 +432,7 @@ async fn rule_120_a_restored_leader_skips_the_term_that_it_has_forgotten() {
     let mut group = Group::new(3).await;
     group.stop_all().await;
     let images = group.images([1, 2]);
-    group.faults.lock().starved = Some(3);
+    *group.net.starved.lock().unwrap() = Some(3);
     for _ in 0..2 {
         group.stop_all().await;
         group.start(1..=3).await;
@@ -484,7 +444,7 @@ async fn rule_120_a_restored_leader_skips_the_term_that_it_has_forgotten() {
     group.elect(1).await;
     assert!(group.node(1).status().term < forgotten);
 
-    group.faults.lock().starved = None;
+    *group.net.starved.lock().unwrap() = None;
     group.start([3]).await;
     group.elect_after_stepping_down(1, forgotten).await;
     assert_eq!(group.marks(3), group.marks(1));

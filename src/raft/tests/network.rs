@@ -15,7 +15,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
+use crate::endpoints::{AppendCall, PreVoteCall, SampleCall, VoteCall};
+use crate::history::messages::Sample;
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::network::append_receiver::serve_appends;
 use crate::network::server::Services;
@@ -36,6 +37,10 @@ pub struct Net {
     pub next_conflict: Mutex<Option<u64>>,
     /// Until this node leaves, no other one is elected by a timer, however slow the machine is.
     pub favourite: Mutex<Option<u64>>,
+    /// This node gets heartbeats, but no entries.
+    pub starved: Mutex<Option<u64>>,
+    /// Leaders find no fork in their followers' samples.
+    pub has_empty_samples: Mutex<bool>,
     /// How often each node has called each method.
     pub calls: Mutex<BTreeMap<(u64, u8), usize>>,
 }
@@ -51,6 +56,8 @@ impl Net {
             answers: Mutex::default(),
             next_conflict: Mutex::default(),
             favourite: Mutex::default(),
+            starved: Mutex::default(),
+            has_empty_samples: Mutex::default(),
             calls: Mutex::default(),
         })
     }
@@ -90,6 +97,9 @@ impl Net {
             && AppendCall::read_request(request).unwrap().previous.is_some();
         if can_conflict && self.next_conflict.lock().unwrap().take_if(|id| *id == to).is_some() {
             return Some(encode(&WireAppended::Conflict));
+        }
+        if method == SampleCall::NUMBER && *self.has_empty_samples.lock().unwrap() {
+            return Some(encode(&Sample { term: 0, committed: None, marks: Vec::new() }));
         }
         self.answers.lock().unwrap().get(&(to, method)).cloned()
     }
@@ -171,6 +181,9 @@ impl Links for NetLinks {
 
     fn stream(&self, to: u64, purpose: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
         Box::pin(async move {
+            if *self.net.starved.lock().unwrap() == Some(to) {
+                return Err(gone());
+            }
             if self.net.is_cut(self.id, to) {
                 sleep(Duration::from_millis(50)).await;
                 return Err(gone());

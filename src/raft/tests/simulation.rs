@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::super::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode};
 use super::network::{Net, NetLinks};
-use super::{Recorder, propose, recorder};
+use crate::testing::TestReplica;
 use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
 use crate::wire::{WireAppend, WireVote, encode};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
@@ -43,7 +43,7 @@ struct Simulation {
     seed: u64,
     net: Arc<Net>,
     directories: BTreeMap<u64, TempDir>,
-    running: BTreeMap<u64, (RaftNode, Arc<Recorder>)>,
+    running: BTreeMap<u64, (RaftNode, Arc<TestReplica>)>,
     /// Everything that any node ever applied, by index.
     history: BTreeMap<u64, (EntryId, Option<Command>)>,
     leaders: Arc<Mutex<BTreeMap<u64, u64>>>,
@@ -79,11 +79,11 @@ impl Simulation {
             ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         };
         let links = Arc::new(NetLinks { net: Arc::clone(&self.net), id });
-        let recorder = recorder();
+        let replica = TestReplica::empty();
         let started = RaftNode::start_with(
             config,
             links,
-            Arc::clone(&recorder) as _,
+            Arc::clone(&replica) as _,
             Arc::new(NoStagedFiles),
         );
         let node = started.await.unwrap_or_else(|e| panic!("seed {seed}: node {id}: {e}"));
@@ -100,23 +100,23 @@ impl Simulation {
                 }
             }
         });
-        self.running.insert(id, (node, recorder));
+        self.running.insert(id, (node, replica));
     }
 
     async fn stop(&mut self, id: u64) {
-        if let Some((node, recorder)) = self.running.remove(&id) {
+        if let Some((node, replica)) = self.running.remove(&id) {
             self.net.leave(id);
             assert_eq!(*node.halted().borrow(), None, "seed {}", self.seed);
             node.stop().await;
-            self.check(id, &recorder);
+            self.check(id, &replica);
         }
     }
 
     /// State machine safety.
-    fn check(&mut self, id: u64, recorder: &Recorder) {
+    fn check(&mut self, id: u64, replica: &TestReplica) {
         let seed = self.seed;
         let mut last = 0;
-        for applied in std::mem::take(&mut *recorder.applied.lock().unwrap()) {
+        for applied in std::mem::take(&mut replica.state.lock().applied) {
             let index = applied.entry.index;
             assert!(index >= last, "seed {seed}: node {id} went back from {last} to {index}");
             last = index;
@@ -128,22 +128,22 @@ impl Simulation {
 
     fn check_all(&mut self) {
         let all: Vec<_> = self.running.iter().map(|(id, (_, r))| (*id, Arc::clone(r))).collect();
-        for (id, recorder) in all {
-            self.check(id, &recorder);
+        for (id, replica) in all {
+            self.check(id, &replica);
         }
     }
 
     /// Sends one proposal to a node that considers itself leader.
     async fn propose(&mut self, proposal_timeout: Duration) -> bool {
-        let leading = self.running.values().find_map(|(node, recorder)| {
+        let leading = self.running.values().find_map(|(node, replica)| {
             let leads = node.leadership().borrow().me_leading;
-            leads.then(|| (node.clone(), Arc::clone(recorder)))
+            leads.then(|| (node.clone(), Arc::clone(replica)))
         });
-        let Some((node, recorder)) = leading else { return false };
+        let Some((node, replica)) = leading else { return false };
         self.sequence += 1;
         let id = TransactionId { node: NodeId(9), boot: Boot(1), sequence: self.sequence };
         let command = Command::Abandon { id };
-        match timeout(proposal_timeout, propose(&node, &recorder, command.clone())).await {
+        match timeout(proposal_timeout, replica.propose(&node, command.clone())).await {
             Ok(Ok(entry)) => {
                 self.acknowledged.push((entry, command));
                 true

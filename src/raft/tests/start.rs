@@ -12,7 +12,7 @@ use super::super::types::{Entry, log_id};
 use super::super::wire::{WireMembership, WireMeta};
 use super::super::{NoStagedFiles, RaftConfig, RaftError, RaftNode};
 use super::network::{Net, NetLinks};
-use super::recorder;
+use crate::testing::TestReplica;
 use crate::state_file::StateFile;
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::State;
@@ -50,7 +50,7 @@ fn state(directory: &TempDir, applied: EntryId) {
 async fn start(directory: &TempDir) -> Result<RaftNode, RaftError> {
     let links = Arc::new(NetLinks { net: Net::new(0), id: 1 });
     let config = RaftConfig { log: LOG, ..RaftConfig::new(NodeId(1), directory.path()) };
-    RaftNode::start_with(config, links, recorder(), Arc::new(NoStagedFiles)).await
+    RaftNode::start_with(config, links, TestReplica::empty(), Arc::new(NoStagedFiles)).await
 }
 
 /// A snapshot was installed, and the process ended before the log followed.

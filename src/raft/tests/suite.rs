@@ -10,7 +10,7 @@ use super::super::NoStagedFiles;
 use super::super::log::disk::Directory;
 use super::super::log::{Log, LogConfig};
 use super::super::types::Types;
-use super::recorder;
+use crate::testing::TestReplica;
 use crate::state::machine::{Machine, Now, SharedMachine};
 use crate::state_file::StateFile;
 
@@ -27,7 +27,7 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
             Log::open(Arc::new(disk), config, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap();
         // The suite purges what no state holds, and applies what no log has flushed.
         log.state_is_durable(u64::MAX);
-        let shared = SharedMachine::new(recorder(), file, log.clone(), Now::default()).unflushed();
+        let shared = SharedMachine::new(TestReplica::empty(), file, log.clone(), Now::default()).unflushed();
         Ok((directory, log, Machine(Arc::new(shared))))
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::{Net, NetLinks};
-use super::{Recorder, propose, recorder};
+use crate::testing::TestReplica;
 use crate::log::staged::StagedWriter;
 use crate::witness::Proxy;
 use crate::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles};
@@ -155,7 +155,7 @@ impl StagedFiles for HangingDisk {
 
 pub struct Running {
     pub raft: RaftNode,
-    pub recorder: Arc<Recorder>,
+    pub replica: Arc<TestReplica>,
     pub disk: Arc<HangingDisk>,
     loan: JoinHandle<()>,
 }
@@ -226,10 +226,10 @@ impl Cluster {
             }),
             ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         };
-        let recorder = recorder();
+        let replica = TestReplica::empty();
         let disk = Arc::<HangingDisk>::default();
         let links = Arc::new(NetLinks { net: Arc::clone(&self.net), id });
-        let raft = RaftNode::start_with(config, links, recorder.clone(), disk.clone());
+        let raft = RaftNode::start_with(config, links, replica.clone(), disk.clone());
         let raft = raft.await.unwrap();
         self.net.join(id, &raft.inner.services);
         self.witness.lock().proxies.insert(id, Arc::clone(&raft.inner.services.proxy));
@@ -241,7 +241,7 @@ impl Cluster {
             std::future::ready(can_share.load(SeqCst))
         };
         let loan = tokio::spawn(async move { node.manage_loan(share).await });
-        self.nodes.insert(id, Running { raft, recorder, disk, loan });
+        self.nodes.insert(id, Running { raft, replica, disk, loan });
     }
 
     pub async fn stop(&mut self, id: u64) {
@@ -306,8 +306,8 @@ impl Cluster {
         for _ in 0..60 {
             let command = Command::Abandon { id: self.next_id() };
             let leader = self.leader().await;
-            let recorder = &self.nodes[&leader.status().id.0].recorder;
-            let proposed = timeout(Duration::from_secs(1), propose(&leader, recorder, command));
+            let replica = &self.nodes[&leader.status().id.0].replica;
+            let proposed = timeout(Duration::from_secs(1), replica.propose(&leader, command));
             if let Ok(Ok(entry)) = proposed.await {
                 return entry;
             }

@@ -369,8 +369,8 @@ impl Reader {
                 self.report(Some(location), why);
             }
             let at = |key: &str| locations.get(key).copied().unwrap_or(whole);
-            if config.engine != EngineKind::Embedded || config.mount.files == Some(false) {
-                self.report(Some(whole), "applications need the embedded engine and mount.files");
+            if config.engine != EngineKind::Embedded {
+                self.report(Some(whole), "applications need the embedded engine");
             }
             if let Err(error) = check(&name, &application, config) {
                 let location = error.options.iter().find_map(|option| locations.get(*option));

@@ -5,10 +5,10 @@
 //! the whole snapshot is first kept beside the file, durably, and the record names it. After a
 //! crash, the next start writes it into the database file again.
 //!
-//! It comes as an LTX file or as a file of pages.
+//! It comes as a file of pages. A checkpoint pins an LTX file in the same way.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use super::page_source::PageSource;
@@ -55,18 +55,6 @@ impl PageSource for SnapshotPages {
 }
 
 impl IncomingSnapshot {
-    /// Writes a snapshot that comes as LTX beside the database file, durably.
-    pub fn keep_ltx(
-        location: &Location,
-        mut ltx: impl Read,
-        entry: EntryId,
-    ) -> Result<Self, StoreError> {
-        let path = location.pinned_path(entry.index);
-        let kept = durable::write_with(&path, |file| io::copy(&mut ltx, file).map(|_| ()));
-        kept.map_err(io_at("storing a snapshot", &path))?;
-        Ok(Self::Ltx(path))
-    }
-
     /// Moves a file of pages beside the database file, durably.
     pub fn keep_pages(
         location: &Location,

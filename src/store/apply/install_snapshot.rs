@@ -4,8 +4,6 @@
 //! that differ are written: into the WAL if applications have the database open in WAL mode,
 //! otherwise into the database file.
 
-use std::io::Read;
-
 use super::append::Appender;
 use super::file_writer::FileWriter;
 use super::incoming_snapshot::IncomingSnapshot;
@@ -57,20 +55,8 @@ impl<'a> SnapshotInstaller<'a> {
         }
     }
 
-    /// Installs a snapshot, given as LTX, as one transaction in the WAL. Applications may have the
-    /// database open. Its previous content was set aside before (nothing-discarded). The caller
-    /// holds byte 120.
-    pub fn append_snapshot(
-        &self,
-        ltx: impl Read,
-        entry: EntryId,
-        incarnation: Incarnation,
-    ) -> Result<Position, StoreError> {
-        let snapshot = IncomingSnapshot::keep_ltx(self.location, ltx, entry)?;
-        self.append_incoming(&snapshot, entry, incarnation)
-    }
-
-    /// Like [`Self::append_snapshot`], for a file of pages, which is moved away from its place.
+    /// Installs a file of pages, which is moved away from its place, as one transaction in the WAL. Applications may have
+    /// the database open. Its previous content was set aside before (nothing-discarded). The caller holds byte 120.
     pub fn append_pages(
         &self,
         pages: &PageFile,
@@ -78,23 +64,13 @@ impl<'a> SnapshotInstaller<'a> {
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
         let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
-        self.append_incoming(&snapshot, entry, incarnation)
+        let installed = snapshot
+            .open(self.location)
+            .and_then(|pages| self.appender.append_as(pages, entry, Some(incarnation), true));
+        self.forget_if_failed(&snapshot, entry, installed)
     }
 
-    /// Installs a snapshot, given as LTX, into the database file. Its previous content was set
-    /// aside before (nothing-discarded). The caller holds the database exclusively.
-    pub fn install_in_place(
-        &self,
-        ltx: impl Read,
-        entry: EntryId,
-        incarnation: Incarnation,
-    ) -> Result<Position, StoreError> {
-        let snapshot = IncomingSnapshot::keep_ltx(self.location, ltx, entry)?;
-        self.install_incoming(&snapshot, entry, incarnation)
-    }
-
-    /// Like [`Self::install_in_place`], for a file of pages, which is moved away from its
-    /// place.
+    /// Like [`Self::append_pages`], but into the database file. The caller holds the database exclusively.
     pub fn install_pages_in_place(
         &self,
         pages: &PageFile,
@@ -102,30 +78,8 @@ impl<'a> SnapshotInstaller<'a> {
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
         let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
-        self.install_incoming(&snapshot, entry, incarnation)
-    }
-
-    fn append_incoming(
-        &self,
-        snapshot: &IncomingSnapshot,
-        entry: EntryId,
-        incarnation: Incarnation,
-    ) -> Result<Position, StoreError> {
-        let installed = match snapshot.open(self.location) {
-            Ok(pages) => self.appender.append_as(pages, entry, Some(incarnation), true),
-            Err(error) => Err(error),
-        };
-        self.forget_if_failed(snapshot, entry, installed)
-    }
-
-    fn install_incoming(
-        &self,
-        snapshot: &IncomingSnapshot,
-        entry: EntryId,
-        incarnation: Incarnation,
-    ) -> Result<Position, StoreError> {
-        let installed = self.write_incoming(snapshot, entry, incarnation);
-        let position = self.forget_if_failed(snapshot, entry, installed)?;
+        let installed = self.write_incoming(&snapshot, entry, incarnation);
+        let position = self.forget_if_failed(&snapshot, entry, installed)?;
         self.history.skip_recovery();
         Ok(position)
     }
@@ -186,14 +140,21 @@ mod tests {
     use crate::tests::fixture::Fixture;
     use litefs_py_base::JournalMode;
 
+    fn received(fixture: &Fixture, image: &[u8], position: Position) -> PageFile {
+        let path = fixture.database.directory().join("came");
+        std::fs::write(&path, image).unwrap();
+        let page_size = fixture.database.page_size();
+        PageFile { path, page_size, pages: image.len() as u32 / page_size, position }
+    }
+
     #[test]
     fn the_record_names_an_installed_snapshot() {
         let mut source = Fixture::new(JournalMode::Wal);
         let next = source.append();
-        let snapshot = source.database.readers().snapshot(0, 0).unwrap();
         let fixture = Fixture::new(JournalMode::Wal);
+        let pages = received(&fixture, &source.image(), next.position);
         let installer = fixture.database.snapshot_installer();
-        let position = installer.install_in_place(snapshot, entry(9), Incarnation(1)).unwrap();
+        let position = installer.install_pages_in_place(&pages, entry(9), Incarnation(1)).unwrap();
         assert_eq!(position, next.position);
         assert!(fixture.file() == source.image());
         assert_eq!(fixture.database.record().pinned, Some(9));
@@ -203,8 +164,9 @@ mod tests {
     fn a_damaged_snapshot_leaves_nothing_behind() {
         let fixture = Fixture::new(JournalMode::Wal);
         let installer = fixture.database.snapshot_installer();
-        installer.append_snapshot(&b"no LTX"[..], entry(9), Incarnation(1)).unwrap_err();
-        assert!(!installer.location.pinned_path(9).exists());
+        let pages = received(&fixture, &vec![7; fixture.file().len()], fixture.database.position());
+        installer.append_pages(&pages, entry(9), Incarnation(1)).unwrap_err();
+        assert!(!installer.location.pinned_pages_path(9).exists());
         assert_eq!(fixture.database.record().pinned, None);
     }
 }

@@ -19,6 +19,14 @@ fn image_of(ltx: &[u8]) -> (Vec<u8>, Position) {
     (image, Position { txid: header.max_txid, checksum })
 }
 
+/// The database of `origin`, as it comes from another node.
+fn received(node: &Node, origin: &Origin) -> PageFile {
+    let path = node.dir.path().join("came");
+    std::fs::write(&path, &*origin.image).unwrap();
+    let pages = (origin.image.len() / 4096) as u32;
+    PageFile { path, page_size: 4096, pages, position: origin.position }
+}
+
 /// Transactions are appended and checkpoints run while the snapshot is read.
 #[test]
 fn a_snapshot_is_of_one_position() {
@@ -80,12 +88,12 @@ fn a_snapshot_holds_a_rollback_database_shared() {
 #[test]
 fn a_snapshot_is_installed_beneath_readers() {
     let mut theirs = Origin::new(4096, true);
-    let mut source = Node::from(&theirs.run("CREATE TABLE t(v)"));
+    theirs.run("CREATE TABLE t(v)");
     for _ in 0..5 {
-        source.append(&theirs.run("INSERT INTO t VALUES(randomblob(20000))")).unwrap();
+        theirs.run("INSERT INTO t VALUES(randomblob(20000))");
     }
-    let mut ltx = Vec::new();
-    source.database.readers().snapshot(1, 0).unwrap().read_to_end(&mut ltx).unwrap();
+    let empty = Node::new();
+    let for_empty = received(&empty, &theirs);
 
     let mut ours = Origin::new(4096, true);
     let mut node = Node::from(&ours.run("CREATE TABLE t(v); CREATE TABLE other(v)"));
@@ -97,7 +105,7 @@ fn a_snapshot_is_installed_beneath_readers() {
     let at = node
         .database
         .snapshot_installer()
-        .append_snapshot(&ltx[..], entry(50), Incarnation(40))
+        .append_pages(&received(&node, &theirs), entry(50), Incarnation(40))
         .unwrap();
     node.unlock_write();
     assert_eq!(at, theirs.position);
@@ -111,22 +119,13 @@ fn a_snapshot_is_installed_beneath_readers() {
     node.append(&theirs.run("INSERT INTO t VALUES(2)")).unwrap();
 
     // It can also be installed into an empty database.
-    let empty = Node::new();
     empty
         .database
         .snapshot_installer()
-        .install_in_place(&ltx[..], entry(50), Incarnation(40))
+        .install_pages_in_place(&for_empty, entry(50), Incarnation(40))
         .unwrap();
     assert_eq!(empty.database.position(), at);
     assert_eq!(empty.client().run("SELECT count(*) FROM t"), "5");
-    // A transaction that lacks pages is not a snapshot.
-    let part = theirs.run("INSERT INTO t VALUES(3)");
-    let refused = empty.database.snapshot_installer().install_in_place(
-        &part.ltx[..],
-        entry(51),
-        Incarnation(40),
-    );
-    assert!(matches!(refused, Err(StoreError::Invalid { .. })));
 }
 
 /// The snapshot comes as a file of pages, which is consumed. Only the pages that differ are written.
@@ -146,12 +145,7 @@ fn a_file_of_pages_is_installed_beneath_readers() {
             assert_eq!(reader.run("SELECT count(*) FROM t"), "5");
         }
         let came = node.dir.path().join("came");
-        let file = || {
-            std::fs::write(&came, &*theirs.image).unwrap();
-            let path = came.clone();
-            let pages = (theirs.image.len() / 4096) as u32;
-            PageFile { path, page_size: 4096, pages, position: theirs.position }
-        };
+        let file = || received(&node, &theirs);
         // Pages that do not match the position are refused, and change nothing.
         let mut rotten = file();
         rotten.position.checksum.0 ^= 1;
@@ -196,12 +190,7 @@ fn a_file_of_pages_becomes_a_database() {
     let node = Node::new();
     let came = node.dir.path().join("came");
     let name = DatabaseName::new("b.db").unwrap();
-    let file = || {
-        std::fs::write(&came, &*theirs.image).unwrap();
-        let path = came.clone();
-        let pages = (theirs.image.len() / 4096) as u32;
-        PageFile { path, page_size: 4096, pages, position: theirs.position }
-    };
+    let file = || received(&node, &theirs);
     let mut rotten = file();
     rotten.position.checksum.0 ^= 1;
     let refused = node.store.create_from(&name, &rotten, entry(50), Incarnation(40));
@@ -222,36 +211,24 @@ fn a_file_of_pages_becomes_a_database() {
 /// process ends, the next start has either the old or the new state completely.
 #[test]
 fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
-    for (wal, as_pages) in [(true, false), (false, false), (true, true), (false, true)] {
+    for wal in [true, false] {
         let mut theirs = Origin::new(4096, wal);
-        let mut source = Node::from(&theirs.run("CREATE TABLE t(v)"));
-        let more = theirs.run("INSERT INTO t VALUES(randomblob(20000))");
-        if wal { source.append(&more) } else { source.in_place(&more) }.unwrap();
-        let mut ltx = Vec::new();
-        source.database.readers().snapshot(1, 0).unwrap().read_to_end(&mut ltx).unwrap();
+        theirs.run("CREATE TABLE t(v)");
+        theirs.run("INSERT INTO t VALUES(randomblob(20000))");
 
         let mut ours = Origin::new(4096, wal);
         let node = Node::from(&ours.run("CREATE TABLE t(v)"));
         node.database.checkpoints().make_durable(entry(1), 0).unwrap();
-        let path = node.dir.path().join("came");
-        let pages = (theirs.image.len() / 4096) as u32;
-        std::fs::write(&path, &*theirs.image).unwrap();
-        let file = PageFile { path, page_size: 4096, pages, position: theirs.position };
+        let file = received(&node, &theirs);
         let at = entry(50);
         let life = Incarnation(1);
         if wal {
             node.lock_write();
-            if as_pages {
-                node.database.snapshot_installer().append_pages(&file, at, life).unwrap();
-            } else {
-                node.database.snapshot_installer().append_snapshot(&ltx[..], at, life).unwrap();
-            }
+            node.database.snapshot_installer().append_pages(&file, at, life).unwrap();
             node.unlock_write();
             node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
-        } else if as_pages {
-            node.database.snapshot_installer().install_pages_in_place(&file, at, life).unwrap();
         } else {
-            node.database.snapshot_installer().install_in_place(&ltx[..], at, life).unwrap();
+            node.database.snapshot_installer().install_pages_in_place(&file, at, life).unwrap();
         }
         // Simulate a power loss that drops the unsynced pages.
         node.database.files().unwrap().main.set_len(4096).unwrap();
@@ -264,7 +241,7 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         database.checkpoints().make_durable(entry(50), 0).unwrap();
         // The pinned file is gone.
         assert_eq!(database.record().pinned, None);
-        assert!(!database.directory().join("pinned-50.ltx").exists());
+        assert!(!database.directory().join("pinned-50.pages").exists());
         let mut file = fs::read(database.directory().join("database")).unwrap();
         file.truncate(theirs.image.len());
         assert!(file == *theirs.image);

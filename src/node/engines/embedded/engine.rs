@@ -67,6 +67,7 @@ pub struct EmbeddedEngine {
     machine: Arc<MachineWatch>,
 
     pub services: Services,
+    /// `None` beneath the LiteFS engine.
     pub files: Option<Arc<Files>>,
     reader: StateReader,
     me: Weak<Self>,

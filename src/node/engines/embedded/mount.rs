@@ -47,19 +47,17 @@ pub fn mount_config(
         uid: owner,
         gid: group,
     };
-    let files = config.has_files().then(|| {
-        let databases = Arc::clone(databases);
-        let blocks = Arc::clone(blocks);
-        Files::load(databases, blocks, directory.part("files"), defaults, timing(), is_resuming)
-    });
+    let (databases, blocks) = (Arc::clone(databases), Arc::clone(blocks));
+    let files =
+        Files::load(databases, blocks, directory.part("files"), defaults, timing(), is_resuming);
     Ok(MountConfig {
-        files: files.transpose().map_err(NodeError::io("read the drafts of files"))?,
+        files: files.map_err(NodeError::io("read the drafts of files"))?,
         path: settings.path.clone(),
         owner,
         group,
         mode: settings.mode.0,
         allow_other: settings.allow_other,
-        exec: settings.exec && config.has_files(),
+        exec: settings.exec,
         passthrough: settings.passthrough == Passthrough::Auto,
         immutable: settings.immutable == Immutable::Auto,
         helper: Some(HelperConfig { has_fd_store: fd_store::is_available() }),

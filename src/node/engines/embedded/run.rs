@@ -76,10 +76,8 @@ pub async fn run(
     let is_new_mount = parts.paused_mount.lock().as_ref().is_none_or(PausedMount::has_ended);
     let mount = mount(config, parts).await?;
     end_mount_with_process(config);
-    let engine = start_engine(config, parts, services, mount.files.clone())?;
-    if let Some(files) = mount.files.clone() {
-        services.applications.admit_guards(parts, files, is_new_mount);
-    }
+    let engine = start_engine(config, parts, services, Arc::clone(&mount.files))?;
+    services.applications.admit_guards(parts, Arc::clone(&mount.files), is_new_mount);
     let api = start_services(config, parts, services, &engine, set_level).await?;
     sd_status::report_ready();
     parts.tasks.spawn(sd_status::report(Arc::clone(&engine) as _));
@@ -135,7 +133,7 @@ pub async fn run(
     if matches!(outcome, Ended::Stopped(_)) {
         services.applications.hand_over().await;
     }
-    finish_writes(databases, mount.files.clone()).await?;
+    finish_writes(databases, Arc::clone(&mount.files)).await?;
     if parts.membership.leads() {
         // There may be no next leader to send the last transactions. The backup logs its own failures.
         let _ = services.backups.now_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
@@ -172,7 +170,7 @@ async fn start_services(
     let raft = Arc::clone(&parts.raft);
     let writes = engine.databases.shared().settings.clone();
     let Services { backups, health, webhooks, applications, .. } = services.clone();
-    options.applications = engine.files.is_some().then_some(applications as _);
+    options.applications = Some(applications as _);
     parts.tasks.spawn(Arc::clone(&backups).run());
     parts.tasks.spawn(Arc::clone(&webhooks).run(Arc::clone(engine) as _));
     services.runtime_config.follow(move |config| {
@@ -191,11 +189,9 @@ async fn start_services(
 /// Publishes the drafts of files, and gives transactions a moment to finish, before the mount ends.
 async fn finish_writes(
     databases: &AllDatabases,
-    files: Option<Arc<Files>>,
+    files: Arc<Files>,
 ) -> Result<(), NodeError> {
-    if let Some(files) = files {
-        run_blocking(move || files.writeback.write_back_all()).await?;
-    }
+    run_blocking(move || files.writeback.write_back_all()).await?;
     if !databases.closing().close_to_writers(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction open, or its COMMIT has no outcome; it is cut off"
@@ -208,23 +204,17 @@ fn start_engine(
     config: &Config,
     parts: &Parts,
     services: &Services,
-    files: Option<Arc<Files>>,
+    files: Arc<Files>,
 ) -> Result<Arc<EmbeddedEngine>, NodeError> {
-    if let Some(files) = &files {
-        files
-            .start(config.scrub_interval)
-            .map_err(NodeError::io("start the maintenance of files"))?;
-        // It is set once.
-        let _ = parts.files.set(Arc::clone(files));
-    }
+    files.start(config.scrub_interval).map_err(NodeError::io("start the maintenance of files"))?;
+    // It is set once.
+    let _ = parts.files.set(Arc::clone(&files));
     let databases = Arc::clone(&parts.databases);
-    let intake: Arc<dyn Intake> = match files.clone() {
-        Some(files) => Arc::new(super::import::TreeIntake { databases, files }),
-        None => databases,
-    };
+    let intake: Arc<dyn Intake> =
+        Arc::new(super::import::TreeIntake { databases, files: Arc::clone(&files) });
     let uploads = Uploads::open(&parts.directory.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
-    Ok(EmbeddedEngine::new(config, parts, services, uploads, files))
+    Ok(EmbeddedEngine::new(config, parts, services, uploads, Some(files)))
 }
 
 /// Makes sure that the mount is ended first if the process has to exit at once.

@@ -113,9 +113,6 @@ impl Transfers for EmbeddedEngine {
 /// Whether the mount could show a database of this name.
 fn check_place(files: Option<&Files>, name: &DatabaseName) -> Result<(), TransferError> {
     match files.map(|files| files.database_entries.is_in_the_way(name)) {
-        None if !name.is_flat() => Err(TransferError::BadName(format!(
-            "{name} has a slash or begins with a dot; such a name needs mount.files"
-        ))),
         Some(Ok(true)) => Err(TransferError::Exists(format!(
             "a file or a directory is in the way of {name}; choose another name, or remove that"
         ))),

@@ -10,7 +10,7 @@ use super::partial::{self, Partial};
 use super::permits::ReceivePermit;
 use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
-use crate::received_pages::ReceivedPages;
+use crate::replica::{Content, IncomingDatabase};
 use crate::snapshot::messages::{Part, Reply};
 use crate::snapshot::offer::Offer;
 use crate::snapshot::pages::inbox::Inbox;
@@ -20,8 +20,7 @@ use crate::wire::encode;
 /// Bytes of the set of missing pages in one frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Receives the database that `offer` announces. Returns the last offer and the pages; no pages:
-/// this node already has the database at the offered position.
+/// Receives the database that `offer` announces.
 pub async fn receive_pages(
     inbox: &Inbox,
     from: u64,
@@ -29,7 +28,7 @@ pub async fn receive_pages(
     sender: &mut dyn Sender,
     receiver: &mut dyn Receiver,
     mut offer: Offer,
-) -> Result<(Offer, Option<ReceivedPages>), LinkError> {
+) -> Result<IncomingDatabase, LinkError> {
     let failed =
         |error: io::Error| LinkError::new(format!("cannot store a received database: {error}"));
     let first = offer.header.clone();
@@ -52,7 +51,7 @@ pub async fn receive_pages(
             })
             .await
             .map_err(failed)?;
-            return Ok((offer, None));
+            return Ok(offer.header.with(Content::Here(offer.position)));
         }
         let replica = Arc::clone(&inbox.replica);
         let offered = offer.clone();
@@ -98,7 +97,7 @@ pub async fn receive_pages(
                 there_before = done.before, seconds = done.since.as_secs_f32(),
                 "a database came from another node"
             );
-            return Ok((offer, Some(received)));
+            return Ok(offer.header.with(Content::Pages(Arc::new(received))));
         }
         partial = Some(receiving);
         sender.send(encode(&Reply::RoundReceived)).await?;

@@ -29,22 +29,20 @@ const FRAME_BYTES: usize = 256 << 10;
 /// Except in the last round, the position is released after reading this many bytes.
 const HELD_BYTES_MAX: u64 = 8 << 20;
 
-/// Sends a database that is at least as current as `wanted`. `false`: this database can only be
-/// sent as an LTX file, and nothing was sent.
+/// Sends a database that is at least as current as `wanted`.
 pub async fn send_pages(
     replica: &Arc<dyn Replica>,
     stream: &mut Stream,
     wanted: &DatabaseHeader,
     progress: &Arc<Transferring>,
-) -> Result<bool, LinkError> {
+) -> Result<(), LinkError> {
     for round in 1.. {
         let replica = Arc::clone(replica);
         let header = wanted.clone();
         let offered =
             blocking(move || replica.offer(&header.name, header.incarnation, header.index)).await;
-        let offered = match offered {
-            Ok(Some(offered)) => offered,
-            Ok(None) => return Ok(false),
+        let mut offered = match offered {
+            Ok(offered) => offered,
             Err(error) => {
                 stream.sender.send(encode(&Part::Failed(error.to_string()))).await?;
                 return Err(LinkError::new(error.to_string()));
@@ -56,7 +54,6 @@ pub async fn send_pages(
             pages: u32::try_from(offered.sums.len()).unwrap_or(u32::MAX),
             position: offered.position,
         };
-        let mut offered = offered;
         let short = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
         if !short {
             offered.pages.let_go();
@@ -75,10 +72,10 @@ pub async fn send_pages(
         send_parts(&mut *stream.sender, &mut parts).await?;
         wait_round_received(stream).await?;
         if last {
-            return Ok(true);
+            break;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 async fn send_offer(stream: &mut Stream, offer: &Offer, sums: &[u64]) -> Result<(), LinkError> {

@@ -23,7 +23,7 @@ use crate::snapshot::offer::OfferError;
 use crate::snapshot::pages::inbox::Inbox;
 use crate::snapshot::transfer::receive;
 use crate::transfer_progress::{DatabaseTransfer, DatabaseTransfers};
-use crate::{Applied, IncomingDatabase, SnapshotDatabase};
+use crate::{Applied, Content, IncomingDatabase};
 use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
 use litefs_py_logic::cluster::State;
 use litefs_py_logic::ltx::page_checksum;
@@ -96,18 +96,10 @@ impl Replica for Node {
         Ok(())
     }
 
-    fn databases_for_snapshot(&self, _: &State) -> io::Result<Vec<SnapshotDatabase>> {
-        Ok(Vec::new())
-    }
-
-    fn database(&self, _: &DatabaseName, _: Incarnation, _: u64) -> io::Result<SnapshotDatabase> {
-        Err(io::Error::other("only page by page"))
-    }
-
     fn install_snapshot(
         &self,
         _: &State,
-        _: &mut dyn Iterator<Item = io::Result<IncomingDatabase>>,
+        _: &mut dyn Iterator<Item = IncomingDatabase>,
     ) -> io::Result<()> {
         Ok(())
     }
@@ -117,18 +109,18 @@ impl Replica for Node {
         _: &DatabaseName,
         _: Incarnation,
         at_least: u64,
-    ) -> io::Result<Option<Offered>> {
+    ) -> io::Result<Offered> {
         let mut held =
             Held { images: self.images.clone(), holds: Arc::clone(&self.holds), now: None };
         held.hold()?;
         let (at, image) = held.present();
-        Ok(Some(Offered {
+        Ok(Offered {
             index: at_least + at as u64,
             position: position(&image, 1 + at as u64),
             page_size: SIZE as u32,
             sums: sums(&image),
             pages: Box::new(held),
-        }))
+        })
     }
 
     fn pages_here(&self, _: &DatabaseName) -> Option<Box<dyn Pages>> {
@@ -214,16 +206,18 @@ async fn once(
         Ok(taken)
     };
     let (given, taken) = tokio::join!(give, take);
-    let (offer, pages) = taken.ok()?;
-    assert!(given.unwrap());
-    let bytes = pages.map(|pages| {
-        let bytes = std::fs::read(&pages.file().path).unwrap();
-        // An installation would move the file away.
-        std::fs::remove_file(&pages.file().path).unwrap();
-        bytes
-    });
+    let (position, bytes) = match taken.ok()?.content {
+        Content::Here(position) => (position, None),
+        Content::Pages(pages) => {
+            let bytes = std::fs::read(&pages.file().path).unwrap();
+            // An installation would move the file away.
+            std::fs::remove_file(&pages.file().path).unwrap();
+            (pages.file().position, Some(bytes))
+        }
+    };
+    given.unwrap();
     let moved = sent.now();
-    Some((offer.position, bytes, DatabaseTransferred(moved.done - moved.before)))
+    Some((position, bytes, DatabaseTransferred(moved.done - moved.before)))
 }
 
 /// Bytes of pages that were sent.

@@ -149,8 +149,7 @@ class Mount:
                 directory.mkdir(parents=True, exist_ok=True)
         except PermissionError as error:
             raise AccessDenied(
-                f"cannot create {directory}: {error.strerror}. Create it as root, and give it to this user. A flat "
-                "mount has no directories"
+                f"cannot create {directory}: {error.strerror}. Create it as root, and give it to this user"
             ) from error
         except OSError:
             # Opening the database fails next, and the node is then asked for the cause.

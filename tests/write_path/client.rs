@@ -50,3 +50,19 @@ impl Drop for Client {
         let _ = self.child.wait();
     }
 }
+
+/// Runs the sqlite3 shell on a database, and returns its output or its error.
+pub fn sqlite(path: &Path, sql: &str) -> Result<String, String> {
+    let output = Command::new("sqlite3")
+        .args(["-batch", "-cmd", ".timeout 20000"])
+        .arg(path)
+        .arg(sql)
+        .output()
+        .expect("the sqlite3 shell is installed");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    if output.status.success() && output.stderr.is_empty() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(text(&output.stderr))
+    }
+}
