@@ -362,14 +362,6 @@ impl Transfers for FakeEngine {
         Box::pin(async move { Ok(Uploaded { upload, received: 0 }) })
     }
 
-    fn barrier_of(
-        &self,
-        _: DatabaseName,
-        timeout: Duration,
-    ) -> BoxedFuture<'_, Result<(), Unavailable>> {
-        Box::pin(async move { self.barrier(timeout).await.map(drop) })
-    }
-
     /// Returns an endless file, with the largest size that can be announced.
     fn export(
         &self,

@@ -54,6 +54,15 @@ pub trait Engine: Transfers {
     /// before the call. So no read after it is stale.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
 
+    /// Like [`Self::barrier`]. An engine that can wait for this database alone does that.
+    fn barrier_of(
+        &self,
+        _database: crate::DatabaseName,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<(), Unavailable>> {
+        Box::pin(async move { self.barrier(timeout).await.map(drop) })
+    }
+
     /// Hands the leadership over, to the named node or to the one with the most entries. `asked`:
     /// through which interface the switchover was requested, for the history.
     fn switchover(

@@ -13,6 +13,8 @@ mod replication;
 mod server;
 mod shared;
 mod store;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 pub use block::{BLOCK_BYTES, Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES};

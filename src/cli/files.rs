@@ -1,4 +1,4 @@
-//! `litefs-py files upgrade`: raises the format of the tree, and waits until its large files are in blocks.
+//! `litefs-py files upgrade`: waits until the large files of an old tree are in blocks, and rebuilds the tree.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Convert files written by earlier versions to format 3 while the cluster runs. You can interrupt the command and run
-    /// it again. Afterwards, no node can be downgraded.
+    /// Wait until the large files of an old tree are in blocks, and rebuild the tree so that it gives free space back.
+    /// You can interrupt the command and run it again.
     Upgrade(CommonArgs),
 }
 

@@ -93,11 +93,7 @@ pub fn warn_of_flat() {
 }
 
 /// Returns the path of the CA's key.
-pub fn found(
-    setup: &NodeSetup,
-    cluster: &str,
-    backup: &RestoreArgs,
-) -> Result<PathBuf, Failure> {
+pub fn found(setup: &NodeSetup, cluster: &str, backup: &RestoreArgs) -> Result<PathBuf, Failure> {
     let mut config = setup.begin(cluster, 1, vec![setup.member(1)])?;
     config.bootstrap = true;
     let data_dir = &config.data_dir;
@@ -256,7 +252,9 @@ async fn ask_all(
     for _ in 0..ATTEMPTS_MAX {
         for server in servers {
             match ask_to_join(server, token, request).await {
-                Ok(JoinAnswer::Admitted(admission) | JoinAnswer::AdmittedFlat(admission)) => return Ok(*admission),
+                Ok(JoinAnswer::Admitted(admission) | JoinAnswer::AdmittedFlat(admission)) => {
+                    return Ok(*admission);
+                }
                 Ok(JoinAnswer::Refused(why)) => {
                     let why = format!("{server} refuses: {why}");
                     return Err(Failure::new(Exit::NoPermission, why));

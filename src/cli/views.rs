@@ -73,11 +73,6 @@ pub fn cluster(status: &Status) -> String {
 /// A line for each thing about large files that an operator should know.
 fn blocks(blocks: &BlockStatus) -> String {
     let mut text = String::new();
-    if blocks.format == 1 {
-        text += "the files have format 1; litefs-py files upgrade makes large files faster, and adds hard links\n";
-    } else if blocks.format == 2 {
-        text += "the files have format 2; litefs-py files upgrade makes small writes of applications faster and smaller\n";
-    }
     for (member, bytes) in &blocks.missing_bytes_by_member {
         let bytes = size(*bytes);
         let all = size(blocks.bytes);

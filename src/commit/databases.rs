@@ -9,9 +9,10 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::announced_changes::AnnouncedChanges;
-use super::announcements::Announcements;
+use super::announcements::{AnnouncementListener, Announcements};
 use super::catalog::Catalog;
 use super::closing::Closing;
+use super::cluster_view::ClusterView;
 use super::consensus::arbiter::{Arbiter, Holder};
 use super::consensus::propose::Event;
 use super::consensus::wait_limit::WaitLimit;
@@ -61,7 +62,7 @@ pub struct AllDatabases {
     catalog: Arc<Catalog>,
     ordinary_files: OrdinaryFiles,
     catching_up: AtomicBool,
-    pub announcements: Arc<Announcements>,
+    pub(crate) announcements: Arc<Announcements>,
 }
 
 impl AllDatabases {
@@ -221,6 +222,10 @@ impl AllDatabases {
         &self.ordinary_files
     }
 
+    pub fn cluster(&self) -> ClusterView<'_> {
+        ClusterView::new(self.shared())
+    }
+
     pub fn log_entries(&self) -> LogEntries<'_> {
         LogEntries::new(&self.catalog)
     }
@@ -231,6 +236,11 @@ impl AllDatabases {
 
     pub fn announced_changes(&self) -> AnnouncedChanges<'_> {
         AnnouncedChanges::new(&self.catalog, &self.announcements)
+    }
+
+    /// Passes the keys of each announced change to `listener`. Only the first call counts.
+    pub fn listen_to_announcements(&self, listener: AnnouncementListener) {
+        let _ = self.announcements.on_hearing.set(listener);
     }
 
     pub fn own_databases(&self) -> OwnDatabases<'_> {

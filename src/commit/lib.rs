@@ -13,6 +13,7 @@
 //! | [`catalog`] | Finds, adds and removes databases, with their [`last_entries`] and recent [`deletions`] |
 //! | [`replica`], [`log_entries`] | Take Raft's calls, and hand each entry to its proposer or its database |
 //! | [`visibility`] | Waits until readers see what is committed |
+//! | [`cluster_view`] | Tells the files what this node knows of the cluster |
 //! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and records |
 //! | [`announcements`], [`announced_changes`] | Tell other nodes of changes of the tree, and hold their readers back |
 //! | [`ordinary_files`] | Turns a file into a database, and back |
@@ -31,6 +32,7 @@ mod announcements;
 mod batches;
 mod catalog;
 mod closing;
+mod cluster_view;
 mod consensus;
 mod counters;
 mod database;
@@ -43,6 +45,7 @@ mod last_entries;
 mod log_entries;
 mod member_survey;
 mod notice;
+mod old_formats;
 mod ordinary_files;
 mod own_database;
 mod own_epochs;
@@ -60,8 +63,10 @@ mod unavailable;
 mod visibility;
 
 pub use announcements::Announced;
+pub use cluster_view::ClusterView;
 pub use consensus::arbiter::Arbiter;
 pub use consensus::group as peers;
+pub use consensus::rpc::Usage;
 pub use consensus::rpc::WRITE_METHOD;
 pub use consensus::wait_limit::CALLER_POLL_INTERVAL;
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};

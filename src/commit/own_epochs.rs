@@ -31,7 +31,7 @@ impl Shared {
 
     /// The epoch in which only this node writes at this path, so that it has the newest version of each file there. If
     /// it has lost the grant without knowing that, the log refuses what it writes (Rule 55).
-    pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
+    pub(crate) fn own_epoch(&self, path: &[u8]) -> Option<u64> {
         self.epoch_here(self.applications.borrow().owner_of(path)?.1)
     }
 
@@ -49,7 +49,7 @@ impl Shared {
     }
 
     /// Holds back the tree's next changes, because this node has just stopped being the sole writer of something.
-    pub fn outlast_kernel_cache(&self) {
+    pub(crate) fn outlast_kernel_cache(&self) {
         *self.cached_until.lock() = Some(Instant::now() + SOLE_WRITER_CACHE_EXPIRY);
     }
 

@@ -220,7 +220,9 @@ impl Group for TestGroup {
             if !self.log.faults.lock().cut.is_disjoint(&[self.me, to].into()) {
                 return Err(GroupError::call("unreachable"));
             }
-            let Some(service) = self.log.service(to) else { return Ok(ProposeCall::write_answer(&()).unwrap()) };
+            let Some(service) = self.log.service(to) else {
+                return Ok(ProposeCall::write_answer(&()).unwrap());
+            };
             let answer = tokio::time::timeout(timeout, service.call(self.me, &request)).await;
             answer.map_err(GroupError::call)?.map_err(GroupError::call)
         })
@@ -267,7 +269,11 @@ impl Group for TestGroup {
     fn read_index(&self, _: Duration) -> BoxFuture<'_, Result<u64, GroupError>> {
         Box::pin(async {
             let lacks_quorum = self.log.faults.lock().lacks_quorum;
-            if lacks_quorum { Err(GroupError::call("no quorum")) } else { Ok(self.log.last_index()) }
+            if lacks_quorum {
+                Err(GroupError::call("no quorum"))
+            } else {
+                Ok(self.log.last_index())
+            }
         })
     }
 
@@ -299,7 +305,8 @@ impl TestNode {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let leadership = Leadership { term: 1, leader: Some(ME), ready: me == ME };
         let alone = TestGroup::new(watch::Sender::new(leadership));
-        let group = Arc::new(TestGroup { me, log: Arc::clone(log), others: others.into(), ..alone });
+        let group =
+            Arc::new(TestGroup { me, log: Arc::clone(log), others: others.into(), ..alone });
         let staged = directory.path().join("staged");
         std::fs::create_dir(&staged).unwrap();
         let shared =

@@ -29,7 +29,7 @@ impl CommitTimes {
             {
                 continue;
             }
-            if !databases.shared().hears_majority() || tree.is_stopped() {
+            if !databases.cluster().hears_majority() || tree.is_stopped() {
                 break;
             }
             if databases.member_survey().ask_commit_time(&database)? {

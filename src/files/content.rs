@@ -19,7 +19,7 @@ use super::records::Committer;
 use super::salvage::follow_packing;
 use super::shared_memory;
 use super::space::check_room;
-use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId};
+use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId, check_size};
 use super::tree::Tree;
 use super::writeback::Writeback;
 use litefs_py_base::procfs::process_and_parent;
@@ -109,7 +109,7 @@ impl FileContent {
                     self.tree.read(|tables| self.tree.check_grant_of(tables, entry.id))?;
                 }
             }
-            Ok(Some(InTree { format: self.tree.format(), entry, pieces, path }))
+            Ok(Some(InTree { entry, pieces, path }))
         })
     }
 
@@ -302,7 +302,7 @@ impl FileContent {
     ) -> Result<()> {
         let allocate = |_: &Arc<OpenFile>, draft: &mut Draft| {
             if grows && range.end > draft.state.entry.size {
-                self.tree.format().check_size(range.end)?;
+                check_size(range.end)?;
                 check_room(
                     &self.tree.directory,
                     range.end - range.start.max(draft.state.entry.size),

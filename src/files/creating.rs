@@ -122,7 +122,7 @@ impl Creator {
         entry: Entry,
         (handle, opener): (u64, Opener),
     ) -> Draft {
-        let mut draft = self.open_files.new_draft(self.tree.format(), instance, entry);
+        let mut draft = self.open_files.new_draft(instance, entry);
         draft.state.handles.insert(handle, true);
         draft.state.users.openers.insert(handle, opener);
         draft
@@ -139,15 +139,13 @@ fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::Format;
 
     #[test]
     fn only_a_resent_request_finds_the_file_that_has_its_handle() {
         let directory = tempfile::tempdir().unwrap();
         let open_files = OpenFiles::load(directory.path(), false).unwrap();
         let instance = Instance { file: 5, number: 0 };
-        let mut draft =
-            open_files.new_draft(Format::Two, instance, Entry { id: 5, ..Entry::default() });
+        let mut draft = open_files.new_draft(instance, Entry { id: 5, ..Entry::default() });
         draft.state.handles.insert(7, true);
         open_files.insert(draft);
         let found = |is_resent, handle| {

@@ -162,7 +162,7 @@ impl Fetcher {
         }
         let all = &self.tree.blocks;
         all.store.check_room()?;
-        if !self.tree.databases.shared().hears_majority() {
+        if !self.tree.databases.cluster().hears_majority() {
             return Err(FileError::stopping());
         }
         let fetches = blocks.iter().map(|block| all.fetch(*block, self.tree.quorums()));
@@ -235,9 +235,10 @@ impl Fetcher {
         // The lock also keeps an earlier count from replacing a later one.
         let store = &self.tree.blocks.store;
         let fetched = self.fetched.lock();
+        let format = self.tree.stored_format()?;
         let count = |tables: &Tables<'_>| {
             let mut status = BlockStatus {
-                format: tables.format() as u32,
+                format,
                 bytes: tables.blocks().totals()?.bytes,
                 ..BlockStatus::default()
             };

@@ -1,7 +1,5 @@
 //! Which node may write in the directory of an application.
 
-use std::sync::Arc;
-
 use super::error::{FileError, Result};
 use super::tables::{Entry, FileId, Name, Tables, join};
 use super::tree::Tree;
@@ -17,17 +15,17 @@ impl Tree {
         path: impl FnOnce() -> Result<P>,
         moves: bool,
     ) -> Result<()> {
-        let shared = self.databases.shared();
-        if shared.applications.borrow().is_empty() {
+        let cluster = self.databases.cluster();
+        if cluster.applications().is_empty() {
             return Ok(());
         }
         let path = path()?;
-        let applications = shared.applications.borrow();
+        let applications = cluster.applications();
         let path = path.as_ref();
         for (name, application) in applications.all() {
             let directory = application.options.directory.as_bytes();
             let is_touched = is_within(path, directory) || (moves && is_within(directory, path));
-            if is_touched && !application.may_write(shared.group.me()) {
+            if is_touched && !application.may_write(cluster.me()) {
                 let why = format!(
                     "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
                 );
@@ -44,7 +42,7 @@ impl Tree {
     /// Like [`Self::check_grant`], for a change of an entry. That shows under each of its names, so all of them count. One
     /// that has lost its name belongs to no application.
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
-        if self.databases.shared().applications.borrow().is_empty() {
+        if self.databases.cluster().applications().is_empty() {
             return Ok(());
         }
         let Some(entry) = tables.entries().named(id)? else { return Ok(()) };
@@ -53,7 +51,7 @@ impl Tree {
 
     /// Fails if a file with these names would belong to two applications. No node could write it once they run apart.
     fn check_one_owner(&self, paths: &[Vec<u8>]) -> Result<()> {
-        let applications = self.databases.shared().applications.borrow();
+        let applications = self.databases.cluster().applications();
         let mut owners = paths.iter().filter_map(|path| Some(applications.owner_of(path)?.0));
         let Some(first) = owners.next() else { return Ok(()) };
         owners.find(|other| *other != first).map_or(Ok(()), |other| {
@@ -66,7 +64,7 @@ impl Tree {
 
     /// Like [`Self::check_one_owner`], for a file that gets the further name `path`.
     pub fn check_link(&self, tables: &Tables<'_>, file: &Entry, path: Vec<u8>) -> Result<()> {
-        if self.databases.shared().applications.borrow().all().nth(1).is_none() {
+        if self.databases.cluster().applications().all().nth(1).is_none() {
             return Ok(());
         }
         let mut paths = tables.entries().paths(file)?;
@@ -76,7 +74,7 @@ impl Tree {
 
     /// Like [`Self::check_one_owner`], for the files whose paths change when `entry` gets the name `to`.
     pub fn check_move(&self, tables: &Tables<'_>, entry: &Entry, to: &Name) -> Result<()> {
-        let applications = Arc::clone(&self.databases.shared().applications.borrow());
+        let applications = self.databases.cluster().applications();
         if applications.all().nth(1).is_none() || !(entry.is_directory() || entry.hard_links > 0) {
             return Ok(());
         }
@@ -115,17 +113,17 @@ impl Tree {
 
     /// The grant of the directory in which this path lies, as far as this node has applied the log.
     pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
-        self.databases.shared().applications.borrow().owner_of(path)?.1.grant
+        self.databases.cluster().applications().owner_of(path)?.1.grant
     }
 
     /// The epoch in which this node is the sole writer at this path.
     pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
-        self.databases.shared().own_epoch(path)
+        self.databases.cluster().own_epoch(path)
     }
 
     /// Whether this node is the sole writer of this file, or of the entries in this directory.
     pub fn is_sole_writer(&self, id: FileId) -> bool {
-        !self.databases.shared().applications.borrow().is_empty()
+        !self.databases.cluster().applications().is_empty()
             && self.path(id).is_ok_and(|path| self.own_epoch(&path).is_some())
     }
 }

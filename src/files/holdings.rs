@@ -14,10 +14,11 @@ use super::process::{Lineage, parent_and_start_ticks};
 use super::tables::{FileId, Locker};
 use litefs_py_base::clock::since_boot;
 
-/// The files of the holders, and of those that have lost their locks. Versions before 0.3.0 have only the first.
+/// The files of the holders, and of those that have lost their locks. They and the next one stay apart,
+/// because a daemon of the release before must find all locks if the node goes back to it.
 const HOLDERS_FILE: &str = "locks";
 const LOST_FILE: &str = "lost-locks";
-/// The parents of both kinds of holders. Earlier versions can read the other two files only without them.
+/// The parents of both kinds of holders.
 const PARENTS_FILE: &str = "lock-parents";
 
 /// Rule 84: it stands for the time of the last renewal if the locks need no lease. No clock reaches it, so such locks do

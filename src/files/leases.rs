@@ -174,7 +174,7 @@ impl Leases {
     ) -> Result<()> {
         let began = (self.lease.clock)();
         // Without a quorum nobody could renew.
-        if !self.tree.databases.shared().hears_majority() {
+        if !self.tree.databases.cluster().hears_majority() {
             seen.clear();
             return Ok(());
         }

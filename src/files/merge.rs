@@ -158,11 +158,8 @@ impl Difference {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use rusqlite::Connection;
-
     use super::*;
-    use crate::tables::Format;
+    use proptest::prelude::*;
 
     /// A program cuts the file, perhaps, and then writes one range.
     type Edit = (Option<usize>, usize, usize);
@@ -191,9 +188,8 @@ mod tests {
     /// newest-wins, beside a node of version 0.3.
     #[test]
     fn a_piece_that_has_grown_counts_as_changed() {
-        let sql = Connection::open_in_memory().unwrap();
+        let sql = crate::tables::fixtures::tree();
         let tables = Tables::new(&sql, 1, 0);
-        tables.schema().create(Format::Two).unwrap();
         let grown = upload(b"old new").store(&tables).unwrap();
         let merge = |own: &[u8], written: Range<u64>| {
             let base = Some(grown.clone());
@@ -216,9 +212,8 @@ mod tests {
         /// file.
         #[test]
         fn the_merge_is_what_a_disk_has_after_both_edits(ours in edit(), theirs in edit()) {
-            let sql = Connection::open_in_memory().unwrap();
+            let sql = crate::tables::fixtures::tree();
             let tables = Tables::new(&sql, 1, 0);
-            tables.schema().create(Format::Two).unwrap();
             let base = vec![1; 140_000];
             let own = edited(base.clone(), ours, 2);
             let other = edited(base.clone(), theirs, 3);

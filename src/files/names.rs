@@ -237,7 +237,7 @@ impl Names {
         };
         let replaced = self.recorder.change(Scope::of(&parents, Kind::Small), rename).await?;
         if leaves_own_epoch {
-            self.tree.databases.shared().outlast_kernel_cache();
+            self.tree.databases.cluster().outlast_kernel_cache();
         }
         if let Some(replaced) = replaced {
             self.forget_drafts(replaced);

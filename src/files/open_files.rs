@@ -10,11 +10,10 @@ use parking_lot::Mutex;
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener, Sharing};
-use super::tables::{Entry, FileId, Format, PieceId};
+use super::tables::{Entry, FileId, PieceId};
 
 /// The newest version of a file that is being opened.
 pub(crate) struct InTree {
-    pub format: Format,
     pub entry: Entry,
     pub pieces: Vec<PieceId>,
     /// A removed file has none.
@@ -128,13 +127,12 @@ impl OpenFiles {
     ) -> Result<()> {
         let mut all = self.all.lock();
         let mut newest_path = None;
-        if let Some(InTree { format, entry, pieces, path }) = find()? {
+        if let Some(InTree { entry, pieces, path }) = find()? {
             newest_path = path;
             all.entry(instance).or_insert_with(|| {
                 let is_cached =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);
-                let open =
-                    OpenFile::new(Draft::new(&self.directory, format, instance, entry, pieces));
+                let open = OpenFile::new(Draft::new(&self.directory, instance, entry, pieces));
                 open.cache.lock().is_of_draft = is_cached;
                 Arc::new(open)
             });
@@ -151,8 +149,8 @@ impl OpenFiles {
     }
 
     /// The draft of a new, empty file, for [`Self::insert`].
-    pub(crate) fn new_draft(&self, format: Format, instance: Instance, entry: Entry) -> Draft {
-        Draft::new(&self.directory, format, instance, entry, Vec::new())
+    pub(crate) fn new_draft(&self, instance: Instance, entry: Entry) -> Draft {
+        Draft::new(&self.directory, instance, entry, Vec::new())
     }
 
     pub(crate) fn insert(&self, draft: Draft) {
@@ -226,8 +224,7 @@ mod tests {
     }
 
     fn open(files: &OpenFiles, version: i64) -> Arc<OpenFile> {
-        let found =
-            InTree { format: Format::Two, entry: entry(version), pieces: Vec::new(), path: None };
+        let found = InTree { entry: entry(version), pieces: Vec::new(), path: None };
         files.open(FIRST, 1, false, Opener::default(), || Ok(Some(found))).unwrap();
         files.get(FIRST).unwrap()
     }

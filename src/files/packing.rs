@@ -10,8 +10,8 @@ use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
 use super::sending::{Sender, WINDOW_RANGES, outcome};
 use super::tables::{
-    FileId, Format, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose,
-    pieces_of_range,
+    FileId, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose, pieces_of_range,
+    schema,
 };
 use super::tree::Tree;
 use litefs_py_base::members::FilesUpgrade;
@@ -44,7 +44,7 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
     tables.contents().set_pieces(file, &pieces)
 }
 
-/// Packs loose files, and brings a tree to the latest format.
+/// Packs loose files, and rebuilds a tree that cannot shrink.
 pub struct Packer {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
@@ -69,9 +69,10 @@ impl Packer {
 
     /// Packs the files that are due. One that fails does not keep the others waiting. Blocks.
     pub(super) fn pack(&self) -> Result<()> {
-        if !self.tree.leads() || self.tree.read(|tables| Ok(tables.format()))? < Format::Two {
+        if !self.tree.leads() || !self.tree.exists() {
             return Ok(());
         }
+        block_on(self.store_newest_format())?;
         while self.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
             block_on(
                 self.queue.submit(Kind::Small, |tables| tables.loose_files().examine_old_files()),
@@ -91,6 +92,11 @@ impl Packer {
             }
         }
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Each transaction stores the format that readers see. This makes one if no program has.
+    async fn store_newest_format(&self) -> Result<()> {
+        if self.tree.stored_format()? == schema::FORMAT { Ok(()) } else { self.queue.fold().await }
     }
 
     fn pack_file(&self, file: FileId) -> Result<()> {
@@ -139,30 +145,12 @@ impl Packer {
         )
     }
 
-    /// Takes the next step to the latest format, and says how far that is. The caller is the leader, and makes
-    /// sure that the members stay the same.
+    /// Says how far the old files are packed, and rebuilds the tree when all are. The caller is the leader.
     pub async fn upgrade(&self) -> Result<FilesUpgrade> {
         if !self.tree.exists() {
             return Ok(FilesUpgrade::Done);
         }
-        if self.tree.read(|tables| Ok(tables.format()))? < Format::Three {
-            let tree = Arc::clone(&self.tree);
-            let (earlier, silent) = self
-                .slow_pool
-                .try_run(move || Ok(tree.databases.member_survey().members_without_records()?))
-                .await?;
-            let why = match (earlier.first(), silent.first()) {
-                (Some(node), _) => {
-                    Some(format!("{node} runs an earlier version; upgrade it first"))
-                }
-                (_, Some(node)) => Some(format!("{node} does not answer; start it, or remove it")),
-                (None, None) => None,
-            };
-            if let Some(why) = why {
-                return Err(FileError::refused(libc::EPERM, why));
-            }
-            self.queue.submit(Kind::Alone, |tables| tables.schema().upgrade(Format::Three)).await?;
-        }
+        self.store_newest_format().await?;
         let look = |tables: &Tables<'_>| {
             let files = tables.loose_files().count_old()?;
             let used_bytes = tables.pages().used_bytes()?;
@@ -196,9 +184,8 @@ mod tests {
     /// Rule 67: a write during the packing must not be lost.
     #[test]
     fn a_range_that_has_changed_during_the_packing_stays_as_it_is() {
-        let sql = rusqlite::Connection::open_in_memory().unwrap();
+        let sql = crate::tables::fixtures::tree();
         let tables = Tables::new(&sql, 1, 0);
-        tables.schema().create(Format::Two).unwrap();
         let permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
         let mut file = tables.entries().insert(ROOT, b"log", permissions, b"").unwrap();
         let [a, b, c] =

@@ -42,7 +42,7 @@ pub enum Kind {
     Content(u64),
     /// Rule 47: it renews the lease, so it goes ahead of all others. Otherwise a busy node would lose its locks.
     Locks,
-    /// It changes the format, or rebuilds the tree. It has a transaction to itself, and no savepoint.
+    /// It rebuilds the tree. It has a transaction to itself, and no savepoint.
     Alone,
 }
 
@@ -211,7 +211,7 @@ impl CommitQueue {
         let mut attempts = 1..ATTEMPTS_MAX;
         loop {
             tree.check_writable()?;
-            tree.databases.shared().confirm_quorum().await?;
+            tree.databases.cluster().confirm_quorum().await?;
             let work = Arc::clone(&work);
             match self.enqueue(kind, move |tables| work.lock()(tables)).await {
                 Answer::Final(Ok(value)) => return Ok(value),

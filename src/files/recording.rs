@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::error::Result;
 use super::open::{Draft, LOCAL};
 use super::tables::{
-    Format, HOLE, NewPiece, PIECE_BYTES, Patch, PieceId, Tables, can_be_patched, patch_id,
+    HOLE, NewPiece, PIECE_BYTES, Patch, PieceId, Tables, can_be_patched, patch_id,
 };
 use super::tree::Tree;
 
@@ -66,8 +66,7 @@ impl SmallChange {
             };
             change.0.push((index, piece));
         }
-        let is_small =
-            may_be_whole || (tree.format() >= Format::Three && change.bytes() <= BYTES_MAX);
+        let is_small = may_be_whole || change.bytes() <= BYTES_MAX;
         Ok(is_small.then_some(change))
     }
 
@@ -101,7 +100,7 @@ impl SmallChange {
 
 impl ChangedPiece {
     fn of(tree: &Tree, base: PieceId, bytes: Vec<u8>) -> Self {
-        let may_patch = tree.format() >= Format::Three && bytes.len() >= PATCHED_BYTES_MIN;
+        let may_patch = bytes.len() >= PATCHED_BYTES_MIN;
         // A base that cannot be read is not needed.
         let old = may_patch.then(|| tree.read(|tables| tables.pieces().read(base)).ok()).flatten();
         match old.map(|old| Patch::between(&old, &bytes)) {

@@ -13,7 +13,7 @@ use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
 use super::salvage::follow_packing;
 use super::sending::Sender;
-use super::tables::{Format, HOLE, Tables, block_of};
+use super::tables::{HOLE, Tables, block_of};
 use super::tree::Tree;
 use litefs_py_base::NodeId;
 use litefs_py_base::transfer::TransferError;
@@ -28,13 +28,13 @@ pub struct BlockRows {
 }
 
 impl BlockRows {
-    fn read(tables: &Tables<'_>, published_after: Option<i64>) -> Result<Option<Self>> {
+    fn read(tables: &Tables<'_>, published_after: Option<i64>) -> Result<Self> {
         let blocks = match published_after {
             Some(number) => tables.blocks().published_after(number, i64::MAX)?,
             None => tables.blocks().with_ids(0..BlockId::MAX, i64::MAX)?,
         };
         let last_number = tables.transaction().last_number()?;
-        Ok(tables.transaction().has_blocks().then_some(Self { blocks, last_number }))
+        Ok(Self { blocks, last_number })
     }
 }
 
@@ -64,9 +64,10 @@ impl Retention {
         }
     }
 
-    /// For the backup: all blocks, or those that were published after a number. `None`: the tree has format 1.
+    /// For the backup: all blocks, or those that were published after a number. `None`: there is no tree.
     pub fn block_rows(&self, published_after: Option<i64>) -> Result<Option<BlockRows>> {
-        self.tree.read(|tables| BlockRows::read(tables, published_after))
+        let read = || self.tree.read(|tables| BlockRows::read(tables, published_after));
+        self.tree.exists().then(read).transpose()
     }
 
     /// Whether the block has not expired yet.
@@ -79,9 +80,10 @@ impl Retention {
         self.tree.expiry
     }
 
-    /// The number of the last publication of a block, or 0. `None`: the tree cannot have blocks.
+    /// The number of the last publication of a block, or 0. `None`: there is no tree.
     pub fn last_published(&self) -> Result<Option<i64>> {
-        self.has_format_two()?
+        self.tree
+            .exists()
             .then(|| self.tree.read(|tables| tables.blocks().last_published()))
             .transpose()
     }
@@ -89,7 +91,7 @@ impl Retention {
     /// Rule 66: makes the writers of all nodes count these voters, too, so that they lack no block when they take over.
     /// Returns the [`Self::last_published`] of that moment.
     pub async fn announce_voters(&self, voters: &BTreeSet<NodeId>) -> Result<Option<i64>> {
-        if !self.has_format_two()? {
+        if !self.tree.exists() {
             return Ok(None);
         }
         let next = voters.clone();
@@ -101,7 +103,7 @@ impl Retention {
 
     /// No change of the voters is under way. Takes back one that was prepared and has not happened.
     pub async fn settle_voters(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
-        if !self.has_format_two()? {
+        if !self.tree.exists() {
             return Ok(());
         }
         let named = self.tree.read(|tables| tables.voters().get())?.nodes;
@@ -115,15 +117,10 @@ impl Retention {
     /// Rule 97: blocks that were sent so far have to be sent again before they are published, because one that was sent
     /// during a loan may be on one node only.
     pub async fn outdate_sent_blocks(&self) -> Result<()> {
-        if !self.has_format_two()? {
+        if !self.tree.exists() {
             return Ok(());
         }
         self.queue.submit(Kind::Small, |tables| tables.voters().raise_number()).await
-    }
-
-    fn has_format_two(&self) -> Result<bool> {
-        let read = || self.tree.read(|tables| Ok(tables.format() >= Format::Two));
-        Ok(self.tree.exists() && (self.tree.format() >= Format::Two || read()?))
     }
 
     /// Saves the blocks that the tree needs from data that was set aside, before that is deleted.
@@ -137,7 +134,7 @@ impl Retention {
             return Ok(());
         };
         let databases = &self.tree.databases;
-        let timeout = databases.shared().settings.now().stall_timeout();
+        let timeout = databases.cluster().settings().stall_timeout();
         databases
             .visibility()
             .barrier(timeout)
@@ -231,7 +228,7 @@ mod tests {
         let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
         tables.contents().set(&mut file, &[in_block(used.id, 0)], 9).unwrap();
         let blocks = |after| -> Vec<_> {
-            let rows = BlockRows::read(&tables, after).unwrap().unwrap();
+            let rows = BlockRows::read(&tables, after).unwrap();
             rows.blocks.into_iter().map(|(_, block)| block).collect()
         };
         assert_eq!(

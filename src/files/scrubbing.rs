@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::error::Result;
-use super::tables::Format;
 use super::tree::Tree;
 use litefs_py_blocks::BlockId;
 
@@ -30,7 +29,7 @@ impl Scrubber {
         let Self { allowed_bytes, since } = self;
         let elapsed = since.replace(Instant::now()).map_or(Duration::ZERO, |since| since.elapsed());
         let bytes = total_bytes as f64;
-        if tree.format() < Format::Two || bytes == 0.0 {
+        if bytes == 0.0 {
             return Ok(());
         }
         let rate = (bytes / interval.as_secs_f64()).min(SCRUB_BYTES_A_SECOND);

@@ -17,7 +17,7 @@ use super::merge::Upload;
 use super::open::{Draft, LOCAL, OpenFile, Sending, Sent, SentBlock};
 use super::queue::{BATCH_BYTES, CommitQueue, Kind};
 use super::tables::{
-    Format, PIECE_BYTES, Piece, PieceId, RANGE_PIECES, Tables, is_worth_a_block, pieces_of_range,
+    PIECE_BYTES, Piece, PieceId, RANGE_PIECES, Tables, is_worth_a_block, pieces_of_range,
 };
 use super::tree::Tree;
 use litefs_py_blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
@@ -64,7 +64,7 @@ impl Sender {
     ) -> JoinHandle<Result<SentBlock>> {
         let me = Arc::clone(self);
         let read = Arc::new(read);
-        self.tree.databases.shared().runtime.spawn(async move {
+        self.tree.databases.cluster().runtime().spawn(async move {
             let mut fetched = Vec::new();
             let _slot = me.slots.acquire().await;
             loop {
@@ -88,19 +88,20 @@ impl Sender {
         };
         let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
         let databases = Arc::clone(&self.tree.databases);
-        let group = Arc::clone(&databases.shared().group);
-        let others = group.others();
+        let others = databases.cluster().others();
         // This is decided once. After a later change, `next` would name former voters, which may never answer.
-        let is_changing = !next.nodes.is_empty() && next.nodes != group.quorum_set().voters();
+        let is_changing =
+            !next.nodes.is_empty() && next.nodes != databases.cluster().quorum_set().voters();
+        let for_voters = Arc::clone(&databases);
         let voters = move || {
-            let mut voters = group.write_quorum_set();
+            let mut voters = for_voters.cluster().write_quorum_set();
             if is_changing {
                 voters.join(next.nodes.clone());
             }
             voters
         };
-        let retry_time = databases.shared().settings.now().stall_timeout();
-        let is_hopeless = move || !databases.shared().hears_majority();
+        let retry_time = databases.cluster().settings().stall_timeout();
+        let is_hopeless = move || !databases.cluster().hears_majority();
         self.tree
             .blocks
             .replicate((block, content, is_new), others, voters, retry_time, is_hopeless)
@@ -166,7 +167,7 @@ impl Sender {
                 let draft = open.draft.lock();
                 unsent_pieces(&draft, range).0 == RANGE_PIECES && !draft.sent.is_sending(range)
             };
-            if is_ready && self.tree.format() >= Format::Two {
+            if is_ready {
                 self.finish_ranges(open, WINDOW_RANGES - 1).await?;
                 self.start_range(open, range, true);
             }
@@ -196,12 +197,10 @@ impl Sender {
 
     /// Sends what the cluster lacks of a draft, except for the last few pieces. The caller has the writer's lock.
     pub async fn send_ahead(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<Upload> {
-        if self.tree.format() >= Format::Two {
-            let sent = self.send_ranges(open).await;
-            // A later attempt must not fail with the errors of this one.
-            open.draft.lock().sent.sending.clear();
-            sent.inspect_err(|_| open.draft.lock().sent.unsent_bytes = 0)?;
-        }
+        let sent = self.send_ranges(open).await;
+        // A later attempt must not fail with the errors of this one.
+        open.draft.lock().sent.sending.clear();
+        sent.inspect_err(|_| open.draft.lock().sent.unsent_bytes = 0)?;
         let upload = {
             let Draft { sent, pieces, .. } = &mut *open.draft.lock();
             sent.unsent_bytes = 0;
@@ -225,7 +224,7 @@ impl Sender {
         let mut renewed = Instant::now();
         let is_block = |range: &usize| {
             let count = pieces_of_range(*range, pieces.len()).len();
-            self.tree.format() >= Format::Two && is_worth_a_block(count, count)
+            is_worth_a_block(count, count)
         };
         let mut ranges = 0..(0..pieces.len()).take_while(is_block).count();
         loop {

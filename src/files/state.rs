@@ -20,6 +20,7 @@ use super::leases::Leases;
 use super::links::Links;
 use super::locking::FileLocks;
 use super::names::Names;
+use super::old_formats;
 use super::open_files::OpenFiles;
 use super::packing::Packer;
 use super::pool::Pool;
@@ -113,14 +114,6 @@ fn make_private_directory(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
 }
 
-/// The directory of the application whose grant has this epoch.
-fn directory_in(databases: &AllDatabases, epoch: u64) -> Option<String> {
-    let applications = databases.shared().applications.borrow();
-    let (_, owner) =
-        applications.all().find(|(_, it)| it.grant.is_some_and(|it| it.epoch == epoch))?;
-    Some(owner.options.directory.clone())
-}
-
 fn empty_scratch(tree: &Tree) -> io::Result<()> {
     // Best effort: the previous daemon may have ended while it converted a file.
     let _ = fs::remove_dir_all(tree.scratch());
@@ -138,10 +131,10 @@ impl Files {
         is_resumed: bool,
     ) -> io::Result<Arc<Self>> {
         make_private_directory(&directory)?;
-        let runtime = databases.shared().runtime.clone();
+        let runtime = databases.cluster().runtime().clone();
         let open_files = Arc::new(OpenFiles::load(&directory, is_resumed)?);
-        let directory_in = |epoch| directory_in(&databases, epoch);
-        let own_records = OwnRecords::load(&directory, is_resumed, directory_in)?;
+        old_formats::remove_leftovers(&directory);
+        let own_records = OwnRecords::load(&directory)?;
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
         empty_scratch(&tree)?;
         let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);
@@ -152,7 +145,7 @@ impl Files {
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, is_resumed));
         let held = Arc::clone(leases.held());
-        tree.databases.shared().find_lost_locks_by(Box::new(move |pid| held.check(pid).is_err()));
+        tree.databases.cluster().find_lost_locks_by(Box::new(move |pid| held.check(pid).is_err()));
         let publisher = Arc::new(Publisher::new(
             &tree,
             &queue,

@@ -46,7 +46,7 @@ impl Sweeper {
             })?;
             retain_expired(&mut names, &rows, last_number);
             if !names.is_empty() {
-                tree.databases.shared().group.sync_committed_mark()?;
+                tree.databases.cluster().sync_committed_mark()?;
             }
             for name in names {
                 if Block::id_in(&name)

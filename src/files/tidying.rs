@@ -27,7 +27,7 @@ impl Tidier {
     /// leader deletes, but all nodes run the timers, so that a change of leader does not restart them.
     pub fn expire(&mut self, tree: &Tree, queue: &CommitQueue) -> Result<()> {
         // Without a quorum nobody could renew.
-        if !tree.exists() || !tree.databases.shared().hears_majority() {
+        if !tree.exists() || !tree.databases.cluster().hears_majority() {
             self.timers = ExpiryTimers::default();
             return Ok(());
         }

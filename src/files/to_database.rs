@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::conversion_lock::{ConversionLocks, await_conversion, use_by_locks};
 use super::database_entries::part;
@@ -23,13 +22,13 @@ use super::publish::{Cause, Publisher};
 use super::queue::{CommitQueue, Kind};
 use super::space::check_room;
 use super::tables::{Entry, FileId, ROOT, Tables};
-use super::to_file::{CLOSE_TIMEOUT, POLL_INTERVAL};
+use super::to_file::{POLL_INTERVAL, lasting_user};
 use super::tree::Tree;
 use super::tree_copy::write_out;
 use super::unfit::LastUnfit;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
-use litefs_py_commit::Except;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
+use litefs_py_commit::{Except, Usage};
 use litefs_py_logic::life_cycle::{Call, Content, DatabaseUse, FileUse, Form, Step};
 use litefs_py_store::{
     DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema,
@@ -334,7 +333,7 @@ impl ToDatabase {
             beneath = self.conversion_locks.take(file, find.clone()).await?;
             if beneath == FileUse::Unused {
                 let ended = Arc::clone(self).end_first_transaction(name.clone(), file);
-                self.tree.databases.shared().runtime.spawn(ended);
+                self.tree.databases.cluster().runtime().spawn(ended);
                 return Ok(Step::ToDatabase);
             }
         }
@@ -370,23 +369,12 @@ impl ToDatabase {
                 self.publish(&open, caller).await?;
             }
         }
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        loop {
-            let asked = name.clone();
-            let tree = Arc::clone(&self.tree);
-            let writer = self.slow_pool.try_run(move || {
-                let files = tree.databases.ordinary_files();
-                Ok(files.user_of(&asked, |usage| usage.is_written_as_file, Except::Nobody)?)
-            });
-            let Some(node) = writer.await? else { return Ok(()) };
-            if Instant::now() >= deadline {
-                let why = format!(
-                    "a program on {node} is writing {name} without SQLite; let it close the file"
-                );
-                return Err(FileError::refused(libc::EAGAIN, why));
-            }
-            self.tree.sleep(POLL_INTERVAL).await;
-        }
+        let writes = |usage: Usage| usage.is_written_as_file;
+        let writer = lasting_user(&self.tree, &self.slow_pool, name, writes, Except::Nobody);
+        let Some(node) = writer.await? else { return Ok(()) };
+        let why =
+            format!("a program on {node} is writing {name} without SQLite; let it close the file");
+        Err(FileError::refused(libc::EAGAIN, why))
     }
 
     fn leave_ordinary(

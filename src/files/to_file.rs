@@ -18,17 +18,37 @@ use super::hiding::COMPANIONS;
 use super::pool::Pool;
 use super::queue::{CommitQueue, Kind};
 use super::sending::Sender;
-use super::tables::{Entry, TOMBSTONE, Tables};
+use super::tables::{Entry, TOMBSTONE, Tables, check_size};
 use super::tree::Tree;
 use super::verdict_wait::calling_thread;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
-use litefs_py_commit::{Database, Except};
+use litefs_py_commit::{Database, Except, Usage};
 
 /// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The name of a node on which a program uses this path in a way that `counts`, and still does after [`CLOSE_TIMEOUT`].
+pub(super) async fn lasting_user(
+    tree: &Tree,
+    slow_pool: &Pool,
+    name: &DatabaseName,
+    counts: fn(Usage) -> bool,
+    except: Except,
+) -> Result<Option<String>> {
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    loop {
+        let (databases, name) = (Arc::clone(&tree.databases), name.clone());
+        let ask = move || Ok(databases.ordinary_files().user_of(&name, counts, except)?);
+        let user = slow_pool.try_run(ask).await?;
+        if user.is_none() || Instant::now() >= deadline {
+            return Ok(user);
+        }
+        tree.sleep(POLL_INTERVAL).await;
+    }
+}
 
 /// How long a copy waits for what is being applied, and how often it is made if the database moves on.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,26 +79,12 @@ impl ToFile {
 
     /// Rule 36: fails if a program on any node has the database open, because a copy could lack its next COMMIT.
     pub async fn check_unused(&self, name: &DatabaseName, except: Except) -> Result<()> {
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        loop {
-            let asked = name.clone();
-            let tree = Arc::clone(&self.tree);
-            let user = self.slow_pool.try_run(move || {
-                Ok(tree.databases.ordinary_files().user_of(
-                    &asked,
-                    |usage| usage.is_open,
-                    except,
-                )?)
-            });
-            let Some(node) = user.await? else { return Ok(()) };
-            if Instant::now() >= deadline {
-                let why = format!(
-                    "a program on {node} has the database {name} open; stop it, or use SQLite's .backup and .restore"
-                );
-                return Err(FileError::refused(libc::EBUSY, why));
-            }
-            self.tree.sleep(POLL_INTERVAL).await;
-        }
+        let user = lasting_user(&self.tree, &self.slow_pool, name, |usage| usage.is_open, except);
+        let Some(node) = user.await? else { return Ok(()) };
+        let why = format!(
+            "a program on {node} has the database {name} open; stop it, or use SQLite's .backup and .restore"
+        );
+        Err(FileError::refused(libc::EBUSY, why))
     }
 
     /// Waits until this node shows the commits of the other nodes.
@@ -174,7 +180,7 @@ impl ToFile {
         };
         let position = export.position.unwrap_or_default();
         let size = export.bytes;
-        self.tree.read(|tables| tables.format().check_size(size))?;
+        check_size(size)?;
         let upload = self.sender.send_stream(export.file, size)?;
         let database = Arc::clone(database);
         let tree = Arc::clone(&self.tree);

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
+use super::old_formats;
 use super::pool::Pool;
 use super::recent::Recent;
 use super::records::{
@@ -16,7 +17,7 @@ use super::records::{
 };
 use super::revision::Revision;
 use super::space::{CONTENT_RESERVE_BYTES, SizeLimit, check_reserve};
-use super::tables::{Entry, Format, Permissions, Tables, Transaction, now_ns};
+use super::tables::{Entry, Permissions, Tables, Transaction, now_ns, schema};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, Blocks};
@@ -59,7 +60,7 @@ const OVERLAY_BYTES_MAX: u64 = 768 << 10;
 /// - `work` runs without the lock of the overlay, so it may read the tree itself.
 /// - A record of this node is in the journal before anybody sees it. It is dropped only when the stored tree has it, or has
 ///   set it aside as lost.
-/// - The format never goes back.
+/// - `work` always finds the newest format.
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     pub blocks: Arc<Blocks>,
@@ -73,7 +74,6 @@ pub struct Tree {
     pub size_limit: Mutex<Option<SizeLimit>>,
     /// The permissions from the settings, for entries that no program has created.
     pub defaults: Permissions,
-    format: Mutex<Format>,
     failed_commits: AtomicU64,
     idle: Mutex<Vec<OwnConnection>>,
     overlay: Mutex<Overlay>,
@@ -91,12 +91,11 @@ impl Tree {
         own_records: OwnRecords,
     ) -> Self {
         Self {
-            block_pool: Pool::new(&databases.shared().runtime),
+            block_pool: Pool::new(databases.cluster().runtime()),
             databases,
             blocks,
             expiry,
             defaults,
-            format: Mutex::new(Format::One),
             failed_commits: AtomicU64::new(0),
             name: DatabaseName::of_tree(),
             directory,
@@ -109,7 +108,7 @@ impl Tree {
     }
 
     pub fn node(&self) -> i64 {
-        self.databases.shared().group.me().0.cast_signed()
+        self.databases.cluster().me().0.cast_signed()
     }
 
     /// The directory for copies that are needed only during a conversion.
@@ -123,7 +122,7 @@ impl Tree {
 
     pub fn revision(&self) -> Revision {
         let generation =
-            self.databases.shared().batches.generation() + self.own_records.generation();
+            self.databases.cluster().records_generation() + self.own_records.generation();
         Revision::new(self.position(), generation)
     }
 
@@ -138,20 +137,20 @@ impl Tree {
     }
 
     pub fn leads(&self) -> bool {
-        self.databases.shared().group.leadership().borrow().ready
+        self.databases.cluster().leads()
     }
 
     pub fn is_stopped(&self) -> bool {
-        self.databases.shared().stopped.load(Ordering::Acquire)
+        self.databases.cluster().is_stopped()
     }
 
-    /// The format that the last transaction has found.
-    pub fn format(&self) -> Format {
-        *self.format.lock()
+    /// The format of the stored tree. It is the newest from the next commit on, and all readers already see that one.
+    pub fn stored_format(&self) -> Result<u32> {
+        self.read_stored(|connection| schema::format_of(&connection.sql))
     }
 
     pub fn check_writable(&self) -> Result<()> {
-        if self.databases.shared().is_read_only() {
+        if self.databases.cluster().is_read_only() {
             Err(FileError::Errno(libc::EROFS))
         } else {
             Ok(())
@@ -162,7 +161,7 @@ impl Tree {
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
             self.begin(&mut self.overlay.lock(), connection)?;
-            self.run(connection, Format::One, &work)
+            self.run(connection, &work)
         };
         off_worker(|| self.with_connection(&read))
     }
@@ -173,10 +172,14 @@ impl Tree {
 
     /// The marks of the tree without the records on top of it.
     pub fn stored_marks(&self) -> Result<Marks> {
+        self.read_stored(|connection| self.run(connection, |tables| tables.marks().all()))
+    }
+
+    fn read_stored<T>(&self, work: impl Fn(&OwnConnection) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
             self.databases.own_databases().begin(&self.name, connection)?;
             connection.show(&OwnPages::default());
-            self.run(connection, Format::One, |tables| tables.marks().all())
+            work(connection)
         };
         off_worker(|| self.with_connection(&read))
     }
@@ -207,14 +210,14 @@ impl Tree {
                 let mut overlay = self.overlay.lock();
                 (self.begin(&mut overlay, connection)?, overlay.stamp(), overlay.bytes())
             };
-            let me = self.databases.shared().group.me();
+            let me = self.databases.cluster().me();
             if !applications.has_grant(me, &writer.directory, writer.epoch)
                 || bytes > OVERLAY_BYTES_MAX
             {
                 return Ok(None);
             }
             let pages = connection.pages();
-            let Some((value, record, keys)) = self.run(connection, Format::One, make)? else {
+            let Some((value, record, keys)) = self.run(connection, make)? else {
                 return Ok(None);
             };
             if !record.actions.is_empty() {
@@ -239,7 +242,7 @@ impl Tree {
 
     /// The deadline of a change that is requested now.
     pub fn deadline(&self) -> Instant {
-        Instant::now() + self.databases.shared().settings.now().stall_timeout()
+        Instant::now() + self.databases.cluster().settings().stall_timeout()
     }
 
     /// Runs `work` on the newest tree, and returns when a quorum has what it changed. It runs again if another node
@@ -271,15 +274,13 @@ impl Tree {
         reserve_bytes: u64,
         work: &dyn Fn(&Tables<'_>) -> Result<()>,
     ) -> Result<bool> {
-        let new_format = if self.exists() { Format::One } else { self.format_of_members()? };
         let build = |connection: &mut OwnConnection| {
             let shown = {
                 let mut overlay = self.overlay.lock();
                 let applications = self.begin(&mut overlay, connection)?;
-                overlay.shown(applications, self.databases.shared(), &self.own_records)
+                overlay.shown(applications, self.databases.cluster(), &self.own_records)
             };
-            let (keys, marks) = self.run(connection, new_format, |tables| {
-                tables.schema().extend()?;
+            let (keys, marks) = self.run(connection, |tables| {
                 self.fold(tables, &shown)?;
                 work(tables)?;
                 let marks = if self.own_records.is_empty() {
@@ -298,16 +299,13 @@ impl Tree {
         };
         let (shown, mut keys, marks, written) = self.with_connection(&build)?;
         // Rule 55: with later grants, `work` may have changed a directory whose last records it has not seen.
-        if !Arc::ptr_eq(&shown.applications, &self.databases.shared().applications.borrow()) {
+        if !Arc::ptr_eq(&shown.applications, &self.databases.cluster().applications()) {
             return Ok(false);
         }
         let Some(transaction) = written else { return Ok(true) };
         let Some(transaction) = transaction else { return Ok(false) };
         if transaction.grows {
             self.check_growth(transaction.pages, reserve_bytes)?;
-        }
-        if transaction.incarnation.is_none() {
-            self.check_members()?;
         }
         keys.extend(shown.uncommitted.iter().flat_map(Uncommitted::keys));
         keys.sort_unstable();
@@ -317,7 +315,7 @@ impl Tree {
             OwnOutcome::Shown => {
                 // A reader that has begun on the previous tree still needs these records.
                 let _overlay = self.overlay.lock();
-                self.own_records.drop_folded(self.databases.shared().group.me(), &marks);
+                self.own_records.drop_folded(self.databases.cluster().me(), &marks);
                 Ok(true)
             }
             OwnOutcome::Refused => Ok(false),
@@ -337,17 +335,6 @@ impl Tree {
         Ok(())
     }
 
-    /// The latest format that all members know, as far as they answer.
-    fn format_of_members(&self) -> Result<Format> {
-        Ok(if self.databases.member_survey().members_without_records()?.0.is_empty() {
-            Format::Three
-        } else if self.databases.member_survey().members_without_blocks()?.0.is_empty() {
-            Format::Two
-        } else {
-            Format::One
-        })
-    }
-
     fn check_growth(&self, pages: u32, reserve_bytes: u64) -> Result<()> {
         check_reserve(&self.directory, reserve_bytes)?;
         let tree_bytes = u64::from(pages) * u64::from(OwnTransaction::PAGE_SIZE);
@@ -357,30 +344,19 @@ impl Tree {
         }
     }
 
-    /// An earlier version cannot read a log that has the tree.
-    fn check_members(&self) -> Result<()> {
-        match self.databases.member_survey().member_without_files()? {
-            None => Ok(()),
-            Some(node) => Err(FileError::refused(
-                libc::EPERM,
-                format!("{node} runs a version without mount.files; upgrade it first"),
-            )),
-        }
-    }
-
     /// Shows the connection the newest tree with all records. Returns the grants that have decided which those are.
     fn begin(
         &self,
         overlay: &mut Overlay,
         connection: &mut OwnConnection,
     ) -> Result<Arc<Applications>> {
-        let shared = self.databases.shared();
+        let cluster = self.databases.cluster();
         for _ in 0..BEGIN_ATTEMPTS_MAX {
-            let applications = Arc::clone(&shared.applications.borrow());
+            let applications = cluster.applications();
             self.databases.own_databases().begin(&self.name, connection)?;
-            let sources = (&**shared, &self.own_records);
+            let sources = (cluster, &self.own_records);
             if overlay.show(connection, &applications, sources, &|connection, work| {
-                self.run(connection, Format::One, work)
+                self.run(connection, work)
             })? {
                 return Ok(applications);
             }
@@ -391,12 +367,10 @@ impl Tree {
         .into())
     }
 
-    /// One transaction of SQLite. What it writes stays in the connection. If there is no tree yet, `work` finds an empty one
-    /// of `new_format`.
+    /// One transaction of SQLite. What it writes stays in the connection. If there is no tree yet, `work` finds an empty one.
     fn run<T>(
         &self,
         connection: &OwnConnection,
-        new_format: Format,
         work: impl FnOnce(&Tables<'_>) -> Result<T>,
     ) -> Result<T> {
         let read_block = |block: &Block, index| self.blocks.read_piece(block, index);
@@ -405,11 +379,9 @@ impl Tree {
             Tables::of(transaction.with_block_reader(&read_block).with_expiry(self.expiry));
         tables.transaction().begin()?;
         if connection.position() == Position::EMPTY {
-            tables.schema().create(new_format)?;
+            schema::create(&connection.sql)?;
         } else {
-            tables.schema().check_format()?;
-            let mut format = self.format.lock();
-            *format = tables.format().max(*format);
+            old_formats::tree::raise(&connection.sql)?;
         }
         let value = work(&tables)?;
         tables.transaction().commit().map(|()| value)

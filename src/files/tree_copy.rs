@@ -11,9 +11,8 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::error::{FileError, Result};
 use super::extent::Extent;
-use super::tables::{
-    Entry, Format, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, Transaction, block_of,
-};
+use super::old_formats;
+use super::tables::{Entry, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, Transaction, block_of};
 use litefs_py_blocks::{Block, BlockError, Content};
 use litefs_py_store::immutable_uri;
 
@@ -34,7 +33,6 @@ pub type BlockSource = Box<dyn Fn(&Block) -> std::result::Result<Content, BlockE
 
 pub struct TreeCopy {
     sql: Connection,
-    format: Format,
     source: BlockSource,
     /// The last two blocks that were read. The pieces of a range may alternate between blocks.
     recent: RefCell<Vec<Content>>,
@@ -44,12 +42,8 @@ impl TreeCopy {
     pub fn open(path: &Path, source: BlockSource) -> Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
         let sql = Connection::open_with_flags(immutable_uri(path), flags)?;
-        let format = {
-            let tables = Tables::new(&sql, 0, 0);
-            tables.schema().check_format()?;
-            tables.format()
-        };
-        Ok(Self { sql, format, source, recent: RefCell::default() })
+        old_formats::tree::show_as_raised(&sql)?;
+        Ok(Self { sql, source, recent: RefCell::default() })
     }
 
     /// The blocks that the files of a copy use, each with the number of its publication, in that order.
@@ -58,12 +52,8 @@ impl TreeCopy {
         copy.and_then(|copy| copy.tables().blocks().used()).map_err(std::io::Error::other)
     }
 
-    fn transaction(&self) -> Transaction<'_> {
-        Transaction::new(&self.sql, 0, 0).with_format(self.format)
-    }
-
     fn tables(&self) -> Tables<'_> {
-        Tables::of(self.transaction())
+        Tables::new(&self.sql, 0, 0)
     }
 
     fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
@@ -76,7 +66,9 @@ impl TreeCopy {
             recent.truncate(2);
             Ok(piece)
         };
-        Tables::of(self.transaction().with_block_reader(&read_block)).pieces().read(id)
+        Tables::of(Transaction::new(&self.sql, 0, 0).with_block_reader(&read_block))
+            .pieces()
+            .read(id)
     }
 
     /// Each name with its value.

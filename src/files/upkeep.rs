@@ -28,8 +28,7 @@ impl Files {
         let tidy_period = self.tree.expiry / 12;
         let cache = Arc::downgrade(&self.cache);
         let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
-        // It is set once.
-        let _ = self.tree.databases.announcements.on_hearing.set(revoke);
+        self.tree.databases.listen_to_announcements(revoke);
         let to_database = Arc::downgrade(&self.to_database);
         self.tree.databases.ordinary_files().share_names(Box::new(move |name| {
             to_database.upgrade().is_some_and(|part| part.is_written(name))

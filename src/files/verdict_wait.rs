@@ -33,12 +33,12 @@ pub struct VerdictWait<'a> {
 impl<'a> VerdictWait<'a> {
     /// For a `close` or an `fsync` that begins now.
     pub fn on_file(tree: &'a Tree) -> Self {
-        Self::begin(tree, tree.databases.shared().settings.now().commit_timeout)
+        Self::begin(tree, tree.databases.cluster().settings().commit_timeout)
     }
 
     /// For a call that begins now, and may keep a directory locked.
     pub fn in_directory(tree: &'a Tree) -> Self {
-        Self::begin(tree, tree.databases.shared().settings.now().directory_timeout())
+        Self::begin(tree, tree.databases.cluster().settings().directory_timeout())
     }
 
     fn begin(tree: &'a Tree, timeout: Option<Duration>) -> Self {
@@ -71,7 +71,7 @@ impl<'a> VerdictWait<'a> {
                 if !self.goes_on().await {
                     return Err(error);
                 }
-                if self.tree.databases.shared().hears_majority() {
+                if self.tree.databases.cluster().hears_majority() {
                     break;
                 }
             }

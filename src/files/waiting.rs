@@ -18,7 +18,7 @@ impl Tree {
     /// Works with any executor, because the node's runtime keeps the time.
     pub async fn sleep(&self, time: Duration) {
         let slept =
-            self.databases.shared().runtime.spawn(async move { tokio::time::sleep(time).await });
+            self.databases.cluster().runtime().spawn(async move { tokio::time::sleep(time).await });
         if slept.await.is_err() {
             // The runtime has ended. Callers that wait in a loop must not spin until the process does.
             std::thread::sleep(time);
@@ -37,7 +37,7 @@ impl Tree {
 
     /// Waits until this node shows all that was published before the call, if a quorum can say what that is.
     pub async fn catch_up(&self) {
-        if self.databases.shared().hears_majority() {
+        if self.databases.cluster().hears_majority() {
             self.databases.visibility().catch_up(&self.name, CATCH_UP_TIMEOUT).await;
         }
     }
@@ -66,7 +66,7 @@ impl Tree {
     }
 
     pub fn quorums(&self) -> Quorums {
-        let group = &self.databases.shared().group;
-        Quorums { others: group.others(), voters: group.quorum_set() }
+        let cluster = self.databases.cluster();
+        Quorums { others: cluster.others(), voters: cluster.quorum_set() }
     }
 }

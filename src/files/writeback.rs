@@ -19,7 +19,7 @@ use super::publish::{Cause, Publisher};
 use super::recording::is_sparse;
 use super::records::{Committer, Recorder, Uncommitted};
 use super::sending::Sender;
-use super::tables::{Format, now_ns};
+use super::tables::now_ns;
 use super::tree::Tree;
 
 /// Rule 48: a draft is published this long after its first change. With the two periods below, that leaves more than a
@@ -108,7 +108,7 @@ impl Writeback {
         let began = Instant::now();
         let was_overdue = open.draft.lock().state.stage.is_overdue();
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
-        if (!was_overdue || self.tree.databases.shared().hears_majority())
+        if (!was_overdue || self.tree.databases.cluster().hears_majority())
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
         {
@@ -160,7 +160,6 @@ impl Writeback {
             filled.retain(|_| state.change != Change::Appended);
             let is_full = draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.is_empty();
             let makes_patches = is_full
-                && self.tree.format() >= Format::Three
                 && is_sparse(&mut draft)
                 && self.recorder.writer_of(open.instance.file).is_some();
             (is_long || makes_patches || draft.is_scattered(), filled)

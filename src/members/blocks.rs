@@ -45,7 +45,7 @@ impl Membership {
         self.wait_for_blocks(std::slice::from_ref(voters), needed).await.map(drop)
     }
 
-    /// `needed` is the number of a publication, or `None` for a tree that cannot have blocks.
+    /// `needed` is the number of a publication, or `None` for a cluster without a tree.
     async fn wait_for_blocks(
         &self,
         choices: &[Voters],
@@ -112,7 +112,6 @@ impl Membership {
     }
 
     pub(super) async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
-        let _same_members = self.busy.lock().await;
         let Some(files) = self.files.get() else {
             return Err(if self.config.has_files() {
                 unavailable("the leader is starting")
@@ -120,12 +119,6 @@ impl Membership {
                 MemberRefusal::Refused("LiteFS holds no files".into())
             });
         };
-        match files.packer.upgrade().await {
-            Ok(upgrade) => Ok(Told::Files { upgrade }),
-            Err(error) if error.errno() == libc::EPERM => {
-                Err(MemberRefusal::Refused(error.to_string()))
-            }
-            Err(error) => Err(unavailable(error)),
-        }
+        Ok(Told::Files { upgrade: files.packer.upgrade().await.map_err(unavailable)? })
     }
 }

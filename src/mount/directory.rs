@@ -13,9 +13,7 @@ use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{self, BadName, Name, Part, Special};
 use crate::nodes::table::KnownDatabase;
 use litefs_py_base::{DatabaseName, NameError};
-use litefs_py_fuse::{
-    DirectoryListing, Errno, FileAttr, FileHandle, FileType, Reply, Request,
-};
+use litefs_py_fuse::{DirectoryListing, Errno, FileAttr, FileHandle, FileType, Reply, Request};
 
 /// The errno for an invalid name.
 pub(super) fn refusal(why: &BadName) -> Errno {

@@ -38,6 +38,8 @@ pub enum NotResumable {
     OtherEngine,
     #[error("the previous daemon's mount was flat")]
     Flat,
+    #[error("the mount is from a release before 0.4.0")]
+    TooOld,
     #[error("the previous daemon's mount uses io_uring, which this one cannot: {0}")]
     NoRings(io::Error),
     #[error("the node did not start in time")]

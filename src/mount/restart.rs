@@ -33,11 +33,7 @@ impl InheritedMount {
     ///
     /// # Errors
     /// The mount cannot be resumed, and the caller has to mount again.
-    pub fn find(
-        path: &Path,
-        data: &Path,
-        descriptors: &[RawFd],
-    ) -> Result<Self, NotResumable> {
+    pub fn find(path: &Path, data: &Path, descriptors: &[RawFd]) -> Result<Self, NotResumable> {
         let descriptors = fuse::inherited_descriptors(descriptors);
         let record = record::read(data)?;
         let connection =
@@ -45,6 +41,9 @@ impl InheritedMount {
         let device = mountpoint::device_of(path)?;
         if connection.has_ended() || device != Some(record.device) {
             return Err(NotResumable::Ended);
+        }
+        if !litefs_py_files::is_resumable(&data.join("files")) {
+            return Err(NotResumable::TooOld);
         }
         let time_left = waiting::time_left(data);
         if time_left.is_zero() {

@@ -203,7 +203,8 @@ pub(super) fn start_helper(connection: &Connection, config: &MountConfig, shared
     let Some(helper) = config.helper else { return };
     // The wait of the programs is counted only from the next daemon's start.
     let resume_timeout = if helper.has_fd_store { WAIT_MAX * 2 } else { Duration::ZERO };
-    if let Err(error) = connection.start_helper(&config.path, resume_timeout, !shared.passthrough()) {
+    if let Err(error) = connection.start_helper(&config.path, resume_timeout, !shared.passthrough())
+    {
         tracing::warn!(%error, "cannot start the mount's helper; the node may hang if it is killed");
     }
 }
@@ -251,7 +252,11 @@ fn mount(
     }
     let passes_through =
         agreed.contains(Features::PASSTHROUGH) && supports_passthrough(&connection, &config.data);
-    shared.set_shm_sharing(if passes_through { ShmSharing::Passthrough } else { ShmSharing::Mount });
+    shared.set_shm_sharing(if passes_through {
+        ShmSharing::Passthrough
+    } else {
+        ShmSharing::Mount
+    });
     Ok(connection)
 }
 

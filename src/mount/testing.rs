@@ -15,16 +15,18 @@ use litefs_py_commit::file_api::Databases;
 use litefs_py_commit::peers::Group;
 use litefs_py_commit::testing::TestNode;
 use litefs_py_files::{Files, Permissions, Timing};
-use litefs_py_raft::testing::CallLinks;
+use litefs_py_raft::testing::TestLinks;
 
 /// Loads the node's files, and returns the settings for a mount of them. No block reaches another node.
 pub fn config(node: &TestNode, path: &Path) -> MountConfig {
     let data = node.directory.path();
     let runtime = node.runtime.handle().clone();
-    let blocks = Blocks::new(node.group.me(), data.join("blocks"), CallLinks::none(), runtime);
+    let blocks =
+        Blocks::new(node.group.me(), data.join("blocks"), Arc::new(TestLinks::default()), runtime);
     let defaults = Permissions { mode: libc::S_IFREG | 0o660, uid: 0, gid: 0 };
     let databases = Arc::clone(&node.databases);
-    let files = Files::load(databases, blocks, data.join("files"), defaults, Timing::default(), false);
+    let files =
+        Files::load(databases, blocks, data.join("files"), defaults, Timing::default(), false);
     MountConfig {
         path: path.to_owned(),
         owner: 0,

@@ -170,7 +170,9 @@ async fn start(
     let mesh = members::make_mesh(config, &roster, &certificates)?;
     let mut file = config.clone();
     if file.mount.files.replace(true) == Some(false) && file.has_files() {
-        tracing::warn!("mount.files has no effect, and the mount holds directories and files; remove the setting");
+        tracing::warn!(
+            "mount.files has no effect, and the mount holds directories and files; remove the setting"
+        );
     }
     let runtime_config = Arc::new(RuntimeConfig::open(&directory, file));
     let config = &runtime_config.running();

@@ -108,10 +108,7 @@ pub fn snapshots() -> Vec<Vec<u8>> {
             pages: 3,
             position: Position { txid: Txid(9), checksum: Checksum(Checksum::FLAG | 5) },
         };
-        [
-            encode(&Request::Database(header)),
-            encode(&Part::Offer(offer)),
-        ]
+        [encode(&Request::Database(header)), encode(&Part::Offer(offer))]
     });
     let vote = WireVote { term: 3, node: 1, committed: true };
     let request = Request::Snapshot { vote, meta: WireMeta::default() };

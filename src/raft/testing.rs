@@ -10,8 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 
-use crate::links::{LinkError, Links, Stream};
+use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::received_pages::{RECEIVED, ReceivedPages};
 use crate::transfer_progress::DatabaseTransfers;
 use crate::{
@@ -109,7 +110,11 @@ impl TestReplica {
     ///
     /// # Errors
     /// The node does not lead, or stops.
-    pub async fn propose(&self, node: &RaftNode, command: Command) -> Result<EntryId, ProposeError> {
+    pub async fn propose(
+        &self,
+        node: &RaftNode,
+        command: Command,
+    ) -> Result<EntryId, ProposeError> {
         let leadership = *node.leadership().borrow();
         let id = command.id();
         let is_it = |applied: &&Applied| applied.command.as_ref().is_some_and(|it| it.id() == id);
@@ -153,9 +158,12 @@ impl Replica for TestReplica {
 
     fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
         let mut state = self.state.lock();
-        assert!(state.applied.last().is_none_or(|last| {
-            last.entry.index.max(state.durable_to.index) >= up_to.index
-        }));
+        assert!(
+            state
+                .applied
+                .last()
+                .is_none_or(|last| { last.entry.index.max(state.durable_to.index) >= up_to.index })
+        );
         state.durable = state.databases.clone();
         state.durable_to = up_to;
         Ok(())
@@ -175,7 +183,8 @@ impl Replica for TestReplica {
         let found = found.filter(|found| found.incarnation == incarnation && told >= at_least);
         let found = found.ok_or_else(|| io::Error::other("not here"))?;
         let pages = found.to_pages();
-        let sums = (1..).zip(pages.chunks(PAGE_BYTES)).map(|(pgno, page)| page_checksum(pgno, page));
+        let sums =
+            (1..).zip(pages.chunks(PAGE_BYTES)).map(|(pgno, page)| page_checksum(pgno, page));
         let sums: Vec<_> = sums.map(|sum| sum.0).collect();
         let checksum = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
         Ok(Offered {
@@ -195,7 +204,10 @@ impl Replica for TestReplica {
         let mut all = TestDatabases::new();
         for IncomingDatabase { name, incarnation, content, .. } in databases {
             let Content::Pages(pages) = content else { panic!("this replica claims no position") };
-            all.insert(name, TestDatabase::of_pages(incarnation, &std::fs::read(&pages.file().path)?));
+            all.insert(
+                name,
+                TestDatabase::of_pages(incarnation, &std::fs::read(&pages.file().path)?),
+            );
         }
         assert!(snapshot.databases().map(|(name, _)| name).eq(all.keys()));
         let mut state = self.state.lock();
@@ -233,28 +245,70 @@ pub fn copy_database(
     Ok(IncomingDatabase { name: name.clone(), incarnation, index, content })
 }
 
-type Answering = BoxFuture<'static, Result<Bytes, LinkError>>;
+/// One direction of a stream in memory, which breaks after this many more frames.
+struct PipeSender(mpsc::Sender<Bytes>, usize);
 
-/// A network without streams, in which a function answers each call. It gets the node that is called.
-pub struct CallLinks(Box<dyn Fn(u64) -> Answering + Send + Sync>);
-
-impl CallLinks {
-    pub fn new(answer: impl Fn(u64) -> Answering + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self(Box::new(answer)))
+impl Sender for PipeSender {
+    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), LinkError>> {
+        Box::pin(async move {
+            self.1 = self.1.checked_sub(1).ok_or_else(|| LinkError::new("cut"))?;
+            self.0.send(frame).await.map_err(|_| LinkError::new("cut"))
+        })
     }
 
-    /// No node answers.
-    pub fn none() -> Arc<Self> {
-        Self::new(|_| Box::pin(async { Err(LinkError::new("there is no network")) }))
+    fn close(self: Box<Self>) -> BoxFuture<'static, Result<(), LinkError>> {
+        Box::pin(async { Ok(()) })
     }
 }
 
-impl Links for CallLinks {
-    fn call(&self, to: u64, _: u8, _: Bytes, _: Duration) -> BoxFuture<'_, Result<Bytes, LinkError>> {
-        (self.0)(to)
+impl Receiver for mpsc::Receiver<Bytes> {
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
+        Box::pin(async move { Ok(self.recv().await) })
+    }
+}
+
+/// The two ends of a stream in memory. The first can send only so many frames.
+pub fn streams(frames_max: usize) -> (Stream, Stream) {
+    let [there, back] = [(); 2].map(|()| mpsc::channel(1));
+    let end = |sender, receiver| Stream { sender: Box::new(sender), receiver: Box::new(receiver) };
+    (end(PipeSender(there.0, frames_max), back.1), end(PipeSender(back.0, usize::MAX), there.1))
+}
+
+type Answer = BoxFuture<'static, Result<Bytes, LinkError>>;
+
+/// A network in which functions stand for the other nodes. Each gets the node that is meant. By default none answers.
+pub struct TestLinks {
+    pub call: Box<dyn Fn(u64) -> Answer + Send + Sync>,
+    pub stream: Box<dyn Fn(u64) -> Option<Stream> + Send + Sync>,
+    pub reaches: Box<dyn Fn(u64) -> bool + Send + Sync>,
+}
+
+impl Default for TestLinks {
+    fn default() -> Self {
+        Self {
+            call: Box::new(|_| Box::pin(async { Err(LinkError::new("nobody is there")) })),
+            stream: Box::new(|_| None),
+            reaches: Box::new(|_| true),
+        }
+    }
+}
+
+impl Links for TestLinks {
+    fn call(
+        &self,
+        to: u64,
+        _: u8,
+        _: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
+        (self.call)(to)
     }
 
-    fn stream(&self, _: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
-        Box::pin(async { Err(LinkError::new("there are no streams")) })
+    fn reaches(&self, node: u64) -> bool {
+        (self.reaches)(node)
+    }
+
+    fn stream(&self, to: u64, _: Purpose) -> BoxFuture<'_, Result<Stream, LinkError>> {
+        Box::pin(async move { (self.stream)(to).ok_or_else(|| LinkError::new("nobody is there")) })
     }
 }

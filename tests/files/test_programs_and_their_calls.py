@@ -59,7 +59,7 @@ def test_the_mount_honours_neither_set_user_id_nor_devices(programs):
 
 def test_a_setting_turns_execution_off(make_cluster, program_in):
     """programs-run: with `mount.exec: false` nothing on the mount is executed."""
-    (node,) = make_cluster(nodes=1, settings={"files: true": "files: true\n  exec: false"}).nodes
+    (node,) = make_cluster(nodes=1, settings={"files: null": "exec: false"}).nodes
     program = program_in(node.mount)
     program.sh(SCRIPT.format("one"))
     assert program.errno("os.execv('./script', ['script'])") == "EACCES"

@@ -23,9 +23,7 @@ class DevCluster(Cluster):
         self.count, self.program, self.litefs = nodes, Path(program or PROGRAM), litefs
         self.settings, self.dev = settings or {}, None
         self.user = {"user": user, "group": user, "extra_groups": []} if user else {}
-        self.options = (
-            ["--witness"] * witness + ["--engine=litefs"] * bool(litefs)
-        )
+        self.options = ["--witness"] * witness + ["--engine=litefs"] * bool(litefs)
         self.dev_log = self.directory.with_suffix(".dev.log")
         if litefs:
             self.SETTLED = 30

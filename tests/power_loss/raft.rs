@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use litefs_py_base::{
-    Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid,
-};
+use litefs_py_base::{Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid};
 use litefs_py_logic::cluster::{Command, Commit, Payload};
 use litefs_py_mesh::{Ca, Identity, Mesh, MeshConfig, Peer};
 use litefs_py_raft::testing::{TestDatabases, TestReplica};

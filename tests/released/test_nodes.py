@@ -152,41 +152,34 @@ def test_the_unfinished_work_of_a_release_is_finished(places, archive):
         assert n1.sh("cat /var/lib/app/settings.yml").stdout == "colour: blue\n"
 
 
-def test_the_files_of_format_1_are_upgraded(places):
-    """The command is refused while a member is down, can be interrupted, and changes nothing that programs see."""
-    release = RELEASED / "0.1.0-5e6680d"
+def tree_format(place):
+    return json.loads(place.sh("litefs-py status --json || true").stdout)["blocks"]["format"]
+
+
+@pytest.mark.parametrize("release", ["0.1.0-5e6680d", "0.2.0", "0.3.0"])
+def test_an_old_tree_is_raised_without_a_command_even_if_the_nodes_are_killed(places, release):
+    """The nodes are killed at the first sight of the new format, and again while they pack the old files."""
+    release = RELEASED / release
     install(release / "nodes.tar.xz", places)
     backups.unpack(release / "backups.tar.xz", places)
+    first, second, _ = places.values()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LITEFS_PY_DEV_EXPIRY_MS", "6000")
         start_all(places)
-        first, second, third = places.values()
-        first.sh("head -c 9M /dev/urandom >/litefs/shop/large")
-        assert "format 1" in first.sh("litefs-py status; ! ln /litefs/shop/log /litefs/link").stdout
-        before, old_time = nodes.told(first), backups.take(places)
-        third.stop()
-        assert "n3 does not answer" in first.sh("! litefs-py files upgrade").stderr
-        third.start()
-
-    def is_begun():
-        first.sh("timeout 1 litefs-py files upgrade || true")
-        return "format 1" not in first.sh("litefs-py status || true").stdout
-
-    wait_for(is_begun, 60, "the beginning of the upgrade")
+        wait_for(lambda: tree_format(first) == 3, 60, "the new format")
+        for _ in range(2):
+            nodes.kill(places)
+            start_all(places)
+            first.sh("timeout 1 litefs-py files upgrade || true")
+        check_shown(places, read(release / "nodes.json"))
+    before = nodes.told(first)
     assert "have format 3" in second.sh("litefs-py files upgrade", deadline=180).stdout
     assert all(nodes.told(place)["tree"] == before["tree"] for place in places.values())
-
-    def tree_pages():
-        tree = json.loads(first.sh("curl -s '127.0.0.1:8008/databases?tree=true'").stdout)
-        return next(one["pages"] for one in tree if one["name"] == ".litefs-files")
-
-    wait_for(lambda: tree_pages() < 500, 60, "the expiry of the old pieces")
-    first.sh("ln /litefs/shop/large /litefs/shop/link")
+    first.sh("head -c 9M /dev/urandom >/litefs/shop/large; ln /litefs/shop/large /litefs/shop/link")
     after = nodes.told(first)
     backups.take(places)
     nodes.kill(places)
     assert backups.restore_cluster(first, "encrypted") == backups.held(after)
-    assert backups.restore_cluster(first, "plain", "--at", old_time) == backups.held(before)
 
 
 @pytest.mark.parametrize("state", ["earlier", "newest"])

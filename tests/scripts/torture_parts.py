@@ -60,9 +60,7 @@ def cargo(minutes: int, test: str, *arguments: str) -> Part:
     """A test in Rust. The profile `dev` has the debug assertions."""
     command = ["cargo", "test", "--locked", "--profile=dev", f"--test={test}"]
     commands = [cached("debug", *command, "--no-run"), [*command, "--", *arguments]]
-    return Part(
-        Step("", commands, count_cargo), (*PROGRAM, f"tests/{test}"), minutes
-    )
+    return Part(Step("", commands, count_cargo), (*PROGRAM, f"tests/{test}"), minutes)
 
 
 def pytest(minutes: int, path: str, *arguments: str, marker: str = "slow") -> Part:

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use client::{Client, sqlite};
 use cluster::Cluster;
-use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_commit::testing::{TestNode, until as eventually};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases, Handle, LockRequest, Owner};
+use litefs_py_commit::testing::{TestNode, until as eventually};
 use litefs_py_commit::{Database, Settings};
 use litefs_py_logic::sqlite::locks;
 
@@ -82,7 +82,9 @@ fn a_commit_waits_for_the_log() {
             let path = path.clone();
             std::thread::spawn(move || sqlite(&path, "insert into t values(1)"))
         };
-        eventually("it is proposed again and again", || cluster.log.refused.load(Ordering::SeqCst) > before + 2);
+        eventually("it is proposed again and again", || {
+            cluster.log.refused.load(Ordering::SeqCst) > before + 2
+        });
         assert_eq!(reader.run("select count(*) from t"), "0");
         // That includes a new reader that runs as root. SQLite then changes the owner of the WAL, whose inode is
         // locked.

@@ -42,7 +42,7 @@ pub fn routes() -> Vec<Route> {
             .named("rotate_ca", "Replace the CA while the cluster runs"),
         Route::post("/files/upgrade", members::upgrade_files).named(
             "upgrade_files",
-            "Upgrade the tree to format 2; repeat the request until it answers done",
+            "Pack and rebuild an old tree; repeat the request until it answers done",
         ),
     ];
     [list].into_iter().chain(requests.map(answered_by_leader)).collect()

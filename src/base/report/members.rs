@@ -50,7 +50,7 @@ pub enum MemberRequest {
     RotateCa,
     /// Report the progress of the CA's replacement.
     CaStatus,
-    /// Upgrade the tree to format 3, and report the progress.
+    /// Pack and rebuild an old tree, and report the progress.
     UpgradeFiles,
 }
 

@@ -132,7 +132,7 @@ pub struct WitnessStatus {
 /// The blocks, which hold the content of large files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BlockStatus {
-    /// The format of the tree. It is 0 if there is no tree, and 1 or 2 until `litefs-py files upgrade`.
+    /// The format of the tree. It is 0 if there is no tree.
     pub format: u32,
     /// The size of all blocks, including those of files that were removed in the last two minutes.
     pub bytes: u64,

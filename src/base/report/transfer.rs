@@ -10,7 +10,6 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::actions::Unavailable;
 use super::position_text::{self, PositionText};
 use crate::boxed_future::BoxedFuture;
 use crate::{DatabaseName, Incarnation, JournalMode, Position};
@@ -43,13 +42,6 @@ pub trait Transfers: Send + Sync {
 
     /// Discards an upload, unless it is being imported already.
     fn drop_upload(&self, id: UploadId) -> BoxedFuture<'_, Result<Uploaded, TransferError>>;
-
-    /// Waits until this node has all that was committed to a database, on any node, before the call.
-    fn barrier_of(
-        &self,
-        database: DatabaseName,
-        timeout: Duration,
-    ) -> BoxedFuture<'_, Result<(), Unavailable>>;
 
     /// Exports the present state of a database on this node. Writers can go on.
     fn export(

@@ -98,11 +98,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 if args.flat {
                     super::join::warn_of_flat();
                 }
-                let shape = Shape {
-                    nodes: args.nodes,
-                    has_witness: args.witness,
-                    engine: args.engine,
-                };
+                let shape =
+                    Shape { nodes: args.nodes, has_witness: args.witness, engine: args.engine };
                 let layout = Layout::prepare(dir, shape)?;
                 supervisor::run(&layout, args.timeout).await
             }

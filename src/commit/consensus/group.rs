@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::rpc::{KnowsResizeCall, UNREADABLE};
+use super::rpc::KnowsResizeCall;
 use crate::settings::CALL_TIMEOUT;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_logic::cluster::Command;
@@ -41,12 +41,6 @@ impl GroupError {
     /// For `map_err`: a call failed with this error.
     pub fn call(error: impl std::fmt::Display) -> Self {
         Self::Call(error.to_string())
-    }
-
-    /// Whether the other node runs a version that does not know the request. Earlier versions say that only in the text
-    /// of their error, so this is the one place that reads it.
-    pub(crate) fn is_unknown_request(&self) -> bool {
-        self.to_string().contains(UNREADABLE)
     }
 }
 

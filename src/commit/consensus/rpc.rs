@@ -10,9 +10,6 @@ use litefs_py_store::CommitTime;
 /// The number that all calls of this crate share. [`Group::call`](super::group::Group::call) carries their bytes.
 pub const WRITE_METHOD: u8 = ProposeCall::NUMBER;
 
-/// What every version answers to a request that it does not know.
-pub const UNREADABLE: &str = "a message that cannot be read";
-
 calls! {
     /// To the leader of this term: put this into the log. The verdict is not in the answer: the proposer learns it from
     /// its own applied log (Rule 6).

@@ -104,8 +104,7 @@ impl Database {
             }
             Err(errno) => {
                 deferred.fail(withheld, errno);
-                self.step_in(state, gate::Event::Refused, deferred);
-                return exclusive_use::start_over(&self.storage, state, Ending::Failed);
+                return self.end_failed(state, gate::Event::Refused, deferred);
             }
         };
         let Some(transaction) = state.transaction.as_mut() else {
@@ -226,8 +225,7 @@ impl Database {
                         database = %self.name, %id, ?verdict,
                         "indeterminate transaction settled"
                     );
-                    self.step_in(state, gate::Event::Settled, deferred);
-                    exclusive_use::start_over(&self.storage, state, Ending::Failed);
+                    self.end_failed(state, gate::Event::Settled, deferred);
                 }
             }
         });
@@ -298,7 +296,17 @@ impl Database {
         if let Some((withheld, _)) = withheld {
             deferred.fail(withheld, Errno(libc::EIO));
         }
-        self.step_in(state, gate::Event::Refused, deferred);
+        self.end_failed(state, gate::Event::Refused, deferred);
+    }
+
+    /// Tells the gate how a COMMIT that got an error has ended. A writer with exclusive use begins anew.
+    fn end_failed(
+        self: &Arc<Self>,
+        state: &mut State,
+        event: gate::Event,
+        deferred: &mut Deferred,
+    ) {
+        self.step_in(state, event, deferred);
         exclusive_use::start_over(&self.storage, state, Ending::Failed);
     }
 
@@ -380,8 +388,7 @@ impl Database {
             .is_some_and(|hold| hold.application().is_some() && hold.phase != Phase::OutcomeOpen);
         if let Some(stage @ CommitStage::Decided(_)) = state.stage().filter(|_| !is_awaited) {
             *stage = CommitStage::Answered;
-            self.step_in(state, gate::Event::Settled, deferred);
-            exclusive_use::start_over(&self.storage, state, Ending::Failed);
+            self.end_failed(state, gate::Event::Settled, deferred);
         }
     }
 
@@ -408,8 +415,7 @@ impl Database {
             }
             Verdict::Accepted { .. } | Verdict::Refused(_) => {
                 deferred.fail(withheld, Errno(libc::EIO));
-                self.step_in(state, gate::Event::Refused, deferred);
-                exclusive_use::start_over(&self.storage, state, Ending::Failed);
+                self.end_failed(state, gate::Event::Refused, deferred);
             }
         }
     }

@@ -41,7 +41,7 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
     state.transaction =
         Some(OpenTransaction { writes_as, has_own_index, is_next: true, stage, ..next });
     // Without this record, the next daemon would mistake the new transaction for the committed one.
-    state.record_for_restart(storage, false);
+    state.record_for_restart(storage);
 }
 
 /// How a transaction has ended without a commit.

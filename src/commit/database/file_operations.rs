@@ -157,7 +157,11 @@ impl DatabaseFiles for Database {
         state.refuse_if_closed(&self.storage)?;
         let is_first = state.handles.is_empty();
         state.handles.add(handle, kind);
-        state.record_for_restart(&self.storage, is_first);
+        if is_first {
+            state.record_first_user(&self.storage);
+        } else {
+            state.record_for_restart(&self.storage);
+        }
         Ok(())
     }
 
@@ -173,7 +177,7 @@ impl DatabaseFiles for Database {
                 state.handles.note_evidence(handle, Evidence::LooksBeside);
             }
         }
-        state.record_for_restart(&self.storage, false);
+        state.record_for_restart(&self.storage);
     }
 
     fn await_proof(&self, pid: u32, timeout: Duration, reply: Reply<()>) {
@@ -194,7 +198,7 @@ impl DatabaseFiles for Database {
         }
         let mut state = self.state.lock();
         state.handles.forget_fence(handle);
-        state.record_for_restart(&self.storage, false);
+        state.record_for_restart(&self.storage);
         state.close_files_if_gone(&self.storage);
         if was_used {
             self.note_use(&mut state);
@@ -352,7 +356,7 @@ impl DatabaseFiles for Database {
     fn set_backing_id(&self, id: Option<u32>) {
         let mut state = self.state.lock();
         state.handles.set_backing_id(id);
-        state.record_for_restart(&self.storage, false);
+        state.record_for_restart(&self.storage);
     }
 
     fn has_frames(&self) -> bool {

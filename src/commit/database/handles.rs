@@ -10,14 +10,13 @@ use litefs_py_logic::gate::FileLocks;
 use litefs_py_logic::life_cycle::{Evidence, Reach};
 
 /// An open file.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Opened {
     pub kind: FileKind,
     /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
     /// What is left at the last close is the open file description itself (open-file locks).
     lockers: Vec<Owner>,
-    /// The record for the next daemon has an unused byte here.
-    unused: u8,
+    #[serde(with = "crate::old_formats::after_unused_byte")]
     reach: Reach,
 }
 
@@ -80,7 +79,7 @@ impl Handles {
     }
 
     pub fn add(&mut self, handle: Handle, kind: FileKind) {
-        let opened = Opened { kind, lockers: Vec::new(), unused: 0, reach: Reach::default() };
+        let opened = Opened { kind, lockers: Vec::new(), reach: Reach::default() };
         self.open.insert(handle, opened);
     }
 

@@ -220,7 +220,7 @@ impl Database {
         let mut state = self.state.lock();
         state.handles.fence_all();
         self.is_writer_fenced.store(true, Ordering::SeqCst);
-        state.record_for_restart(&self.storage, false);
+        state.record_for_restart(&self.storage);
     }
 
     /// Queues a transaction from the log without waiting. Returns false if the database was just deleted, so that its

@@ -71,5 +71,5 @@ pub use lifecycle::Database;
 pub(super) use lock_holder::local_holder;
 pub use monitor::StateMonitor;
 pub(super) use restart::resume;
-pub use shared::{LOST_LOCK, Names, Shared};
+pub use shared::{LOST_LOCK, LostLocks, Names, Shared};
 pub(super) use unshown::Unshown;

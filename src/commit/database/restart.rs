@@ -32,8 +32,7 @@ use litefs_py_store::{Inherited, StoreError};
 /// The previous daemon's record cannot be read.
 pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreError> {
     let unreadable = |reason: String| StoreError::Invalid { name: database.name.clone(), reason };
-    let (users, change, fenced) =
-        read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
+    let users = read_users(&left.users).map_err(|error| unreadable(error.to_string()))?;
     let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
     // The header alone does not tell whether the previous daemon showed a WAL.
     let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);
@@ -42,7 +41,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         .journal_choice()
         .show_wal(is_wal_open || database.store.handles().wal_len()? > 0);
     let mut state = database.state.lock();
-    state.journal_choice.set_reader_without_wal(&database.storage, change.reads_without_wal)?;
+    state.journal_choice.set_reader_without_wal(&database.storage, users.reads_without_wal)?;
     let writes = users.hold.filter(|hold| hold.application().is_some());
     if writes.is_none() {
         // There was no writer, or it has gone. The outcome of its transaction is in the log.
@@ -78,23 +77,24 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         let mut transaction = OpenTransaction::new(database.store.head(), follow);
         transaction.has_own_index = has_own_index;
         transaction.is_next = is_alone;
-        transaction.leaves_wal = change.leaves_wal;
+        transaction.leaves_wal = users.leaves_wal;
         if id.is_some() {
             transaction.stage = CommitStage::Inherited;
         }
         state.transaction = Some(transaction);
     }
 
-    let is_fenced = hold.is_some_and(|hold| fenced.contains(&hold.handle));
+    let is_fenced = hold.is_some_and(|hold| users.fenced.contains(&hold.handle));
     database.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
-    state.handles = Handles::inherit(users.open, fenced, users.backing_id);
+    state.handles =
+        Handles::inherit(users.open.into_owned(), users.fenced.into_owned(), users.backing_id);
     state.lock_caches = LockCaches::inherit(&database.store)?;
-    state.gate.resume(users.locks, hold, users.cluster, database.storage.gate_mode());
+    state.gate.resume(users.locks.into_owned(), hold, users.cluster, database.storage.gate_mode());
     if hold.is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
     {
         state.read_on_without_wal(&database.storage)?;
     }
-    state.record_for_restart(&database.storage, false);
+    state.record_for_restart(&database.storage);
     database.note_use(&mut state);
     drop(state);
     // A program may be in the middle of a copy.

@@ -42,7 +42,7 @@ pub const LOST_LOCK: &str = "the program's lock could not be renewed, and anothe
 /// The node's connection to the cluster, its settings and its counters, as every database needs them.
 pub struct Shared {
     pub group: SharedGroup,
-    pub runtime: Runtime,
+    pub(crate) runtime: Runtime,
     pub settings: LiveSettings,
     pub proposer: Arc<Proposer>,
     pub arbiter: RwLock<Weak<Arbiter>>,
@@ -54,12 +54,12 @@ pub struct Shared {
     /// Pages that reads have found corrupt.
     pub corrupt: CorruptPages,
     /// The gates count time from this instant.
-    pub started: Instant,
+    pub(crate) started: Instant,
     /// The number of the next ticket for a cluster write lock. All databases share the counter, so that a database that
     /// was deleted and created again asks with a higher number than before.
-    pub tickets: AtomicU64,
+    pub(crate) tickets: AtomicU64,
     /// How many other members there were when this node last asked for a write lock.
-    pub other_nodes: AtomicUsize,
+    pub(crate) other_nodes: AtomicUsize,
     pub(crate) admission: Admission,
     /// The node has stopped, and applies nothing more.
     pub stopped: AtomicBool,
@@ -69,9 +69,9 @@ pub struct Shared {
     /// instance cannot write on top of it (Rule 55).
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of files that the log has as records.
-    pub batches: SharedBatches,
+    pub(crate) batches: SharedBatches,
     /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
-    pub record_source: OnceLock<Weak<dyn RecordSource>>,
+    pub(crate) record_source: OnceLock<Weak<dyn RecordSource>>,
     /// Rule 87: until then the kernel may have names that other nodes can change now.
     pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
 }
@@ -116,7 +116,7 @@ impl Shared {
     }
 
     /// Call it once, before anything is served.
-    pub fn find_lost_locks_by(&self, lost_locks: LostLocks) {
+    pub(crate) fn find_lost_locks_by(&self, lost_locks: LostLocks) {
         let _ = self.lost_locks.set(lost_locks);
     }
 

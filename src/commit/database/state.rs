@@ -1,5 +1,7 @@
 //! Everything that the mutex of a database guards, and the changes that concern several of its parts.
 
+use std::borrow::Cow;
+
 use super::commit_stage::CommitStage;
 use super::handles::Handles;
 use super::idle::IdleTimer;
@@ -9,7 +11,7 @@ use super::lock_caches::LockCaches;
 use super::lock_holder::HolderTracker;
 use super::open_transaction::{Follow, OpenTransaction};
 use super::requests::Requests;
-use super::restart_state::{ModeChange, RestartState, Users};
+use super::restart_state::{RestartState, Users, VERSION};
 use super::storage::Storage;
 use crate::file_api::{Errno, LockRequest, Owner};
 use litefs_py_base::EntryId;
@@ -99,20 +101,27 @@ impl State {
 
     /// Records the applications' open files and locks for the next daemon. `is_first` says that no application had the
     /// database open until now.
-    pub fn record_for_restart(&mut self, storage: &Storage, is_first: bool) {
+    pub fn record_for_restart(&mut self, storage: &Storage) {
+        let transaction = self.transaction.as_ref();
         let users = Users {
-            locks: self.gate.locks(),
-            hold: self.gate.hold.as_ref(),
-            base: self.transaction.as_ref().map(|transaction| transaction.base),
+            locks: Cow::Borrowed(self.gate.locks()),
+            hold: self.gate.hold,
+            base: transaction.map(|transaction| transaction.base),
             cluster: self.gate.cluster,
-            open: self.handles.open(),
+            open: Cow::Borrowed(self.handles.open()),
             backing_id: self.handles.backing_id(),
-        };
-        let change = ModeChange {
             reads_without_wal: self.journal_choice.reader_without_wal(),
-            leaves_wal: self.transaction.as_ref().and_then(|transaction| transaction.leaves_wal),
+            leaves_wal: transaction.and_then(|transaction| transaction.leaves_wal),
+            fenced: Cow::Borrowed(self.handles.fenced()),
+            version: VERSION,
         };
-        self.restart.record(storage, &(users, change, self.handles.fenced()), is_first);
+        self.restart.record(storage, &users);
+    }
+
+    /// Like [`Self::record_for_restart`], when no application had the database open until now.
+    pub fn record_first_user(&mut self, storage: &Storage) {
+        self.restart.begin(storage);
+        self.record_for_restart(storage);
     }
 
     /// Suspends the WAL while `reader` uses the file without it. `None` ends the suspension.
@@ -124,7 +133,7 @@ impl State {
         self.journal_choice.set_reader_without_wal(storage, reader)?;
         // Rule 3: SQLite truncates a wal-index that nobody else has open.
         self.gate.keep_wal(storage.gate_mode());
-        self.record_for_restart(storage, false);
+        self.record_for_restart(storage);
         Ok(())
     }
 

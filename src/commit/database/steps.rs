@@ -52,7 +52,7 @@ impl Database {
         if let Some(is_unshown) = state.take_change_of_unshown() {
             self.unshown.set(self.slot, self, is_unshown);
         }
-        state.record_for_restart(&self.storage, false);
+        state.record_for_restart(&self.storage);
         self.settle_unless_awaited(state, deferred);
         self.state.notify_stepped();
     }

@@ -21,7 +21,7 @@ use super::unseen::Unseen;
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
 use crate::space::check_reserve;
-use crate::tables::{Entry, Format, HOLE, PIECE_BYTES, PieceId, block_of, is_patch, now_ns};
+use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, check_size, is_patch, now_ns};
 use crate::tree::Tree;
 use litefs_py_blocks::BLOCK_BYTES;
 
@@ -58,8 +58,6 @@ pub struct Draft {
     directory: Arc<DraftDirectory>,
     instance: Instance,
     serial: u64,
-    /// The tree's format when the draft began.
-    format: Format,
     /// It has a slot until it is changed, and a spool from then on. If the disk has room for neither, programs can still
     /// read.
     slot: Option<u64>,
@@ -69,7 +67,6 @@ pub struct Draft {
 impl Draft {
     pub fn new(
         directory: &Arc<DraftDirectory>,
-        format: Format,
         instance: Instance,
         entry: Entry,
         pieces: Vec<PieceId>,
@@ -92,7 +89,6 @@ impl Draft {
             directory: Arc::clone(directory),
             instance,
             serial: 0,
-            format,
             slot: None,
             spool: None,
         }
@@ -102,27 +98,25 @@ impl Draft {
     pub fn load_all(path: &Path, is_resumed: bool) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
         let (slots, records) = Slots::load(path, is_resumed)?;
         let directory = Arc::new(DraftDirectory { path: path.to_owned(), slots });
-        let load = |(instance, serial, format), state: DraftState, pieces: Vec<_>| Self {
+        let load = |instance, serial, state: DraftState, pieces: Vec<_>| Self {
             base: (state.change == Change::None && !pieces.contains(&LOCAL))
                 .then(|| pieces.clone()),
             state,
             serial,
-            ..Self::new(&directory, format, instance, Entry::default(), pieces)
+            ..Self::new(&directory, instance, Entry::default(), pieces)
         };
         let mut drafts = Vec::new();
-        for name in Spool::list(path)? {
-            let spool = Spool::open(path, name, false)?;
+        for (instance, serial, spool) in Spool::open_all(path)? {
             if let Some(state) = decode(&spool.state()?) {
                 let pieces = spool.pieces(state.entry.size)?;
-                drafts.push(Self { spool: Some(spool), ..load(name, state, pieces) });
+                drafts.push(Self { spool: Some(spool), ..load(instance, serial, state, pieces) });
             } else {
                 spool.remove();
             }
         }
-        for (slot, SlotContent { file, number, serial, has_blocks, state, pieces }) in records {
-            let format = if has_blocks { Format::Two } else { Format::One };
-            let name = (Instance { file, number }, serial, format);
-            let draft = |state| Self { slot: Some(slot), ..load(name, state, pieces) };
+        for (slot, SlotContent { file, number, serial, state, pieces, .. }) in records {
+            let instance = Instance { file, number };
+            let draft = |state| Self { slot: Some(slot), ..load(instance, serial, state, pieces) };
             drafts.extend(decode(&state).map(draft));
         }
         // The previous daemon may have ended before it removed what a later spool or slot has replaced. A spool always wins over a
@@ -144,7 +138,7 @@ impl Draft {
 
     /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
     pub fn rebase(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
-        let mut new = Self::new(&self.directory, self.format, self.instance, entry, pieces);
+        let mut new = Self::new(&self.directory, self.instance, entry, pieces);
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
@@ -206,8 +200,7 @@ impl Draft {
         let spool = if let Some(spool) = self.spool.take() {
             spool
         } else {
-            let name = (self.instance, self.serial, self.format);
-            let spool = Spool::open(&self.directory.path, name, true)?;
+            let spool = Spool::create(&self.directory.path, self.instance, self.serial)?;
             spool.write_pieces(0, &self.pieces)?;
             spool.write_state(&encode(&self.state)?)?;
             self.clear_slot();
@@ -221,10 +214,9 @@ impl Draft {
         if self.spool.is_none() && self.state.change == Change::None {
             let Instance { file, number } = self.instance;
             let serial = self.serial;
-            let has_blocks = self.format >= Format::Two;
             let state = state.clone();
             let pieces = self.pieces.clone();
-            let record = SlotContent { file, number, serial, has_blocks, state, pieces };
+            let record = SlotContent { file, number, serial, has_blocks: true, state, pieces };
             if self.directory.slots.write(&mut self.slot, &record)? {
                 return Ok(());
             }
@@ -345,7 +337,7 @@ impl Draft {
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
-            // A node of version 0.3 or earlier may have appended to the last piece since the version of this draft.
+            // The last piece may be longer than the version of this draft.
             let offset = *index as u64 * PIECE_BYTES;
             let len = self.state.base_size.saturating_sub(offset).min(bytes.len() as u64);
             self.spool()?.write(offset, &bytes[..len as usize])?;
@@ -491,7 +483,7 @@ impl Draft {
     }
 
     fn resize(&mut self, size: u64) -> Result<()> {
-        self.format.check_size(size)?;
+        check_size(size)?;
         let old = self.pieces.len();
         let new = size.div_ceil(PIECE_BYTES) as usize;
         if size < self.state.entry.size {

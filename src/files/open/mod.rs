@@ -18,6 +18,7 @@ pub use draft::{Draft, DraftDirectory, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
 pub use stage::{Failure, Stage};
 pub use state::{Change, DraftState, Opener, Origin, Sharing};
+pub use stored::StoredDraft;
 
 /// The writer's lock of an [`OpenFile`]. A function that needs the content to stay as it is takes this.
 pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
@@ -89,10 +90,10 @@ impl OpenFile {
 /// An empty file without handles, whose draft is kept in `directory`.
 #[cfg(test)]
 pub fn new_open_file(directory: &std::path::Path) -> OpenFile {
-    use crate::tables::{Entry, Format};
+    use crate::tables::Entry;
 
     let (drafts, _) = Draft::load_all(directory, false).unwrap();
     let instance = Instance { file: 5, number: 0 };
     let entry = Entry { id: instance.file, ..Entry::default() };
-    OpenFile::new(Draft::new(&drafts, Format::Two, instance, entry, Vec::new()))
+    OpenFile::new(Draft::new(&drafts, instance, entry, Vec::new()))
 }

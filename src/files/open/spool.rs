@@ -2,7 +2,7 @@
 //!
 //! The file is sparse. It has the draft's state, the written ranges, the ids of its pieces, and the pieces that only
 //! this node has, each at a fixed offset. A rebased draft gets a file with a higher serial number, whose state is
-//! written last. Spools of formats 2 and 3 have another name, and room for the ids of a larger file.
+//! written last.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,9 +11,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::instance::Instance;
-use crate::tables::{Format, PIECE_BYTES, PieceId, from_bytes, to_bytes};
+use crate::old_formats::draft::SMALL_SPOOL;
+use crate::tables::{FILE_BYTES_MAX, PIECE_BYTES, PieceId, from_bytes, to_bytes};
 use litefs_py_base::durable;
 use litefs_py_store::read_or_zeros;
+
+const PREFIX: &str = "draft2-";
 
 const RANGES_OFFSET: u64 = 1 << 19;
 const PIECES_OFFSET: u64 = 1 << 20;
@@ -24,54 +27,44 @@ pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
 pub struct Spool {
     file: File,
     path: PathBuf,
-    format: Format,
+    /// It has room for the piece ids of a file of this size.
+    file_bytes_max: u64,
     /// This daemon has synced it, or an earlier one may have.
     is_durable: bool,
 }
 
-fn prefix(format: Format) -> &'static str {
-    match format {
-        Format::One => "draft-",
-        Format::Two | Format::Three => "draft2-",
-    }
-}
-
 impl Spool {
-    pub fn open(
-        directory: &Path,
-        (instance, serial, format): (Instance, u64, Format),
-        is_new: bool,
-    ) -> io::Result<Self> {
+    pub fn create(directory: &Path, instance: Instance, serial: u64) -> io::Result<Self> {
         let Instance { file, number } = instance;
-        let path = directory.join(format!("{}{file}-{number}-{serial}", prefix(format)));
-        Ok(Self {
-            file: File::options()
-                .read(true)
-                .write(true)
-                .create(is_new)
-                .truncate(is_new)
-                .open(&path)?,
-            path,
-            format,
-            is_durable: !is_new,
-        })
+        let path = directory.join(format!("{PREFIX}{file}-{number}-{serial}"));
+        let file =
+            File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        Ok(Self { file, path, file_bytes_max: FILE_BYTES_MAX, is_durable: false })
     }
 
-    /// Lists the spools in a directory, in ascending order.
-    pub fn list(directory: &Path) -> io::Result<Vec<(Instance, u64, Format)>> {
+    /// Opens the spools in a directory. Each comes with its instance and its serial number.
+    pub fn open_all(directory: &Path) -> io::Result<Vec<(Instance, u64, Self)>> {
         let parse = |name: &str| {
-            let mut formats = [Format::One, Format::Two].into_iter();
-            let format = formats.find(|format| name.starts_with(prefix(*format)))?;
+            let mut kinds = [(PREFIX, FILE_BYTES_MAX), SMALL_SPOOL].into_iter();
+            let (_, file_bytes_max) = kinds.find(|(prefix, _)| name.starts_with(prefix))?;
             let mut parts = name.split('-').skip(1);
             let instance =
                 Instance { file: parts.next()?.parse().ok()?, number: parts.next()?.parse().ok()? };
-            Some((instance, parts.next()?.parse().ok()?, format))
+            Some((instance, parts.next()?.parse().ok()?, file_bytes_max))
         };
         let mut found = Vec::new();
         for entry in fs::read_dir(directory)? {
-            found.extend(entry?.file_name().to_str().and_then(parse));
+            let path = entry?.path();
+            let name = path.file_name().and_then(|name| parse(name.to_str()?));
+            if let Some((instance, serial, file_bytes_max)) = name {
+                let file = File::options().read(true).write(true).open(&path)?;
+                found.push((
+                    instance,
+                    serial,
+                    Self { file, path, file_bytes_max, is_durable: true },
+                ));
+            }
         }
-        found.sort_unstable();
         Ok(found)
     }
 
@@ -102,18 +95,20 @@ impl Spool {
     }
 
     pub fn write_pieces(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
+        if (first + pieces.len()) as u64 > self.file_bytes_max / PIECE_BYTES {
+            return Err(io::Error::from_raw_os_error(libc::EFBIG));
+        }
         self.file.write_all_at(&to_bytes(pieces), PIECES_OFFSET + first as u64 * 8)
     }
 
     /// Reads the piece ids of a file of this size.
     pub fn pieces(&self, size: u64) -> io::Result<Vec<PieceId>> {
-        let mut bytes =
-            vec![0; size.min(self.format.file_bytes_max()).div_ceil(PIECE_BYTES) as usize * 8];
+        let mut bytes = vec![0; size.min(self.file_bytes_max).div_ceil(PIECE_BYTES) as usize * 8];
         read_or_zeros(&self.file, &mut bytes, PIECES_OFFSET).map(|()| from_bytes(&bytes))
     }
 
     fn content_offset(&self) -> u64 {
-        PIECES_OFFSET + self.format.file_bytes_max() / PIECE_BYTES * 8
+        PIECES_OFFSET + self.file_bytes_max / PIECE_BYTES * 8
     }
 
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -140,5 +135,24 @@ impl Spool {
         if let Err(error) = removed {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove the local copy of replicated writes from the data directory");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spool_from_a_tree_of_format_one_keeps_its_content_and_its_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let released = File::create(directory.path().join("draft-5-0-2")).unwrap();
+        released.write_all_at(b"content", 3 << 20).unwrap();
+        let (instance, serial, spool) = Spool::open_all(directory.path()).unwrap().remove(0);
+        assert_eq!((instance.file, serial), (5, 2));
+        let beyond = spool.write_pieces(1 << 18, &[7]).unwrap_err();
+        assert_eq!(beyond.raw_os_error(), Some(libc::EFBIG));
+        let mut content = [0; 7];
+        spool.read(0, &mut content).unwrap();
+        assert_eq!(&content, b"content");
     }
 }

@@ -1,4 +1,4 @@
-//! The bytes of a [`DraftState`] in a spool or a slot. Each release has added fields at the end.
+//! The bytes of a [`DraftState`] in a spool or a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,63 +7,48 @@ use serde::{Deserialize, Serialize};
 
 use super::stage::{Failure, Stage};
 use super::state::{Change, DraftState, Edits, Opener, Origin, Sharing, Users};
+use crate::old_formats;
 use crate::tables::Entry;
 
-/// All that version 0.1.0 wrote.
+const VERSION: u8 = 2;
+
+/// As postcard. A node may go back to the release before, which reads the fields before `version` and ignores the rest.
 #[derive(Serialize, Deserialize)]
-struct Head {
-    entry: Entry,
-    base_size: u64,
-    change: Change,
-    handles: BTreeMap<u64, bool>,
+#[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
+pub struct StoredDraft {
+    pub entry: Entry,
+    pub base_size: u64,
+    pub change: Change,
+    pub handles: BTreeMap<u64, bool>,
     is_overdue: bool,
     is_nameless: bool,
     is_fenced: bool,
     last_append: u64,
-}
-
-/// Up to three bytes follow it, each with one flag, and then a [`Sharing`], unless that is `Nothing`.
-#[derive(Serialize, Deserialize)]
-struct Tail {
-    openers: BTreeMap<u64, Opener>,
-    path: Vec<u8>,
+    pub openers: BTreeMap<u64, Opener>,
+    pub path: Vec<u8>,
     has_lost_writes: bool,
-    edits: Edits,
+    pub edits: Edits,
+    has_new_permissions: bool,
+    has_found_no_room: bool,
+    has_new_name: bool,
+    version: u8,
+    sharing: Sharing,
 }
 
-impl Head {
-    fn stage(&self, failure: Failure) -> Stage {
+impl StoredDraft {
+    fn stage(&self) -> Stage {
+        let failure = if self.has_found_no_room { Failure::NoRoom } else { Failure::Other };
         let stage = if self.is_overdue { Stage::Overdue(failure) } else { Stage::Live };
         let stage = if self.is_fenced { stage.fenced() } else { stage };
         if self.is_nameless { stage.removed() } else { stage }
-    }
-
-    /// Version 0.1.0 kept no ranges, and published a draft as a whole.
-    fn implied_tail(&self) -> Tail {
-        let opener = |(handle, writes): (&u64, &bool)| {
-            (*handle, Opener { may_map: *writes, ..Opener::default() })
-        };
-        let entry = &self.entry;
-        Tail {
-            openers: self.handles.iter().map(opener).collect(),
-            path: entry.name.clone(),
-            has_lost_writes: false,
-            edits: Edits {
-                cut: matches!(self.change, Change::Emptied | Change::Rewritten).then_some(0),
-                last_range: self.base_size..entry.size,
-                first_ns: entry.mtime_ns,
-                last_ns: entry.mtime_ns,
-                seen_version: entry.version,
-                ..Edits::default()
-            },
-        }
     }
 }
 
 pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
     let DraftState { entry, base_size, change, stage, handles, last_append, users, edits, .. } =
         state.clone();
-    let head = Head {
+    let Users { openers, path, untold, sharing } = users;
+    let stored = StoredDraft {
         entry,
         base_size,
         change,
@@ -72,42 +57,38 @@ pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
         is_nameless: !stage.is_kept(),
         is_fenced: stage.is_fenced(),
         last_append,
+        openers,
+        path,
+        has_lost_writes: !untold.is_empty(),
+        edits,
+        has_new_permissions: state.new_permissions.is_some(),
+        has_found_no_room: stage.failure() == Some(Failure::NoRoom),
+        has_new_name: state.origin == Origin::NewName,
+        version: VERSION,
+        sharing,
     };
-    let Users { openers, path, untold, sharing } = users;
-    let tail = Tail { openers, path, has_lost_writes: !untold.is_empty(), edits };
-    let flags = [
-        state.new_permissions.is_some(),
-        stage.failure() == Some(Failure::NoRoom),
-        state.origin == Origin::NewName,
-    ];
-    let encoded = match sharing {
-        Sharing::Nothing => postcard::to_allocvec(&(head, tail, flags)),
-        _ => postcard::to_allocvec(&(head, tail, flags, sharing)),
-    };
-    encoded.map_err(io::Error::other)
+    postcard::to_allocvec(&stored).map_err(io::Error::other)
 }
 
 pub fn decode(bytes: &[u8]) -> Option<DraftState> {
-    let (head, rest) = postcard::take_from_bytes::<Head>(bytes).ok()?;
-    let (Tail { openers, path, has_lost_writes, edits }, flags) =
-        postcard::take_from_bytes(rest).unwrap_or_else(|_| (head.implied_tail(), &[]));
-    let [has_new_permissions, has_found_no_room, has_new_name] =
-        [0, 1, 2].map(|at| flags.get(at) == Some(&1));
-    let sharing =
-        flags.get(3..).and_then(|rest| postcard::from_bytes(rest).ok()).unwrap_or_default();
+    let stored: StoredDraft =
+        postcard::from_bytes(bytes).ok().or_else(|| old_formats::draft::decode(bytes))?;
+    let stage = stored.stage();
+    let StoredDraft { entry, base_size, change, handles, last_append, edits, .. } = stored;
+    let StoredDraft { openers, path, sharing, .. } = stored;
     let mut state = DraftState {
-        stage: head.stage(if has_found_no_room { Failure::NoRoom } else { Failure::Other }),
-        origin: if has_new_name { Origin::NewName } else { Origin::Tree },
-        new_permissions: has_new_permissions.then_some(head.entry.permissions),
-        entry: head.entry,
-        base_size: head.base_size,
-        change: head.change,
-        handles: head.handles,
-        last_append: head.last_append,
+        stage,
+        origin: if stored.has_new_name { Origin::NewName } else { Origin::Tree },
+        new_permissions: stored.has_new_permissions.then_some(entry.permissions),
+        entry,
+        base_size,
+        change,
+        handles,
+        last_append,
         users: Users { openers, path, untold: BTreeSet::new(), sharing },
         edits,
     };
-    if has_lost_writes {
+    if stored.has_lost_writes {
         state.note_lost_writes();
     }
     Some(state)
@@ -133,7 +114,7 @@ mod tests {
             (Stage::Overdue(Failure::Other), Some(0), 9)
         );
         let written = encode(&state).unwrap();
-        assert!(written.starts_with(&released), "that release reads what is written today");
+        assert!(decode(&released[..released.len() - 1]).is_none() && decode(&[]).is_none());
         assert_eq!(decode(&written).unwrap().users.path, b"f");
     }
 
@@ -156,7 +137,7 @@ mod tests {
             assert_eq!((state.stage, state.origin), (stage, Origin::NewName));
             assert_eq!(state.new_permissions, Some(state.entry.permissions));
             assert_eq!((&state.users.untold, &state.edits.last_range), (&[2].into(), &(1..3)));
-            assert_eq!(encode(&state).unwrap(), released);
+            assert_eq!(encode(&state).unwrap(), [&released[..], &[VERSION, 0]].concat());
         }
         assert_eq!(decode(&head([1, 1, 0])).unwrap().stage, Stage::Nameless);
     }

@@ -8,12 +8,10 @@ use futures::executor::block_on;
 use futures::future::{join, join_all};
 use parking_lot::{Condvar, Mutex};
 
-use super::overlay::logged_number;
 use super::own::Uncommitted;
 use super::own_record::Writer;
 use crate::error::{FileError, Result};
 use crate::queue::CommitQueue;
-use crate::tables::Format;
 use crate::tree::{Tree, VERDICT_TIMEOUT};
 use litefs_py_base::applications::is_within;
 use litefs_py_base::{DatabaseName, panics};
@@ -57,8 +55,7 @@ impl Committer {
             sending: tokio::sync::Mutex::default(),
             has_work: Arc::default(),
         });
-        // It is set once.
-        let _ = tree.databases.shared().record_source.set(Arc::downgrade(&committer) as _);
+        tree.databases.cluster().find_records_in(Arc::downgrade(&committer) as _);
         committer
     }
 
@@ -112,8 +109,8 @@ impl Committer {
     }
 
     pub fn uncommitted(&self) -> Vec<Uncommitted> {
-        let shared = self.tree.databases.shared();
-        self.tree.own_records.after(|directory| logged_number(shared, directory))
+        let cluster = self.tree.databases.cluster();
+        self.tree.own_records.after(|directory| cluster.logged_number(directory))
     }
 
     pub fn uncommitted_of(&self, writer: &Writer) -> Option<Uncommitted> {
@@ -143,7 +140,7 @@ impl Committer {
     }
 
     async fn send(&self, uncommitted: &Uncommitted) -> Result<()> {
-        if self.fits_a_batch(uncommitted) {
+        if uncommitted.bytes() <= BATCH_BYTES_MAX {
             let databases = &self.tree.databases;
             let batch = uncommitted.batch();
             let announced =
@@ -159,10 +156,6 @@ impl Committer {
         self.queue.fold().await
     }
 
-    fn fits_a_batch(&self, uncommitted: &Uncommitted) -> bool {
-        self.tree.format() >= Format::Three && uncommitted.bytes() <= BATCH_BYTES_MAX
-    }
-
     /// Returns when all records so far are committed or lost.
     pub async fn commit_all(&self) -> Result<()> {
         let all = self.uncommitted();
@@ -176,8 +169,7 @@ impl Committer {
     /// only its own.
     fn uncommitted_before(&self, path: &[u8]) -> Vec<Uncommitted> {
         let mut all = self.uncommitted();
-        if !all.is_empty()
-            && self.tree.databases.shared().applications.borrow().owner_of(path).is_some()
+        if !all.is_empty() && self.tree.databases.cluster().applications().owner_of(path).is_some()
         {
             all.retain(|it| is_within(path, it.writer.directory.as_bytes()));
         }
@@ -204,7 +196,10 @@ impl RecordSource for Committer {
         earlier.retain(|it| it.age().is_some());
         match earlier.as_slice() {
             [] => EarlierRecords::None,
-            [own] if is_within(path, own.writer.directory.as_bytes()) && self.fits_a_batch(own) => {
+            [own]
+                if is_within(path, own.writer.directory.as_bytes())
+                    && own.bytes() <= BATCH_BYTES_MAX =>
+            {
                 let batch = own.batch();
                 // file-before-row does not depend on the announcement, so the COMMIT does not wait for it.
                 drop(self.tree.databases.announced_changes().announce_batch(&batch, own.keys()));

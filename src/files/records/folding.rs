@@ -20,17 +20,16 @@ pub struct FoldTimer(Option<(u64, Instant)>);
 impl FoldTimer {
     /// Call it every [`FOLD_PERIOD`]. Blocks.
     pub fn fold_if_due(&mut self, tree: &Tree, queue: &CommitQueue) -> Result<()> {
-        let shared = tree.databases.shared();
+        let cluster = tree.databases.cluster();
         let shown = tree.position();
-        shared.batches.lock().drop_folded(shown.txid.0);
-        let batches = shared.batches.lock().in_state();
+        let batches = cluster.unfolded_batches(shown.txid);
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
         let since = self
             .0
             .filter(|(index, _)| *index == first.index)
             .map_or_else(Instant::now, |(_, since)| since);
         self.0 = Some((first.index, since));
-        let is_due = if first.node == shared.group.me() {
+        let is_due = if first.node == cluster.me() {
             since.elapsed() >= FOLD_PERIOD / 2
         } else {
             tree.leads() && since.elapsed() >= LEADER_DELAY

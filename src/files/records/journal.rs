@@ -9,18 +9,11 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-
-use super::own_record::{OwnRecord, Promise, Writer};
-use super::record::Record;
-use crate::tables::{Action, Entry, FileId, Name};
+use super::own_record::OwnRecord;
 use litefs_py_base::durable;
 
 const NAME: &str = "records";
 const REPLACEMENT: &str = "records.new";
-
-/// In this file, versions 0.3 and earlier kept the names of new files.
-const NEW_NAMES: &str = "new-names";
 
 const HEADER_BYTES: usize = 8;
 
@@ -48,22 +41,8 @@ fn take_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u32)
 }
 
 impl Journal {
-    /// Returns `None` for the resumed mount of version 0.2.0. That has told the kernel not to pass on the syncs of
-    /// directories (`no_fsyncdir`, fs/fuse/dir.c), so no change may wait for one. `directory_in` gives the directory of
-    /// this node's grant with an epoch.
-    pub fn open(
-        directory: &Path,
-        is_resumed: bool,
-        directory_in: impl Fn(u64) -> Option<String>,
-    ) -> io::Result<Option<(Self, Vec<OwnRecord>)>> {
+    pub fn open(directory: &Path) -> io::Result<(Self, Vec<OwnRecord>)> {
         let path = directory.join(NAME);
-        let new_names = match fs::read(directory.join(NEW_NAMES)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            bytes => Some(bytes?),
-        };
-        if is_resumed && new_names.is_none() && !path.try_exists()? {
-            return Ok(None);
-        }
         let mut file =
             File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
         let mut content = Vec::new();
@@ -77,16 +56,7 @@ impl Journal {
             journal.bytes += len as u64;
             journal.last_crc = crc;
         }
-        if let Some(bytes) = new_names {
-            for record in
-                records_of_new_names(&bytes, directory_in)?.into_iter().filter(|_| is_resumed)
-            {
-                journal.append(&record)?;
-                records.push(record);
-            }
-            fs::remove_file(directory.join(NEW_NAMES))?;
-        }
-        Ok(Some((journal, records)))
+        Ok((journal, records))
     }
 
     pub fn bytes(&self) -> u64 {
@@ -131,31 +101,4 @@ impl Journal {
         let path = self.path.clone();
         Ok(move || file.sync_data().and_then(|()| durable::sync_parent(&path)))
     }
-}
-
-fn records_of_new_names(
-    bytes: &[u8],
-    directory_in: impl Fn(u64) -> Option<String>,
-) -> io::Result<Vec<OwnRecord>> {
-    #[derive(Deserialize)]
-    struct NewName {
-        entry: Entry,
-        epoch: u64,
-    }
-    let names: Vec<(FileId, NewName)> = postcard::from_bytes(bytes).unwrap_or_default();
-    let mut records = Vec::new();
-    for (id, NewName { entry, epoch }) in names {
-        let Some(directory) = directory_in(epoch) else { continue };
-        let Entry { permissions, stamp, ctime_ns, .. } = entry;
-        let make =
-            Action::Make { id, name: Name::of(&entry), permissions, target: Vec::new(), stamp };
-        let record = Record { number: id, time_ns: ctime_ns, actions: vec![make] };
-        records.push(OwnRecord::new(
-            Writer { directory, epoch },
-            &record,
-            Promise::Later,
-            Vec::new(),
-        )?);
-    }
-    Ok(records)
 }

@@ -9,8 +9,7 @@
 //! 3. The next transaction of the tree is built on the overlay, and so *folds* the record into the tree. If none comes,
 //!    the [folding] job makes one. Then the cluster's state drops the batch.
 //!
-//! Until the tree has format 3, a transaction of the tree takes the place of step 2. A record that is not committed when
-//! its epoch ends is [lost].
+//! A record that is not committed when its epoch ends is [lost].
 
 mod committer;
 mod folding;

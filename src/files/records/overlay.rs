@@ -7,7 +7,7 @@ use super::record::Record;
 use crate::error::Result;
 use crate::tables::Tables;
 use litefs_py_base::{NodeId, Position};
-use litefs_py_commit::Shared;
+use litefs_py_commit::ClusterView;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_logic::cluster::{LoggedBatch, Marks};
 use litefs_py_store::{OwnConnection, OwnPages};
@@ -52,7 +52,7 @@ impl Overlay {
         &mut self,
         connection: &mut OwnConnection,
         applications: &Arc<Applications>,
-        (shared, own): (&Shared, &OwnRecords),
+        (cluster, own): (ClusterView<'_>, &OwnRecords),
         run: Run<'_>,
     ) -> Result<bool> {
         let position = connection.position();
@@ -63,19 +63,23 @@ impl Overlay {
         if !is_valid {
             *self = Self { stamp: self.stamp + 1, ..Self::default() };
         }
-        let shown = shared.batches.lock().shown_on(position.txid.0, self.index);
+        let shown = cluster.batches_on(position.txid, self.index);
         let Some(batches) = shown else {
             return Ok(false);
         };
         connection.show(&self.pages);
-        if position == Position::EMPTY || (batches.is_empty() && (is_valid || own.is_empty())) {
+        if position == Position::EMPTY || (is_valid && batches.is_empty()) {
             self.basis.get_or_insert_with(|| (position, Arc::clone(applications)));
             return Ok(true);
         }
         // If this fails halfway, the marks are ahead of the pages.
         self.basis = None;
-        let me = shared.group.me();
+        let me = cluster.me();
+        // It also runs without records, so that a tree of an old format is raised once, and not for each reader.
         run(connection, &mut |tables| {
+            if batches.is_empty() && own.is_empty() {
+                return Ok(());
+            }
             if !self.has_stored_marks {
                 let stored = tables.marks().all()?;
                 own.drop_folded(me, &stored);
@@ -86,7 +90,7 @@ impl Overlay {
             for unshown in own.after(|directory| self.marks.of(me, directory)) {
                 let directory = &unshown.writer.directory;
                 let is_granted = applications.has_grant(me, directory, unshown.writer.epoch);
-                let logged = logged_number(shared, directory);
+                let logged = cluster.logged_number(directory);
                 for own in unshown.records.iter().filter(|own| is_granted || own.number <= logged) {
                     self.replay(tables, me, directory, &own.bytes)?;
                 }
@@ -147,19 +151,14 @@ impl Overlay {
     pub fn shown(
         &self,
         applications: Arc<Applications>,
-        shared: &Shared,
+        cluster: ClusterView<'_>,
         own: &OwnRecords,
     ) -> Shown {
-        let me = shared.group.me();
-        let unlogged = own.after(|directory| logged_number(shared, directory));
+        let me = cluster.me();
+        let unlogged = own.after(|directory| cluster.logged_number(directory));
         let (uncommitted, lost) = unlogged
             .into_iter()
             .partition(|it| applications.has_grant(me, &it.writer.directory, it.writer.epoch));
         Shown { applications, marks: self.marks.clone(), uncommitted, lost }
     }
-}
-
-/// The number of this node's last record in a directory that the log has in a batch.
-pub fn logged_number(shared: &Shared, directory: &str) -> i64 {
-    shared.batches.lock().last_of(shared.group.me(), directory).map_or(0, |last| last.number)
 }

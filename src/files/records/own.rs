@@ -73,7 +73,7 @@ struct Loss {
 
 struct State {
     by_writer: BTreeMap<Writer, VecDeque<Arc<OwnRecord>>>,
-    journal: Option<Journal>,
+    journal: Journal,
     /// The last loss in each directory.
     losses: BTreeMap<String, Loss>,
 }
@@ -87,22 +87,14 @@ pub struct OwnRecords {
 
 impl OwnRecords {
     /// Loads what the previous daemon left. [`Journal::open`] explains the arguments.
-    pub fn load(
-        directory: &Path,
-        is_resumed: bool,
-        directory_in: impl Fn(u64) -> Option<String>,
-    ) -> io::Result<Self> {
-        let (journal, records) = Journal::open(directory, is_resumed, directory_in)?.unzip();
+    pub fn load(directory: &Path) -> io::Result<Self> {
+        let (journal, records) = Journal::open(directory)?;
         let mut by_writer = BTreeMap::<_, VecDeque<_>>::new();
-        for record in records.into_iter().flatten() {
+        for record in records {
             by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));
         }
         let state = State { by_writer, journal, losses: BTreeMap::new() };
         Ok(Self { state: Mutex::new(state), generation: AtomicU64::new(0) })
-    }
-
-    pub fn has_journal(&self) -> bool {
-        self.state.lock().journal.is_some()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -116,7 +108,7 @@ impl OwnRecords {
 
     pub fn add(&self, record: OwnRecord) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.journal.as_mut().ok_or(io::ErrorKind::NotFound)?.append(&record)?;
+        state.journal.append(&record)?;
         state.by_writer.entry(record.writer.clone()).or_default().push_back(Arc::new(record));
         self.generation.fetch_add(1, Ordering::SeqCst);
         Ok(())
@@ -142,12 +134,12 @@ impl OwnRecords {
             records.drain(..records.partition_point(|record| record.number <= mark));
             !records.is_empty()
         });
-        let shortened = match journal {
-            Some(journal) if journal.bytes() > 0 && by_writer.is_empty() => journal.clear(),
-            Some(journal) if journal.bytes() > JOURNAL_BYTES_MAX => {
-                journal.rewrite(by_writer.values().flatten().map(Arc::as_ref))
-            }
-            _ => Ok(()),
+        let shortened = if journal.bytes() > 0 && by_writer.is_empty() {
+            journal.clear()
+        } else if journal.bytes() > JOURNAL_BYTES_MAX {
+            journal.rewrite(by_writer.values().flatten().map(Arc::as_ref))
+        } else {
+            Ok(())
         };
         if let Err(error) = shortened {
             tracing::debug!(%error, "the journal keeps records that the tree has");
@@ -156,8 +148,8 @@ impl OwnRecords {
 
     /// Rule 34: makes the records survive a power loss, because their programs may have ignored the error.
     pub fn sync(&self) -> io::Result<()> {
-        let sync = self.state.lock().journal.as_ref().map(Journal::sync_later).transpose()?;
-        sync.map_or(Ok(()), |sync| sync())
+        let sync = self.state.lock().journal.sync_later()?;
+        sync()
     }
 
     /// `files` were made by the lost records.

@@ -89,13 +89,13 @@ impl Recorder {
 
     /// This node as the sole writer of the directory in which an entry lies.
     pub fn writer_of(&self, entry: FileId) -> Option<Writer> {
-        let shared = self.tree.databases.shared();
-        if shared.applications.borrow().is_empty() {
+        let cluster = self.tree.databases.cluster();
+        if cluster.applications().is_empty() {
             return None;
         }
         let path = self.tree.path(entry).ok()?;
-        let epoch = shared.own_epoch(&path)?;
-        let directory = shared.applications.borrow().owner_of(&path)?.1.options.directory.clone();
+        let epoch = cluster.own_epoch(&path)?;
+        let directory = cluster.applications().owner_of(&path)?.1.options.directory.clone();
         Some(Writer { directory, epoch })
     }
 
@@ -114,7 +114,7 @@ impl Recorder {
             let wait = VerdictWait::in_directory(&self.tree);
             // Rule 145: a record cannot be taken back, so none is made that would keep its directory waiting for a quorum.
             if !self.may_be_behind(writer) {
-                self.tree.databases.shared().confirm_quorum().await?;
+                self.tree.databases.cluster().confirm_quorum().await?;
             }
             if let Some((value, awaited)) = self.make_record(writer, &scope, &work).await? {
                 if let Some(number) = awaited {
@@ -150,7 +150,7 @@ impl Recorder {
         scope: &Scope<'_>,
         work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
     ) -> Result<Option<(T, Option<i64>)>> {
-        if !self.tree.own_records.has_journal() || !self.tree.databases.shared().hears_majority() {
+        if !self.tree.databases.cluster().hears_majority() {
             return Ok(None);
         }
         self.tree.check_writable()?;

@@ -4,8 +4,8 @@ use rusqlite::Connection;
 
 use super::*;
 use crate::tables::{
-    Action, Entry, Format, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT,
-    Tables, Transaction, in_block, patch_id,
+    Action, Entry, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT, Tables,
+    Transaction, in_block, patch_id,
 };
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Marks;
@@ -53,7 +53,7 @@ fn own(number: i64, action: Action) -> OwnRecord {
 
 fn tables(sql: &Connection) -> Tables<'_> {
     let tables = Tables::new(sql, 1, 0);
-    tables.schema().create(Format::Three).unwrap();
+    crate::tables::schema::create(sql).unwrap();
     tables
 }
 
@@ -61,9 +61,8 @@ fn numbers(records: &OwnRecords) -> Vec<i64> {
     records.after(|_| 0).iter().flat_map(|it| &it.records).map(|it| it.number).collect()
 }
 
-fn load(directory: &tempfile::TempDir, is_resumed: bool) -> OwnRecords {
-    OwnRecords::load(directory.path(), is_resumed, |epoch| (epoch == 7).then(|| "web".into()))
-        .unwrap()
+fn load(directory: &tempfile::TempDir) -> OwnRecords {
+    OwnRecords::load(directory.path()).unwrap()
 }
 
 /// Rule 131: a killed daemon must not forget a change whose call it has answered.
@@ -71,10 +70,10 @@ fn load(directory: &tempfile::TempDir, is_resumed: bool) -> OwnRecords {
 fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("records");
-    let records = load(&directory, false);
+    let records = load(&directory);
     (1..=3).for_each(|number| records.add(own(number, make(number, "f"))).unwrap());
     let earlier = fs::read(&path).unwrap();
-    assert_eq!(numbers(&load(&directory, true)), [1, 2, 3]);
+    assert_eq!(numbers(&load(&directory)), [1, 2, 3]);
     let mut marks = Marks::default();
     marks.raise(NODE, "web", 3);
     records.drop_folded(NODE, &marks);
@@ -82,28 +81,16 @@ fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal()
     let later = fs::read(&path).unwrap();
     for cut in 0..later.len() {
         fs::write(&path, [&earlier[..cut], &later[cut..]].concat()).unwrap();
-        let found = numbers(&load(&directory, false));
+        let found = numbers(&load(&directory));
         assert!([1, 2, 3].starts_with(&found) || found == [4, 5, 6], "{cut}: {found:?}");
     }
-}
-
-#[test]
-fn the_new_names_of_version_0_3_become_records() {
-    let directory = tempfile::tempdir().unwrap();
-    assert!(!load(&directory, true).has_journal(), "the mount of version 0.2.0");
-    // The file 9, "f" in the root directory, of the epoch 7.
-    let released = [1, 18, 18, 2, 1, b'f', 164, 131, 2, 0, 0, 0, 10, 10, 18, 0, 7];
-    fs::write(directory.path().join("new-names"), released).unwrap();
-    drop(load(&directory, true));
-    let batch = load(&directory, true).after(|_| 0)[0].batch();
-    assert_eq!(Record::decode_all(&batch.records).unwrap(), [record(9, make(9, "f"))]);
 }
 
 /// Rule 132: a batch that dies with a leader must leave no gap.
 #[test]
 fn a_batch_has_all_records_that_the_log_may_lack() {
     let directory = tempfile::tempdir().unwrap();
-    let records = load(&directory, false);
+    let records = load(&directory);
     (1..=3).for_each(|number| records.add(own(number, make(number, "f"))).unwrap());
     let batch = records.after(|_| 1)[0].batch();
     let sent: Vec<_> =
@@ -118,10 +105,9 @@ fn a_batch_has_all_records_that_the_log_may_lack() {
 
 #[test]
 fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
-    let sql = Connection::open_in_memory().unwrap();
+    let sql = crate::tables::fixtures::tree();
     let tables =
         Tables::of(Transaction::new(&sql, 1, 0).with_block_reader(&|_, _| Ok(b"old".to_vec())));
-    tables.schema().create(Format::Three).unwrap();
     let equal = tables.pieces().store(&Piece::new(b"old".to_vec())).unwrap();
     for action in [make(ID, "f"), content(ID, (ID, 102), 3, whole(101, b"old"))] {
         record(0, action).replay(&tables, 2).unwrap();

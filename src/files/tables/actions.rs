@@ -12,6 +12,7 @@ use super::entry::{Entry, FileId, Name, Permissions};
 use super::layout::{HOLE, PieceId};
 use super::patches::Patch;
 use super::pieces::Pieces;
+use super::schema::check_size;
 use super::transaction::Transaction;
 use super::xattrs::Xattrs;
 use crate::error::FileError::Errno;
@@ -201,7 +202,7 @@ impl<'a> Actions<'a> {
         content: &NewContent,
         previous: Vec<PieceId>,
     ) -> Result<Vec<PieceId>> {
-        self.transaction.format().check_size(content.entry.size)?;
+        check_size(content.entry.size)?;
         let mut pieces = previous;
         pieces.resize(content.entry.size.div_ceil(PIECE_BYTES) as usize, HOLE);
         for (index, new) in &content.pieces {

@@ -7,7 +7,6 @@ use super::blocks::BlockTable;
 use super::contents::Contents;
 use super::entries::Entries;
 use super::expiry::UnusedRows;
-use super::format::Format;
 use super::leases::LeaseTable;
 use super::lock_waiters::LockWaiters;
 use super::locks::LockRows;
@@ -15,7 +14,6 @@ use super::loose_files::LooseFiles;
 use super::marks::MarkTable;
 use super::pages::Pages;
 use super::pieces::Pieces;
-use super::schema::Schema;
 use super::transaction::Transaction;
 use super::voters::VoterTable;
 use super::xattrs::Xattrs;
@@ -26,8 +24,7 @@ use crate::error::Result;
 ///
 /// # Life cycle
 ///
-/// It is made for one read or change, and dropped after it. Its format is 1 until the [`Schema`] has been created or
-/// checked, unless the transaction was given one.
+/// It is made for one read or change, and dropped after it.
 ///
 /// # Invariants
 ///
@@ -58,10 +55,6 @@ impl<'a> Tables<'a> {
         &self.transaction
     }
 
-    pub fn format(&self) -> Format {
-        self.transaction.format()
-    }
-
     /// The node that reads or writes.
     pub fn node(&self) -> i64 {
         self.transaction.node()
@@ -85,10 +78,6 @@ impl<'a> Tables<'a> {
     /// What [`Self::perform`] has done since the last call.
     pub fn take_performed(&self) -> Vec<Action> {
         self.performed.take()
-    }
-
-    pub fn schema(&self) -> Schema<'_> {
-        Schema::new(&self.transaction)
     }
 
     pub fn entries(&self) -> Entries<'_> {

@@ -28,9 +28,6 @@ impl<'a> BlockTable<'a> {
 
     /// Each with the number of its publication, or 0.
     fn select(&self, condition: &str, values: impl Params) -> Result<Vec<(i64, Block)>> {
-        if !self.transaction.has_blocks() {
-            return Ok(Vec::new());
-        }
         let query = format!(
             "SELECT coalesce(published, 0), id, sha256, bytes FROM blocks WHERE {condition}"
         );
@@ -73,9 +70,6 @@ impl<'a> BlockTable<'a> {
     }
 
     pub fn totals(&self) -> Result<BlockTotals> {
-        if !self.transaction.has_blocks() {
-            return Ok(BlockTotals::default());
-        }
         let mut totals =
             self.transaction.rows("SELECT bytes, removed FROM block_totals", [], |row| {
                 Ok(BlockTotals {

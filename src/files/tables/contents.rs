@@ -10,6 +10,7 @@ use super::entry::{Entry, FileId, Permissions, ROOT, join};
 use super::layout::{HOLE, PieceId, block_of, encode};
 use super::loose_files::LooseFiles;
 use super::pieces::{Piece, Pieces};
+use super::schema::check_size;
 use super::transaction::Transaction;
 use crate::error::Result;
 use litefs_py_blocks::{BlockId, PIECE_BYTES};
@@ -39,7 +40,7 @@ impl<'a> Contents<'a> {
 
     /// Gives the file a new version. Rule 33: fails if one of its pieces has expired, because nobody has that content.
     pub fn set(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
-        self.transaction.format().check_size(size)?;
+        check_size(size)?;
         self.set_pieces(entry.id, pieces)?;
         entry.version = self.transaction.next_number()?;
         entry.size = size;
@@ -69,7 +70,7 @@ impl<'a> Contents<'a> {
         for (id, change) in of_blocks.into_iter().filter(|(_, change)| *change != 0) {
             self.blocks.add_uses(id, change)?;
         }
-        let content = encode(pieces, self.transaction.has_blocks());
+        let content = encode(pieces);
         self.transaction
             .run("UPDATE entries SET content = ? WHERE id = ?", params![content, file])?;
         if old.len().max(pieces.len()) > 1 {

@@ -4,6 +4,7 @@ use rusqlite::{Params, params};
 
 use super::entry::{Entry, FileId, Name, Permissions, REMOVED, ROOT, Subject, join};
 use super::layout::{PieceId, decode};
+use super::schema::FILE_BYTES_MAX;
 use super::transaction::Transaction;
 use crate::error::FileError::{self, Errno};
 use crate::error::Result;
@@ -32,11 +33,7 @@ impl<'a> Entries<'a> {
 
     pub(super) fn select(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
         let columns = "id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp";
-        let links = if self.transaction.has_blocks() {
-            "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = entries.id)"
-        } else {
-            "0"
-        };
+        let links = "(SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = entries.id)";
         self.transaction.rows(
             &format!("SELECT {columns}, {links} FROM entries WHERE {condition}"),
             values,
@@ -130,7 +127,6 @@ impl<'a> Entries<'a> {
     pub fn links_of_directory(&self, directory: FileId) -> u32 {
         let query = "SELECT count(*) FROM (
             SELECT 1 FROM entries INDEXED BY subfolders WHERE parent = ? AND mode & 61440 = 16384 LIMIT ?)";
-        // A tree that version 0.1.0 changed last lacks the index.
         let count = self
             .transaction
             .value::<u32>(query, params![directory, SUBDIRECTORIES_COUNTED_MAX + 1])
@@ -191,10 +187,7 @@ impl<'a> Entries<'a> {
 
     /// The ids of the pieces of a file.
     pub fn pieces(&self, file: FileId) -> Result<Vec<PieceId>> {
-        Ok(decode(
-            &self.content(file)?,
-            (self.transaction.format().file_bytes_max() / PIECE_BYTES) as usize,
-        ))
+        Ok(decode(&self.content(file)?, (FILE_BYTES_MAX / PIECE_BYTES) as usize))
     }
 
     /// `target` is the target of a symbolic link.
@@ -266,7 +259,6 @@ impl<'a> Entries<'a> {
 
     /// Gives a file a further name. Its row gets the id `row`. Returns the file under that name.
     pub fn link(&self, file: &Entry, row: FileId, parent: FileId, name: &[u8]) -> Result<Entry> {
-        self.transaction.require_format_two(libc::EPERM, "hard links")?;
         if file.hard_links >= HARD_LINKS_MAX {
             return Err(Errno(libc::EMLINK));
         }
@@ -463,7 +455,6 @@ mod tests {
         );
         tables.entries().remove(&last, false).unwrap();
         tables.entries().insert(ROOT, b"more", FILE, b"").unwrap();
-        assert!(tables.schema().check_format().is_err());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! Rule 74: a row expires when one node has seen it unused and unchanged for long enough, by its own monotonic clock. So
 //! a wrong clock deletes no block of a running upload. The time in the row comes from the writer's clock, and serves only
-//! as a *stamp* that shows a renewal. It is still a time, because a leader of version 0.2.0 reads it as one.
+//! as a *stamp* that shows a renewal.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -89,8 +89,7 @@ impl<'a> UnusedRows<'a> {
 
     pub fn all(&self) -> Result<Vec<UnusedRow>> {
         let mut all = Vec::new();
-        let blocks = self.transaction.has_blocks().then_some(Table::Blocks);
-        for table in [Table::Entries, Table::Pieces].into_iter().chain(blocks) {
+        for table in [Table::Entries, Table::Pieces, Table::Blocks] {
             all.extend(self.transaction.rows(
                 &format!("{} LIMIT ?", table.unused()),
                 [WATCHED_MAX],
@@ -114,9 +113,7 @@ impl<'a> UnusedRows<'a> {
                 self.transaction.run("DELETE FROM entries WHERE id = ?", [id])?;
                 self.transaction.run("DELETE FROM appends WHERE file = ?", [id])?;
                 self.transaction.run("DELETE FROM lock_waiters WHERE file = ?", [id])?;
-                if self.transaction.has_blocks() {
-                    self.transaction.run("DELETE FROM xattrs WHERE file = ?", [id])?;
-                }
+                self.transaction.run("DELETE FROM xattrs WHERE file = ?", [id])?;
             }
             Table::Pieces => {
                 self.transaction.run("DELETE FROM pieces WHERE id = ?", [id])?;

@@ -4,22 +4,19 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::{EXPIRY, ExpiryTimers, Format, Permissions, Tables};
+use super::{EXPIRY, ExpiryTimers, Permissions, Tables, schema};
 
 pub const FILE: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 pub const DIRECTORY: Permissions = Permissions { mode: libc::S_IFDIR | 0o755, ..FILE };
 
 pub fn tree() -> Connection {
     let sql = Connection::open_in_memory().unwrap();
-    on(&sql, 1, 0).schema().create(Format::Three).unwrap();
+    schema::create(&sql).unwrap();
     sql
 }
 
 pub fn on(sql: &Connection, node: i64, seconds: i64) -> Tables<'_> {
-    let tables = Tables::new(sql, node, seconds * 1_000_000_000);
-    // It fails before the tables are created.
-    let _ = tables.schema().check_format();
-    tables
+    Tables::new(sql, node, seconds * 1_000_000_000)
 }
 
 /// Tidies as a leader does, so many seconds after its start. Its wall clock is a day ahead.

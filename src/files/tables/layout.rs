@@ -105,11 +105,10 @@ pub fn from_bytes(bytes: &[u8]) -> Vec<i64> {
     bytes.as_chunks().0.iter().map(|number| i64::from_be_bytes(*number)).collect()
 }
 
-/// The column `content` of a file. In format 2, a negative number `-n` repeats the step of the piece before it `n`
+/// The column `content` of a file. A negative number `-n` repeats the step of the piece before it `n`
 /// times: a hole is followed by holes, and a piece of a block by the next ones. So a range takes 16 bytes.
-pub fn encode(pieces: &[PieceId], has_runs: bool) -> Vec<u8> {
-    let follows =
-        |a: &PieceId, b: &PieceId| has_runs && Some(*b) == step_of(*a).map(|step| a + step);
+pub fn encode(pieces: &[PieceId]) -> Vec<u8> {
+    let follows = |a: &PieceId, b: &PieceId| Some(*b) == step_of(*a).map(|step| a + step);
     let numbers = pieces.chunk_by(follows).flat_map(|run| {
         let more = run.len().cast_signed() as i64 - 1;
         [Some(run[0]), (more > 0).then_some(-more)].into_iter().flatten()
@@ -155,7 +154,7 @@ mod tests {
             for (index, id) in changes {
                 pieces[index] = id;
             }
-            let content = encode(&pieces, true);
+            let content = encode(&pieces);
             prop_assert!(content.len() <= most);
             prop_assert_eq!(decode(&content, 192), pieces);
         }

@@ -23,9 +23,6 @@ impl<'a> LooseFiles<'a> {
 
     /// Lists a file in `loose_files`, or takes it off. A range that keeps changing is not packed at once.
     pub(super) fn note(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
-        if !self.transaction.has_blocks() {
-            return Ok(());
-        }
         if pieces.chunks(RANGE_PIECES).any(is_loose) {
             let due_ns = self.transaction.now_ns() + self.transaction.expiry_ns() / 4;
             self.transaction

@@ -19,18 +19,11 @@ impl<'a> MarkTable<'a> {
 
     pub fn all(&self) -> Result<Marks> {
         let mut marks = Marks::default();
-        // A tree that only earlier versions have changed lacks the table.
-        if self
-            .transaction
-            .value::<i64>("SELECT 1 FROM sqlite_schema WHERE name = 'marks'", [])?
-            .is_some()
-        {
-            let rows: Vec<(i64, String, i64)> =
-                self.transaction
-                    .rows("SELECT node, directory, number FROM marks", [], |row| row.try_into())?;
-            for (node, directory, number) in rows {
-                marks.raise(NodeId(node.cast_unsigned()), &directory, number);
-            }
+        let query = "SELECT node, directory, number FROM marks";
+        let rows: Vec<(i64, String, i64)> =
+            self.transaction.rows(query, [], |row| row.try_into())?;
+        for (node, directory, number) in rows {
+            marks.raise(NodeId(node.cast_unsigned()), &directory, number);
         }
         Ok(marks)
     }
@@ -53,7 +46,7 @@ mod tests {
     use crate::tables::fixtures::{on, tree};
 
     #[test]
-    fn a_mark_never_goes_back_and_a_tree_without_the_table_has_none() {
+    fn a_mark_never_goes_back() {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let raise = |number| {
@@ -61,7 +54,5 @@ mod tests {
             tables.marks().all().unwrap().of(NodeId(2), "web")
         };
         assert_eq!([5, 3, 8].map(raise), [5, 5, 8]);
-        sql.execute_batch("DROP TABLE marks").unwrap();
-        assert_eq!(tables.marks().all().unwrap().all().count(), 0);
     }
 }

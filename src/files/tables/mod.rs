@@ -12,7 +12,6 @@ mod entry;
 mod expiry;
 #[cfg(test)]
 pub mod fixtures;
-mod format;
 mod layout;
 mod leases;
 mod lock_waiters;
@@ -22,7 +21,7 @@ mod marks;
 mod pages;
 mod patches;
 mod pieces;
-mod schema;
+pub mod schema;
 mod transaction;
 mod voters;
 mod xattrs;
@@ -31,7 +30,6 @@ pub use actions::{Action, NewAttributes, NewContent, NewPiece};
 pub use all::Tables;
 pub use entry::{Entry, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join};
 pub use expiry::ExpiryTimers;
-pub use format::Format;
 pub use layout::{
     HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, from_bytes, in_block, is_loose,
     is_patch, is_worth_a_block, patch_id, pieces_of_range, to_bytes,
@@ -40,6 +38,7 @@ pub use lock_waiters::Wanted;
 pub use locks::{FileLock, Locker};
 pub use patches::Patch;
 pub use pieces::Piece;
+pub use schema::{FILE_BYTES_MAX, check_size};
 pub use transaction::{EXPIRY, Transaction, now_ns};
 
 pub use litefs_py_blocks::PIECE_BYTES;

@@ -56,17 +56,12 @@ impl<'a> Pages<'a> {
 
 #[cfg(test)]
 mod tests {
-    use crate::tables::{Format, Tables};
+    use crate::tables::fixtures::{on, tree};
 
     #[test]
-    fn a_tree_that_began_in_format_one_shrinks_only_after_a_rebuild() {
-        let sql = rusqlite::Connection::open_in_memory().unwrap();
-        let tables = Tables::new(&sql, 1, 0);
-        tables.schema().create(Format::One).unwrap();
-        tables.transaction().begin().unwrap();
-        assert!(!tables.pages().can_shrink().unwrap());
-        tables.pages().rebuild().unwrap();
-        assert!(tables.pages().can_shrink().unwrap());
+    fn many_free_pages_are_given_back() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
         let fill_and_empty =
             "INSERT INTO piece_bytes VALUES (9, zeroblob(300 * 4096)); DELETE FROM piece_bytes";
         sql.execute_batch(fill_and_empty).unwrap();

@@ -1,13 +1,16 @@
-//! The definitions of the tables in each format.
+//! The definitions of the tables, and the largest file that they allow.
 
-use super::format::Format;
-use super::transaction::Transaction;
+use rusqlite::Connection;
+
 use crate::error::{FileError, Result};
 
-const FORMAT_ONE: &str = "
+pub const FORMAT: u32 = 3;
+
+pub const FILE_BYTES_MAX: u64 = 256 << 30;
+
+const ENTRIES: &str = "
 -- One row. Ids, versions and renewals all come from last_number, so none is used twice.
 CREATE TABLE totals (format, last_number, entries);
-INSERT INTO totals VALUES (1, 1, 0);
 
 -- parent is 0 for an entry that was removed a moment ago. node is 0, except for a socket or a pipe of one node.
 -- content is the target of a link, or the ids of a file's pieces: 8 bytes each, big-endian, 0 for a piece of zeros.
@@ -33,9 +36,7 @@ CREATE TABLE locks (
 CREATE TABLE leases (node INTEGER PRIMARY KEY, renewal);
 ";
 
-const FORMAT_TWO: &str = "
-UPDATE totals SET format = 2;
-
+pub const BLOCKS: &str = "
 -- uses counts pieces. published is drawn from last_number at the block's first use.
 CREATE TABLE blocks (id INTEGER PRIMARY KEY, sha256 UNIQUE, bytes, uses, expires_ns, published);
 CREATE INDEX unused_blocks ON blocks (expires_ns) WHERE uses = 0;
@@ -56,93 +57,47 @@ CREATE INDEX hard_links ON entries (version) WHERE mode = 0;
 CREATE TABLE xattrs (file, name, value, PRIMARY KEY (file, name)) WITHOUT ROWID;
 ";
 
-const FORMAT_THREE: &str = "
-UPDATE totals SET format = 3;
-
+pub const PATCHES: &str = "
 -- A patch has its row in pieces, and this one in place of that in piece_bytes. bytes is a Patch as postcard.
 CREATE TABLE patches (id INTEGER PRIMARY KEY, base, bytes);
 ";
 
-/// What was added to format 1 later. The number stays the same: earlier versions ignore the tables, and their SQLite
-/// keeps the index up to date. A tree of such a version gets them with its next change.
-const ADDITIONS: [&str; 3] = [
-    // Up to which number the tree has the records of a node in the directory of an application.
-    "CREATE TABLE IF NOT EXISTS marks (node, directory, number, PRIMARY KEY (node, directory)) WITHOUT ROWID",
-    // For the link counts of directories.
-    "CREATE INDEX IF NOT EXISTS subfolders ON entries (parent) WHERE mode & 61440 = 16384",
-    // The nodes that wait for an exclusive lock, and in which order.
-    "CREATE TABLE IF NOT EXISTS lock_waiters (
-        file, is_flock, first_byte, last_byte, node, number,
-        PRIMARY KEY (file, is_flock, first_byte, last_byte, node)
-    ) WITHOUT ROWID",
-];
+pub const MARKS_AND_WAITERS: &str = "
+-- Up to which number the tree has the records of a node in the directory of an application.
+CREATE TABLE IF NOT EXISTS marks (node, directory, number, PRIMARY KEY (node, directory)) WITHOUT ROWID;
 
-/// Creates and upgrades the tables, and tells the transaction their format.
-pub struct Schema<'a> {
-    transaction: &'a Transaction<'a>,
+-- For the link counts of directories.
+CREATE INDEX IF NOT EXISTS subfolders ON entries (parent) WHERE mode & 61440 = 16384;
+
+-- The nodes that wait for an exclusive lock, and in which order.
+CREATE TABLE IF NOT EXISTS lock_waiters (
+    file, is_flock, first_byte, last_byte, node, number,
+    PRIMARY KEY (file, is_flock, first_byte, last_byte, node)
+) WITHOUT ROWID;
+";
+
+pub fn create(sql: &Connection) -> Result<()> {
+    Ok(sql.execute_batch(&format!(
+        "PRAGMA auto_vacuum = INCREMENTAL; {ENTRIES}{BLOCKS}{PATCHES}{MARKS_AND_WAITERS}
+        INSERT INTO totals VALUES ({FORMAT}, 1, 0)"
+    ))?)
 }
 
-impl<'a> Schema<'a> {
-    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
-        Self { transaction }
+/// Fails for the format of a later release.
+pub fn format_of(sql: &Connection) -> Result<u32> {
+    let format =
+        sql.prepare_cached("SELECT format FROM totals")?.query_row([], |row| row.get(0))?;
+    if !(1..=FORMAT).contains(&format) {
+        let why = "a later version wrote the tree of files; upgrade litefs-py";
+        return Err(FileError::refused(libc::EIO, why));
     }
-
-    pub fn create(&self, format: Format) -> Result<()> {
-        if format >= Format::Two {
-            self.transaction.sql().execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
-        }
-        self.transaction.sql().execute_batch(FORMAT_ONE)?;
-        self.extend()?;
-        self.upgrade(format)
-    }
-
-    /// Raises the format to `goal`, unless it is that or a later one already.
-    pub fn upgrade(&self, goal: Format) -> Result<()> {
-        for (format, statements) in [(Format::Two, FORMAT_TWO), (Format::Three, FORMAT_THREE)] {
-            if self.transaction.format() < format && format <= goal {
-                self.transaction.sql().execute_batch(statements)?;
-                self.transaction.set_format(format);
-            }
-        }
-        Ok(())
-    }
-
-    pub fn extend(&self) -> Result<()> {
-        ADDITIONS.iter().try_for_each(|statement| self.transaction.run(statement, []).map(drop))
-    }
-
-    pub fn check_format(&self) -> Result<()> {
-        self.transaction.set_format(
-            match self.transaction.value("SELECT format FROM totals", [])? {
-                Some(1) => Format::One,
-                Some(2) => Format::Two,
-                Some(3) => Format::Three,
-                _ => {
-                    let why = "a later version wrote the tree of files; upgrade litefs-py";
-                    return Err(FileError::refused(libc::EIO, why));
-                }
-            },
-        );
-        Ok(())
-    }
+    Ok(format)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tables::fixtures::on;
-
-    #[test]
-    fn an_upgrade_is_stored_and_never_goes_back() {
-        let sql = rusqlite::Connection::open_in_memory().unwrap();
-        on(&sql, 1, 0).schema().create(Format::One).unwrap();
-        let upgrade = |goal| {
-            on(&sql, 1, 0).schema().upgrade(goal).unwrap();
-            on(&sql, 2, 0).format()
-        };
-        assert_eq!(
-            [Format::Two, Format::One, Format::Three].map(upgrade),
-            [Format::Two, Format::Two, Format::Three]
-        );
+pub fn check_size(size: u64) -> Result<()> {
+    if size > FILE_BYTES_MAX {
+        let why = format!("an ordinary file has at most {} GiB; split it", FILE_BYTES_MAX >> 30);
+        return Err(FileError::refused(libc::EFBIG, why));
     }
+    Ok(())
 }

@@ -1,13 +1,12 @@
 //! What all tables share during one transaction of SQLite.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OptionalExtension, Params, Row};
 
-use super::format::Format;
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{Block, BlockError};
 
@@ -29,8 +28,6 @@ pub struct Transaction<'a> {
     now_ns: i64,
     expiry_ns: i64,
     read_block: BlockReader<'a>,
-    /// It is known once the schema has been created or checked.
-    format: Cell<Format>,
     /// The keys of what the transaction has changed. Rule 49: they are announced, so that no other node shows the old state.
     changed: RefCell<Vec<u64>>,
     /// If it is set, numbers are taken from here. An earlier transaction has drawn them.
@@ -45,7 +42,6 @@ impl<'a> Transaction<'a> {
             now_ns,
             expiry_ns: EXPIRY.as_nanos() as i64,
             read_block: &|block, _| Err(BlockError::Missing(*block)),
-            format: Cell::new(Format::One),
             changed: RefCell::default(),
             reserved: RefCell::default(),
         }
@@ -54,13 +50,6 @@ impl<'a> Transaction<'a> {
     /// The same transaction, for a change that this node has made at this time.
     pub(super) fn as_of(&self, node: i64, now_ns: i64) -> Self {
         Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
-            .with_format(self.format())
-    }
-
-    /// For a tree whose format was checked before, and cannot have changed.
-    pub fn with_format(self, format: Format) -> Self {
-        self.format.set(format);
-        self
     }
 
     pub fn with_expiry(self, expiry: Duration) -> Self {
@@ -90,27 +79,6 @@ impl<'a> Transaction<'a> {
 
     pub(super) fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>> {
         Ok((self.read_block)(block, index)?)
-    }
-
-    pub(super) fn set_format(&self, format: Format) {
-        self.format.set(format);
-    }
-
-    pub fn format(&self) -> Format {
-        self.format.get()
-    }
-
-    pub fn has_blocks(&self) -> bool {
-        self.format() >= Format::Two
-    }
-
-    /// Fails in format 1. `what` is a plural.
-    pub fn require_format_two(&self, errno: i32, what: &str) -> Result<()> {
-        if self.has_blocks() {
-            return Ok(());
-        }
-        let why = format!("{what} need format 2 of the tree; run litefs-py files upgrade");
-        Err(FileError::refused(errno, why))
     }
 
     pub fn begin(&self) -> Result<()> {

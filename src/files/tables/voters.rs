@@ -58,14 +58,13 @@ impl<'a> VoterTable<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tables::Tables;
     use crate::tables::fixtures::{on, tree};
-    use crate::tables::{Format, Tables};
 
     #[test]
     fn rule_97_a_block_that_was_sent_during_a_loan_is_not_published_after_it() {
-        let sql = rusqlite::Connection::open_in_memory().unwrap();
+        let sql = tree();
         let tables = Tables::new(&sql, 1, 0);
-        tables.schema().create(Format::Two).unwrap();
         let sent_with = tables.voters().get().unwrap().number;
         assert!(tables.voters().check(sent_with).is_ok());
         tables.voters().raise_number().unwrap();

@@ -12,7 +12,7 @@ use crate::error::Result;
 const BYTES_MAX: i64 = 128 << 10;
 const NAMES_BYTES_MAX: i64 = 64 << 10;
 
-/// The table `xattrs`. In format 1 it looks empty.
+/// The table `xattrs`.
 pub struct Xattrs<'a> {
     transaction: &'a Transaction<'a>,
     entries: Entries<'a>,
@@ -24,18 +24,12 @@ impl<'a> Xattrs<'a> {
     }
 
     pub fn get(&self, file: FileId, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        if !self.transaction.has_blocks() {
-            return Ok(None);
-        }
         self.transaction
             .value("SELECT value FROM xattrs WHERE file = ? AND name = ?", params![file, name])
     }
 
     /// Each name with its value.
     pub fn all(&self, file: FileId) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        if !self.transaction.has_blocks() {
-            return Ok(Vec::new());
-        }
         self.transaction
             .rows("SELECT name, value FROM xattrs WHERE file = ?", [file], |row| row.try_into())
     }
@@ -48,7 +42,6 @@ impl<'a> Xattrs<'a> {
         (name, value): (&[u8], Option<&[u8]>),
         must_exist: Option<bool>,
     ) -> Result<()> {
-        self.transaction.require_format_two(libc::EOPNOTSUPP, "extended attributes")?;
         match (must_exist, self.get(entry.id, name)?.is_some()) {
             (Some(true), false) => return Err(Errno(libc::ENODATA)),
             (Some(false), true) => return Err(Errno(libc::EEXIST)),

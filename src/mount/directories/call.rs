@@ -50,10 +50,7 @@ pub(crate) struct Directories {
 }
 
 impl Directories {
-    pub fn new(
-        shared: Arc<Shared>,
-        connection: &Arc<Connection>,
-    ) -> io::Result<Self> {
+    pub fn new(shared: Arc<Shared>, connection: &Arc<Connection>) -> io::Result<Self> {
         let files = Arc::clone(&shared.inodes.files);
         let minor = mountpoint::device_of(&mountpoint::resolve(&shared.path))?;
         let minor = minor.ok_or(io::ErrorKind::NotFound)?;

@@ -76,7 +76,11 @@ impl Call<'_> {
         });
         let shared = Arc::clone(&self.directories.shared);
         let node = instance.transpose()?.map(node_of);
-        self.files.notifier.pool().run(move || shared.inodes.set_main(&known, node, CachedPages::Outdated)).await
+        self.files
+            .notifier
+            .pool()
+            .run(move || shared.inodes.set_main(&known, node, CachedPages::Outdated))
+            .await
     }
 
     /// The reverse of [`Self::bind`]: the database becomes an ordinary file, with the same inode and handles. It ends

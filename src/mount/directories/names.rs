@@ -378,7 +378,8 @@ impl Call<'_> {
         }));
         listing.extend(main_files);
         if directory == ROOT {
-            listing.extend(self.shared.list_root().into_iter().filter(|entry| self.is_listed(entry)));
+            listing
+                .extend(self.shared.list_root().into_iter().filter(|entry| self.is_listed(entry)));
         }
         let mut seen = HashSet::new();
         listing.retain(|entry| seen.insert(entry.name.clone()));

@@ -132,11 +132,7 @@ pub(crate) struct InodeTable {
 }
 
 impl InodeTable {
-    pub(crate) fn new(
-        databases: Arc<dyn Databases>,
-        files: Arc<Files>,
-        bindings: PathBuf,
-    ) -> Self {
+    pub(crate) fn new(databases: Arc<dyn Databases>, files: Arc<Files>, bindings: PathBuf) -> Self {
         Self {
             databases,
             files,
@@ -218,7 +214,12 @@ impl InodeTable {
     }
 
     /// Gives the database file the inode of an entry, or else that of its slot.
-    pub(crate) fn set_main(&self, known: &KnownDatabase, node: Option<INodeNo>, pages: CachedPages) {
+    pub(crate) fn set_main(
+        &self,
+        known: &KnownDatabase,
+        node: Option<INodeNo>,
+        pages: CachedPages,
+    ) {
         let Some(node) = node.or(Inode::Part { slot: known.slot, part: Part::Database }.number())
         else {
             return;

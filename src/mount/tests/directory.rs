@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use super::fixture::{Fixture, until};
 use litefs_py_base::NodeId;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases, FileKind};
-use litefs_py_commit::testing::{answer, name};
+use litefs_py_commit::testing::{JournalWriter, answer, name};
 
 fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
     result.unwrap_err().raw_os_error().unwrap()
@@ -35,11 +35,10 @@ fn delete(databases: &dyn Databases, database: &str) {
 fn the_directory_lists_what_is_there() {
     let fixture = Fixture::start();
     assert_eq!(names(&fixture), [".lag"]);
-    for database in ["b.db", "a.db"] {
-        fixture.node.create(database);
-    }
+    fixture.node.create("b.db");
     fixture.node.group.log.elect(NodeId(2));
-    let _open = File::open(fixture.file("a.db")).unwrap();
+    let used = fixture.node.create("a.db");
+    JournalWriter::open(&used);
     File::create(fixture.file("a.db-journal")).unwrap();
     // This test runs in a thread of its own, and FUSE names the thread.
     assert_eq!(fixture.probes.creator.load(Ordering::SeqCst), std::process::id());
@@ -62,7 +61,8 @@ fn the_directory_lists_what_is_there() {
 #[test]
 fn position_primary_and_lag_files_match_litefs() {
     let fixture = Fixture::start();
-    let checksum = fixture.node.commit(&name("app.db"), "CREATE TABLE t(n)").store().position().checksum;
+    let checksum =
+        fixture.node.commit(&name("app.db"), "CREATE TABLE t(n)").store().position().checksum;
     let read = |name: &str| fs::read_to_string(fixture.file(name));
     assert_eq!(read("app.db-pos").unwrap(), format!("0000000000000001/{:016x}\n", checksum.0));
     assert_eq!(read(".lag").unwrap(), "0\n");

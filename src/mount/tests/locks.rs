@@ -39,7 +39,7 @@ fn getlk_is_exact() {
     assert!(one.run("put(fcntl.F_WRLCK, 200, 10)").contains("BlockingIOError"));
     assert_eq!(two.run("put(fcntl.F_UNLCK, 0, 0)"), "");
     assert_eq!(one.run("put(fcntl.F_WRLCK, 200, 0)"), "", "to the end of the file");
-    assert_eq!(two.run("get(fcntl.F_RDLCK, 1 << 40, 1)"), format!("W 200 0 {}", one.id()));
+    assert_eq!(two.run("get(fcntl.F_RDLCK, 1 << 20, 1)"), format!("W 200 0 {}", one.id()));
 }
 
 #[test]

@@ -143,7 +143,9 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         if let Some(held) = self.1.held.lock().as_mut().filter(|_| kind == FileKind::Wal) {
             let (files, owner, pid) = (Arc::clone(&self.0), writer.owner, (writer.pid)());
             return held.push(Box::new(move |verdict| match verdict {
-                Ok(()) => files.write(kind, handle, Writer { owner, pid: &|| pid }, offset, data, reply),
+                Ok(()) => {
+                    files.write(kind, handle, Writer { owner, pid: &|| pid }, offset, data, reply)
+                }
                 Err(error) => reply(Err(error)),
             }));
         }

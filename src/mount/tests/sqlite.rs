@@ -2,8 +2,8 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::fixture::{Fixture, Python, until};

@@ -12,9 +12,7 @@ use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 use litefs_py_events::{Backlog, Fact, Placement, read_backlog, write_backlog};
 use litefs_py_logic::cluster::State;
 use litefs_py_logic::cluster::applications::Applications;
-use litefs_py_raft::{
-    Applied, IncomingDatabase, Membership, Offered, Pages, Replica,
-};
+use litefs_py_raft::{Applied, IncomingDatabase, Membership, Offered, Pages, Replica};
 
 /// How many changes of the applications may wait for their reader.
 const CHANGES_MAX: usize = 1024;

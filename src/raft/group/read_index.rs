@@ -137,7 +137,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::testing::CallLinks;
+    use crate::testing::TestLinks;
 
     const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };
     const REPLACED: WireAppended =
@@ -148,12 +148,18 @@ mod tests {
     /// A leader that hands each call to the test, which answers it.
     fn leader() -> (Arc<ReadIndex>, mpsc::UnboundedReceiver<Call>) {
         let (sender, calls) = mpsc::unbounded_channel();
-        let links = CallLinks::new(move |to| {
+        let call = Box::new(move |to| {
             let (tell, answer) = oneshot::channel();
             sender.send((to, tell)).unwrap();
             async move { Ok(crate::wire::encode(&answer.await.unwrap())) }.boxed()
         });
-        (Arc::new(ReadIndex::new(NodeId(1), links)), calls)
+        (
+            Arc::new(ReadIndex::new(
+                NodeId(1),
+                Arc::new(TestLinks { call, ..TestLinks::default() }),
+            )),
+            calls,
+        )
     }
 
     fn read(leader: &Arc<ReadIndex>, sets: &[&[u64]]) -> JoinHandle<bool> {

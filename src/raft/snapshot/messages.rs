@@ -19,10 +19,16 @@ pub enum Retired {}
 pub enum Request {
     LtxSnapshot(Retired),
     /// Send this staged file.
-    Staged { sha256: [u8; 32], len: u64 },
+    Staged {
+        sha256: [u8; 32],
+        len: u64,
+    },
     LtxDatabase(Retired),
     /// Install this snapshot. Answered by `Ready`.
-    Snapshot { vote: WireVote, meta: WireMeta },
+    Snapshot {
+        vote: WireVote,
+        meta: WireMeta,
+    },
     /// Send this database, at least as current as the header says.
     Database(DatabaseHeader),
 }

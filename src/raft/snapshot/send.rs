@@ -60,4 +60,3 @@ pub async fn send_snapshot(
     stream.sender.send(encode(&Part::Done)).await?;
     wait_installed(&mut *stream.receiver).await
 }
-

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::network::{Net, NetLinks};
-use crate::testing::TestReplica;
 use super::witness_cluster::{member, until};
 use crate::endpoints::{PreVoteCall, VoteCall};
+use crate::testing::TestReplica;
 use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
 use crate::{NoStagedFiles, RaftConfig, RaftNode};
 use litefs_py_base::NodeId;
@@ -37,7 +37,8 @@ impl Survivors {
                 ..RaftConfig::new(NodeId(id), directory.path().join(id.to_string()))
             };
             let links = Arc::new(NetLinks { net: Arc::clone(&net), id });
-            let node = RaftNode::start_with(config, links, TestReplica::empty(), Arc::new(NoStagedFiles));
+            let node =
+                RaftNode::start_with(config, links, TestReplica::empty(), Arc::new(NoStagedFiles));
             let node = node.await.unwrap();
             net.join(id, &node.inner.services);
             nodes.push(node);

@@ -11,13 +11,13 @@ use std::time::Duration;
 use openraft::raft::TransferLeaderRequest;
 use tempfile::TempDir;
 
+use super::SMALL_LOG;
 use super::network::{Net, NetLinks};
 use super::witness_cluster::{member, until};
-use super::SMALL_LOG;
-use crate::testing::TestReplica;
 use crate::endpoints::VoteCall;
 use crate::group::view::View;
 use crate::log::Mark;
+use crate::testing::TestReplica;
 use crate::wire::{WireVote, WireVoteRequest, encode};
 use crate::{Compaction, NoStagedFiles, RaftConfig, RaftError, RaftNode, go_on_alone, look};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::super::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode};
 use super::network::{Net, NetLinks};
-use crate::testing::TestReplica;
 use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
+use crate::testing::TestReplica;
 use crate::wire::{WireAppend, WireVote, encode};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::Command;
@@ -80,12 +80,8 @@ impl Simulation {
         };
         let links = Arc::new(NetLinks { net: Arc::clone(&self.net), id });
         let replica = TestReplica::empty();
-        let started = RaftNode::start_with(
-            config,
-            links,
-            Arc::clone(&replica) as _,
-            Arc::new(NoStagedFiles),
-        );
+        let started =
+            RaftNode::start_with(config, links, Arc::clone(&replica) as _, Arc::new(NoStagedFiles));
         let node = started.await.unwrap_or_else(|e| panic!("seed {seed}: node {id}: {e}"));
         self.net.join(id, &node.handlers().services);
         let leaders = Arc::clone(&self.leaders);

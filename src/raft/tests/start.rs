@@ -12,8 +12,8 @@ use super::super::types::{Entry, log_id};
 use super::super::wire::{WireMembership, WireMeta};
 use super::super::{NoStagedFiles, RaftConfig, RaftError, RaftNode};
 use super::network::{Net, NetLinks};
-use crate::testing::TestReplica;
 use crate::state_file::StateFile;
+use crate::testing::TestReplica;
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::State;
 

@@ -10,9 +10,9 @@ use super::super::NoStagedFiles;
 use super::super::log::disk::Directory;
 use super::super::log::{Log, LogConfig};
 use super::super::types::Types;
-use crate::testing::TestReplica;
 use crate::state::machine::{Machine, Now, SharedMachine};
 use crate::state_file::StateFile;
+use crate::testing::TestReplica;
 
 struct Builder;
 
@@ -27,7 +27,8 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
             Log::open(Arc::new(disk), config, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap();
         // The suite purges what no state holds, and applies what no log has flushed.
         log.state_is_durable(u64::MAX);
-        let shared = SharedMachine::new(TestReplica::empty(), file, log.clone(), Now::default()).unflushed();
+        let shared =
+            SharedMachine::new(TestReplica::empty(), file, log.clone(), Now::default()).unflushed();
         Ok((directory, log, Machine(Arc::new(shared))))
     }
 }

@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::{Net, NetLinks};
-use crate::testing::TestReplica;
 use crate::log::staged::StagedWriter;
+use crate::testing::TestReplica;
 use crate::witness::Proxy;
 use crate::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles};
 use litefs_py_base::engine::BoxedFuture;

@@ -445,6 +445,17 @@ impl Engine for EmbeddedEngine {
         })
     }
 
+    fn barrier_of(
+        &self,
+        database: DatabaseName,
+        timeout: Duration,
+    ) -> BoxedFuture<'_, Result<(), Unavailable>> {
+        Box::pin(async move {
+            let passed = self.databases.visibility().barrier_of(&database, timeout).await;
+            passed.map_err(|error| Unavailable(error.to_string()))
+        })
+    }
+
     fn switchover(
         &self,
         to: Option<String>,

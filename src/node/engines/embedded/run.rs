@@ -187,10 +187,7 @@ async fn start_services(
 }
 
 /// Publishes the drafts of files, and gives transactions a moment to finish, before the mount ends.
-async fn finish_writes(
-    databases: &AllDatabases,
-    files: Arc<Files>,
-) -> Result<(), NodeError> {
+async fn finish_writes(databases: &AllDatabases, files: Arc<Files>) -> Result<(), NodeError> {
     run_blocking(move || files.writeback.write_back_all()).await?;
     if !databases.closing().close_to_writers(WRITERS_TIMEOUT).await {
         tracing::warn!(

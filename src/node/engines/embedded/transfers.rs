@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::engine::EmbeddedEngine;
 use litefs_py_base::DatabaseName;
-use litefs_py_base::engine::{BoxedFuture, Unavailable};
+use litefs_py_base::engine::BoxedFuture;
 use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
@@ -58,17 +58,6 @@ impl Transfers for EmbeddedEngine {
     fn drop_upload(&self, id: UploadId) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let uploads = Arc::clone(&self.uploads);
         Box::pin(blocking(move || uploads.forget(&id)))
-    }
-
-    fn barrier_of(
-        &self,
-        database: DatabaseName,
-        timeout: Duration,
-    ) -> BoxedFuture<'_, Result<(), Unavailable>> {
-        Box::pin(async move {
-            let passed = self.databases.visibility().barrier_of(&database, timeout).await;
-            passed.map_err(|error| Unavailable(error.to_string()))
-        })
     }
 
     fn export(

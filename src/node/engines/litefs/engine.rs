@@ -305,14 +305,6 @@ impl Transfers for LitefsEngine {
         self.common.drop_upload(id)
     }
 
-    fn barrier_of(
-        &self,
-        _: DatabaseName,
-        timeout: Duration,
-    ) -> BoxedFuture<'_, Result<(), Unavailable>> {
-        Box::pin(async move { self.barrier(timeout).await.map(drop) })
-    }
-
     /// LiteFS writes the database to a temporary file first, so that what is sent is complete.
     fn export(
         &self,

@@ -4,16 +4,13 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tokio::sync::mpsc;
 
 use super::page_set::PageSet;
 use super::*;
-use crate::links::{LinkError, Receiver, Sender, Stream};
+use crate::links::{LinkError, Stream};
 use crate::page_source::{Offered, Pages};
 use crate::replica::Replica;
 use crate::snapshot::header::DatabaseHeader;
@@ -22,6 +19,7 @@ use crate::snapshot::offer::Offer;
 use crate::snapshot::offer::OfferError;
 use crate::snapshot::pages::inbox::Inbox;
 use crate::snapshot::transfer::receive;
+use crate::testing::streams;
 use crate::transfer_progress::{DatabaseTransfer, DatabaseTransfers};
 use crate::{Applied, Content, IncomingDatabase};
 use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
@@ -104,12 +102,7 @@ impl Replica for Node {
         Ok(())
     }
 
-    fn offer(
-        &self,
-        _: &DatabaseName,
-        _: Incarnation,
-        at_least: u64,
-    ) -> io::Result<Offered> {
+    fn offer(&self, _: &DatabaseName, _: Incarnation, at_least: u64) -> io::Result<Offered> {
         let mut held =
             Held { images: self.images.clone(), holds: Arc::clone(&self.holds), now: None };
         held.hold()?;
@@ -131,49 +124,6 @@ impl Replica for Node {
     fn is_at(&self, _: &DatabaseName, _: Incarnation, at: Position) -> bool {
         self.here.as_ref().is_some_and(|here| position(here, at.txid.0) == at)
     }
-}
-
-/// One direction of a stream, which breaks after `left` frames.
-struct Pipe {
-    to: mpsc::Sender<Bytes>,
-    left: Arc<AtomicUsize>,
-}
-
-impl Sender for Pipe {
-    fn send(&mut self, frame: Bytes) -> BoxFuture<'_, Result<(), LinkError>> {
-        Box::pin(async move {
-            let left = self.left.load(Ordering::SeqCst);
-            if left == 0 {
-                return Err(LinkError::new("cut"));
-            }
-            self.left.store(left - 1, Ordering::SeqCst);
-            self.to.send(frame).await.map_err(|_| LinkError::new("cut"))
-        })
-    }
-
-    fn close(self: Box<Self>) -> BoxFuture<'static, Result<(), LinkError>> {
-        Box::pin(async { Ok(()) })
-    }
-}
-
-struct End(mpsc::Receiver<Bytes>);
-
-impl Receiver for End {
-    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, LinkError>> {
-        Box::pin(async move { Ok(self.0.recv().await) })
-    }
-}
-
-fn streams(frames: usize) -> (Stream, Stream) {
-    let there = mpsc::channel(1);
-    let back = mpsc::channel(1);
-    let pipe = |to| Pipe { to, left: Arc::new(AtomicUsize::new(frames)) };
-    let ours = Stream { sender: Box::new(pipe(there.0)), receiver: Box::new(End(back.1)) };
-    let theirs = Stream {
-        sender: Box::new(Pipe { to: back.0, left: Arc::new(AtomicUsize::new(usize::MAX)) }),
-        receiver: Box::new(End(there.1)),
-    };
-    (ours, theirs)
 }
 
 /// Returns the receiver's position and content, and the number of bytes sent. `None`: the stream

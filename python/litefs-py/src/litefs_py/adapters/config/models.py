@@ -204,7 +204,7 @@ class Mount(Section):
     )
     files: bool | None = Field(
         default=None,
-        description="Whether the mount also holds directories and ordinary files. If it is not set, a new cluster holds them, and an existing cluster keeps its mode. LiteFS ignores this setting.",
+        description="It has no effect, and `false` causes a warning. The mount of the embedded engine always holds directories and ordinary files.",
     )
     group: str = Field(default="root", description="The group of the files, as a group name or id.")
     immutable: Literal["auto", "off"] = Field(

@@ -1,0 +1,21 @@
+//! What the daemon of the release before records for a restart. No other module knows that.
+
+/// Turns version 1 of the users of a database, which has all of today's fields but no number, into a whole record.
+pub fn users(bytes: &[u8]) -> Vec<u8> {
+    [bytes, &[1]].concat()
+}
+
+/// For serde: a field that follows a byte without any meaning, which that daemon writes and expects.
+pub mod after_unused_byte {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<T: Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+        (0_u8, value).serialize(to)
+    }
+
+    pub fn deserialize<'a, T: Deserialize<'a>, D: Deserializer<'a>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        <(u8, T)>::deserialize(from).map(|(_, value)| value)
+    }
+}
