@@ -119,7 +119,6 @@ pub enum NewPiece {
 
 /// Applies actions to the tables that they concern.
 pub struct Actions<'a> {
-    transaction: &'a Transaction<'a>,
     entries: Entries<'a>,
     pieces: Pieces<'a>,
     contents: Contents<'a>,
@@ -129,7 +128,6 @@ pub struct Actions<'a> {
 impl<'a> Actions<'a> {
     pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
         Self {
-            transaction,
             entries: Entries::new(transaction),
             pieces: Pieces::new(transaction),
             contents: Contents::new(transaction),

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::fixture::{Fixture, until};
+use super::fixture::{Fixture, Python, until};
 use litefs_py_base::NodeId;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases, FileKind};
-use litefs_py_commit::testing::{JournalWriter, answer, name};
+use litefs_py_commit::testing::{answer, name};
 
 fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
     result.unwrap_err().raw_os_error().unwrap()
@@ -36,12 +36,15 @@ fn the_directory_lists_what_is_there() {
     let fixture = Fixture::start();
     assert_eq!(names(&fixture), [".lag"]);
     fixture.node.create("b.db");
+    let mut writer = Python::start();
+    let path = fixture.file("a.db");
+    writer.run(&format!("c = sqlite3.connect('{path}', check_same_thread=False)"));
+    let begin = "import threading; t = threading.Thread(target=c.executescript, \
+                 args=['begin; create table t(n)']); t.start(); t.join()";
+    assert_eq!(writer.run(begin), "");
+    // FUSE names the thread that has made the journal.
+    assert_eq!(fixture.probes.creator.load(Ordering::SeqCst), writer.id());
     fixture.node.group.log.elect(NodeId(2));
-    let used = fixture.node.create("a.db");
-    JournalWriter::open(&used);
-    File::create(fixture.file("a.db-journal")).unwrap();
-    // This test runs in a thread of its own, and FUSE names the thread.
-    assert_eq!(fixture.probes.creator.load(Ordering::SeqCst), std::process::id());
     let all = [".lag", ".primary", "a.db", "a.db-journal", "a.db-pos", "b.db", "b.db-pos"];
     assert_eq!(names(&fixture), all);
     // The listing needs more than one READDIR.
