@@ -19,7 +19,7 @@ use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
 use super::viewer::Viewer;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
-    GuardAnswer, GuardReport, LogRequest,
+    GuardAnswer, GuardReport, LogRequest, TUNNEL_CLIENT,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, Engine};
@@ -43,6 +43,7 @@ pub struct TunnelRequest {
     pub port: usize,
     /// The guard understands [`CHUNKED_TUNNEL`].
     pub has_chunks: bool,
+    pub client: Option<std::net::IpAddr>,
 }
 
 /// A connection to an instance on another machine.
@@ -319,7 +320,8 @@ pub(super) async fn connect(
     };
     let has_chunks =
         offered.to_str().is_ok_and(|all| all.split(',').any(|one| one.trim() == CHUNKED_TUNNEL));
-    let wanted = TunnelRequest { epoch: query.epoch, port: query.port, has_chunks };
+    let client = request.headers().get(TUNNEL_CLIENT).and_then(|it| it.to_str().ok()?.parse().ok());
+    let wanted = TunnelRequest { epoch: query.epoch, port: query.port, has_chunks, client };
     let Tunnel { stream, has_chunks, place } = supported(service)?.connect(&name, wanted).await?;
     Ok(upgrade(request, if has_chunks { CHUNKED_TUNNEL } else { "tcp" }, stream, place))
 }

@@ -2,6 +2,7 @@
 //! size.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::net::{TcpStream, UnixStream};
 use super::{Exit, Failure};
 use litefs_py_api::ByteStream;
 use litefs_py_base::ShortPath;
+use litefs_py_base::applications::TUNNEL_CLIENT;
 use litefs_py_mesh::http;
 
 /// How long connecting may take.
@@ -151,11 +153,15 @@ impl Client {
         &self,
         path: &str,
         protocol: &str,
+        forwarded_for: Option<IpAddr>,
     ) -> Result<(impl ByteStream + use<>, bool), Failure> {
         let request = self
             .request(Method::POST, path)
             .header(CONNECTION, "upgrade")
             .header(UPGRADE, format!("{protocol}, tcp"));
+        let request = forwarded_for
+            .iter()
+            .fold(request, |request, ip| request.header(TUNNEL_CLIENT, ip.to_string()));
         let response = self.within(READ_TIMEOUT, self.send(request, None)).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(self

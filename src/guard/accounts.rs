@@ -2,8 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::{Gid, Uid, getegid, geteuid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+
+use super::tool;
 
 /// systemd gives these to dynamic users, and changes the owners of their files itself.
 const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
@@ -62,6 +71,78 @@ impl Accounts {
 
     pub fn numbers_of(&self, names: &BTreeSet<String>) -> BTreeMap<String, u32> {
         names.iter().filter_map(|name| Some((name.clone(), self.named(name)?.number))).collect()
+    }
+}
+
+/// The user that an instance runs as.
+#[derive(Debug, Clone)]
+pub struct User {
+    pub name: String,
+    pub uid: u32,
+    pub gid: u32,
+    groups: Vec<u32>,
+    pub home: Option<PathBuf>,
+}
+
+fn home_of(uid: u32) -> Option<PathBuf> {
+    Accounts::users().0.into_iter().find(|account| account.number == uid).map(|it| it.home)
+}
+
+impl User {
+    /// It takes a name or a number. `id` also knows the users of a directory service, which a static program cannot ask.
+    pub fn named(name: &str) -> io::Result<Self> {
+        let id = |option: &str| tool::output(tool::command("id").args([option, "--", name]));
+        let number = |text: &str| text.parse::<u32>().map_err(io::Error::other);
+        let uid = number(&id("-u")?)?;
+        let groups = id("-G")?.split(' ').map(number).collect::<io::Result<_>>()?;
+        Ok(Self { name: id("-nu")?, uid, gid: number(&id("-g")?)?, groups, home: home_of(uid) })
+    }
+
+    /// The user of this process, who may have no name.
+    pub fn current() -> Self {
+        let uid = geteuid().as_raw();
+        let home = std::env::home_dir().or_else(|| home_of(uid));
+        Self { name: uid.to_string(), uid, gid: getegid().as_raw(), groups: Vec::new(), home }
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.uid == geteuid().as_raw()
+    }
+
+    /// The directory of its caches (XDG Base Directory Specification).
+    pub fn cache(&self) -> Option<PathBuf> {
+        self.home.as_ref().filter(|home| home.is_absolute()).map(|home| home.join(".cache"))
+    }
+
+    /// Whether the mode of a directory lets it reach what is in there.
+    pub fn can_search(&self, directory: &Path) -> bool {
+        directory.metadata().is_ok_and(|found| {
+            let shift = if found.uid() == self.uid {
+                6
+            } else {
+                3 * u32::from(self.groups.contains(&found.gid()))
+            };
+            self.uid == 0 || (found.mode() >> shift) & 1 != 0
+        })
+    }
+
+    /// Makes a command run as this user, with its groups and its home.
+    #[expect(unsafe_code, reason = "std cannot set the supplementary groups")]
+    pub fn run(&self, command: &mut Command) {
+        if self.is_current() {
+            return;
+        }
+        command.env("USER", &self.name).env("LOGNAME", &self.name).env_remove("XDG_CACHE_HOME");
+        command.env("HOME", self.home.as_deref().unwrap_or(Path::new("/")));
+        let groups: Vec<_> = self.groups.iter().copied().map(Gid::from_raw).collect();
+        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        let switch = move || {
+            set_thread_groups(&groups)?;
+            set_thread_gid(gid)?;
+            Ok(set_thread_uid(uid)?)
+        };
+        // SAFETY: the child has one thread, in which this makes three system calls and allocates nothing.
+        unsafe { command.pre_exec(switch) };
     }
 }
 

@@ -28,7 +28,7 @@ pub enum GuardError {
     Address { address: IpAddr, source: io::Error },
     #[error("cannot use the unit {unit}: {why}")]
     Unit { unit: String, why: String },
-    #[error("--compose, --unit and --replicate need root")]
+    #[error("--compose, --unit, --replicate and --user need root")]
     NotRoot,
     /// The options are wrong, whatever the machine.
     #[error("{0}")]

@@ -5,7 +5,7 @@
 //! accepted its connection, so no byte is ever sent twice.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ use tokio::time::{sleep, timeout};
 use super::error::GuardError;
 use super::health::proxy_header;
 use super::node::Node;
+use litefs_py_base::applications::ClientSources;
+use litefs_py_mesh::client_source::connect_for;
 use litefs_py_mesh::relay::{Side, relay};
 
 /// How long a connection waits for an instance.
@@ -52,6 +54,7 @@ pub struct Forwarder {
     to: Vec<SocketAddr>,
     proxy_protocol: bool,
     pub route: watch::Sender<Route>,
+    pub sources: watch::Sender<Option<ClientSources>>,
     /// How many connections are open.
     pub open: watch::Sender<usize>,
     opening: Semaphore,
@@ -105,6 +108,7 @@ impl Forwarder {
             to,
             proxy_protocol,
             route,
+            sources: watch::Sender::default(),
             open,
             opening: Semaphore::new(OPENING_MAX),
             places: Arc::new(Semaphore::new(places.clamp(1, Semaphore::MAX_PERMITS))),
@@ -136,7 +140,8 @@ impl Forwarder {
         client.set_nodelay(true)?;
         sockopt::set_socket_keepalive(&client, true)?;
         sockopt::set_tcp_keepidle(&client, CLIENT_IDLE_TIME)?;
-        let (mut instance, remote_epoch) = timeout(HOLD_TIMEOUT, self.connect(port)).await?;
+        let (mut instance, remote_epoch) =
+            timeout(HOLD_TIMEOUT, self.connect(port, client.peer_addr()?.ip())).await?;
         if self.proxy_protocol {
             let header = proxy_header(client.peer_addr()?, client.local_addr()?);
             instance.send(&header).await?;
@@ -159,11 +164,11 @@ impl Forwarder {
     }
 
     /// Waits until an instance has accepted a connection. Returns its epoch, too, if it is on another machine.
-    async fn connect(&self, port: usize) -> (Side, Option<u64>) {
+    async fn connect(&self, port: usize, client: IpAddr) -> (Side, Option<u64>) {
         loop {
             let route = *self.route.borrow();
             let attempt = async {
-                let connected = self.connect_by(route, port).await;
+                let connected = self.connect_by(route, port, client).await;
                 if connected.is_none() {
                     sleep(RETRY_DELAY).await;
                 }
@@ -176,17 +181,23 @@ impl Forwarder {
         }
     }
 
-    async fn connect_by(&self, route: Route, port: usize) -> Option<(Side, Option<u64>)> {
+    async fn connect_by(
+        &self,
+        route: Route,
+        port: usize,
+        client: IpAddr,
+    ) -> Option<(Side, Option<u64>)> {
         match route {
             // A machine that was paused may hear of a later epoch before its own instance is killed.
             Route { local: Some(own), remote } if remote.is_none_or(|(epoch, _)| epoch < own) => {
-                let instance = TcpStream::connect(self.to.get(port)?).await.ok()?;
-                instance.set_nodelay(true).ok()?;
+                let sources = self.sources.borrow().clone();
+                let instance =
+                    connect_for(Some(client), *self.to.get(port)?, sources.as_ref()).await.ok()?;
                 Some((Side::Tcp(instance), None))
             }
             Route { remote: Some((epoch, true)), .. } => {
                 let _place = self.opening.acquire().await;
-                Some((self.node.connect(epoch, port).await.ok()?, Some(epoch)))
+                Some((self.node.connect(epoch, port, client).await.ok()?, Some(epoch)))
             }
             _ => std::future::pending().await,
         }

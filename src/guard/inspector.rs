@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::address::{FloatingAddress, Vacancy};
 use super::blocking;
 use super::compose::images;
+use super::compose::layer::Layers;
 use super::definition::editable;
 use super::error::GuardError;
 use super::gaps::databases_outside;
@@ -23,7 +24,7 @@ use super::payload::Payload;
 use super::places::has_files;
 use super::settings::Settings;
 use super::systemd::software;
-use super::{needs, owners};
+use super::{app_version, needs, owners};
 use litefs_py_base::applications::{GAPS_MAX, InstanceReport};
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -67,6 +68,8 @@ pub async fn check_start(
     let mut all = all_needs(settings, payload);
     all.retain(|need| !need.is_used_by_instance());
     needs::check(all, payload.docker()).await?;
+    let own = settings.clone();
+    blocking::check("check the version", move || app_version::check(&own)).await?;
     let Some(data) = settings.data_with_images().filter(|_| !found.is_empty()) else {
         return Ok(found);
     };
@@ -95,6 +98,7 @@ pub struct Inspector<'a> {
     ready: Option<(u64, Instant)>,
     /// They stay until the instance ends, because many programs open their database only for a request.
     databases: BTreeSet<PathBuf>,
+    layers: Layers,
     has_seen_files: bool,
     /// What the guard has last had to undo, and when.
     refusal: Option<(String, Instant)>,
@@ -119,6 +123,7 @@ impl<'a> Inspector<'a> {
             vacancy: Vacancy::default(),
             ready: None,
             databases: BTreeSet::new(),
+            layers: Layers::default(),
             has_seen_files: false,
             refusal: None,
             last_instance: None,
@@ -188,7 +193,13 @@ impl<'a> Inspector<'a> {
         }
         let data = self.settings.data();
         let payload = Arc::clone(payload);
+        let settings = Arc::clone(self.settings);
+        let is_ready = matches!(instance, InstanceReport::Running { is_ready: true, .. });
         let compare = move || {
+            // Root may state a new version while it runs.
+            if is_ready {
+                app_version::record(&settings)?;
+            }
             let Some((own, last)) = payload.software() else { return Ok(None) };
             let Some(observed) = payload.mode.observation() else { return Ok(None) };
             if is_active {
@@ -213,7 +224,7 @@ impl<'a> Inspector<'a> {
     }
 
     async fn find_gaps(&mut self, instance: &InstanceReport) -> Vec<String> {
-        let mut gaps = Vec::new();
+        let mut gaps = Vec::from_iter(self.payload.confinement.gap());
         if let Some(why) = self.heartbeat.refusal.send_replace(None) {
             self.refusal = Some((format!("{why}, which the guard has undone"), Instant::now()));
         }
@@ -236,6 +247,7 @@ impl<'a> Inspector<'a> {
         if self.ready.map(|(known, _)| known) != epoch {
             self.ready = epoch.map(|epoch| (epoch, Instant::now()));
             self.databases.clear();
+            self.layers = Layers::default();
         }
         let Some((_, ready_since)) = self.ready else { return gaps };
         if let Some(address) = self.address
@@ -250,8 +262,13 @@ impl<'a> Inspector<'a> {
         let payload = Arc::clone(self.payload);
         let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
         let look = move || {
-            let records = [images::RECORD_FILE, owners::RECORD_FILE, software::RECORD_FILE]
-                .map(|it| settings.data().join(it));
+            let records = [
+                images::RECORD_FILE,
+                owners::RECORD_FILE,
+                software::RECORD_FILE,
+                app_version::RECORD_FILE,
+            ]
+            .map(|it| settings.data().join(it));
             let has_no_data = payload.mode.policy().may_lack_data
                 && payload.places.is_empty()
                 && !payload.is_plain();
@@ -265,6 +282,9 @@ impl<'a> Inspector<'a> {
         gaps.extend(self.databases.iter().map(|path| {
             format!("it writes the database {} outside its directory; move that there, or accept it with --local", path.display())
         }));
+        if let Some(project) = self.payload.project() {
+            gaps.extend(self.layers.gaps(project, &self.payload.accepted).await);
+        }
         gaps.extend(is_empty.then(|| {
             format!(
                 "its directory {} stays empty; see where it keeps its data",

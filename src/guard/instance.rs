@@ -2,28 +2,33 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 
+use super::app_version;
+use super::confinement::{LastRefusal, Writable};
 use super::definition::transfer;
 use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_marked};
 use super::settings::Settings;
 use super::tool::{NOT_INHERITED, OWN_PROGRAM};
-use super::watchdog::{SIGNAL_MAX, TERMINATE};
+use super::watchdog::{News, SIGNAL_MAX, TERMINATE};
 use litefs_py_base::applications::EXEC_SOCKET;
 
 pub struct Instance {
-    /// This stream is only read. Orders are written to its clone, which needs no runtime and never blocks.
-    watchdog: UnixStream,
+    /// Writing to it needs no runtime, and never blocks.
     orders: std::os::unix::net::UnixStream,
+    end: watch::Receiver<Option<String>>,
+    pub refusal: LastRefusal,
 }
 
 fn marker(settings: &Settings) -> String {
@@ -69,7 +74,8 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
     if settings.mode.policy().has_copied_data {
         transfer::finish(&settings.data())?;
     }
-    payload.prepare(&settings.data())
+    payload.prepare(&settings.data())?;
+    app_version::record(settings).map_err(io::Error::other)
 }
 
 impl Instance {
@@ -83,13 +89,19 @@ impl Instance {
     ) -> io::Result<Self> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        let instance = Self { orders: ours.try_clone()?, watchdog: UnixStream::from_std(ours)? };
+        let (ended, end) = watch::channel(None);
+        let instance = Self { orders: ours.try_clone()?, end, refusal: LastRefusal::default() };
+        tokio::spawn(listen(UnixStream::from_std(ours)?, instance.refusal.clone(), ended));
         instance.run_until(deadline);
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("litefs-py").arg("run-watchdog");
         command.args(open_files.map(|limit| format!("--open-files={limit}")));
         if let Some(installed) = &settings.installation {
             command.arg("--exec-socket").arg(installed.directory.join(EXEC_SOCKET));
+        }
+        command.args(settings.user.iter().map(|user| format!("--user={user}")));
+        for path in payload.confinement.writable().into_iter().flat_map(Writable::all) {
+            command.arg("--writable").arg(path);
         }
         match &payload.kind {
             Kind::Command(words) if payload.is_plain() => command.arg("--").args(words),
@@ -122,23 +134,33 @@ impl Instance {
         let _ = io::Write::write(&mut &self.orders, &order.to_be_bytes());
     }
 
-    /// Waits until the instance has exited. It may be called again after it was cancelled.
-    pub async fn exited(&self) {
-        while self.watchdog.readable().await.is_ok() {
-            let peek =
-                || Ok(rustix::net::recv(&self.orders, &mut [0; 1], rustix::net::RecvFlags::PEEK)?);
-            match self.watchdog.try_io(tokio::io::Interest::READABLE, peek) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                _ => return,
-            }
-        }
+    /// Waits until the instance has exited, and says how. It may be called again.
+    pub async fn exited(&self) -> String {
+        let mut end = self.end.clone();
+        let how = end.wait_for(Option::is_some).await.ok().and_then(|how| how.clone());
+        how.unwrap_or_else(|| "its watchdog was killed".to_owned())
     }
+}
 
-    /// How the instance exited.
-    pub async fn outcome(mut self) -> String {
-        let mut how = String::new();
-        // The connection is reset if the watchdog had not read all orders.
-        let _ = self.watchdog.read_to_string(&mut how).await;
-        if how.is_empty() { "its watchdog was killed".to_owned() } else { how }
+/// The watchdog kills the instance when its socket is closed.
+impl Drop for Instance {
+    fn drop(&mut self) {
+        // It fails if the watchdog has ended.
+        let _ = self.orders.shutdown(Shutdown::Both);
+    }
+}
+
+/// Returns when the watchdog has told the end of the instance, or is gone.
+async fn listen(watchdog: UnixStream, refusal: LastRefusal, end: watch::Sender<Option<String>>) {
+    let mut lines = BufReader::new(watchdog).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        match serde_json::from_str(&line) {
+            Ok(News::Refused(what)) => refusal.set(what),
+            Ok(News::Ended(how)) => {
+                end.send_replace(Some(how));
+                return;
+            }
+            Err(error) => tracing::warn!("cannot read a message of the watchdog: {error}"),
+        }
     }
 }

@@ -7,7 +7,8 @@
 //! the instance runs. The watchdog also lets root [`exec`] a command in what is [`running`].
 //!
 //! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
-//! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. The [`inspector`] reports
+//! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. Its
+//! [`confinement`] keeps it from writing elsewhere. The [`inspector`] reports
 //! which [`needs`] the machine does not meet, and what a failover would lose. A [`definition`] describes an application for
 //! all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard has one.
 //!
@@ -18,10 +19,12 @@
 
 mod accounts;
 mod address;
+mod app_version;
 mod blocking;
 mod cgroup;
 mod clock;
 pub mod compose;
+mod confinement;
 pub mod definition;
 mod error;
 pub mod exec;
@@ -56,7 +59,9 @@ mod tree;
 mod usual_paths;
 mod watchdog;
 
+pub use accounts::User;
 pub use address::address_bits;
+pub use confinement::launch::Launch;
 pub use error::GuardError;
 pub use health::STEADY_TIME;
 pub use instance::clean_up;

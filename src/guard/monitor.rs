@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::confinement::LastRefusal;
 use super::health::{Check, Condition, Inquiry, Probe, STEADY_TIME, Stage};
 use super::heartbeat::{Heartbeat, one_line};
 use super::payload::Payload;
@@ -15,6 +16,9 @@ use super::{instance, proof};
 /// During the start, the health is checked at an interval that grows between these two.
 const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// An instance of which nothing can be checked is ready when it has not exited for this long.
+const UNCHECKED_START_TIME: Duration = Duration::from_secs(1);
 
 /// A degraded instance gets this long to become whole, and then serves as it is.
 const DEGRADED_START_TIME: Duration = Duration::from_secs(30);
@@ -32,11 +36,34 @@ pub struct Monitor<'a> {
     pub epoch: u64,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
+    pub refusal: &'a LastRefusal,
+    /// How its predecessor has ended, if that is a sign of trouble until this one is steady.
+    pub last_failure: Option<&'a str>,
 }
 
 impl Monitor<'_> {
     /// Returns why the instance has to be given up. It tells `set_ready` whenever that changes.
-    pub async fn run(&self, mut set_ready: impl FnMut(bool)) -> String {
+    pub async fn run(&self, set_ready: impl FnMut(bool)) -> String {
+        tokio::select! {
+            why = self.watch(set_ready) => why,
+            never = self.refusal.follow(|| self.set_trouble(None)) => match never {},
+        }
+    }
+
+    /// Whether no port and no check of the user can show that the instance works.
+    fn is_unchecked(&self) -> bool {
+        let has_observed_ports = self
+            .payload
+            .mode
+            .observation()
+            .is_some_and(|it| it.ports.values().any(|all| !all.is_empty()));
+        matches!(self.settings.health.probe, Probe::Port)
+            && self.settings.to.is_empty()
+            && self.payload.port(self.settings).is_none()
+            && !has_observed_ports
+    }
+
+    async fn watch(&self, mut set_ready: impl FnMut(bool)) -> String {
         let mut stage = Stage::Starting;
         loop {
             if let Err(why) = self.until_ready(stage).await {
@@ -106,9 +133,15 @@ impl Monitor<'_> {
         // The limit counts from the end of the transition.
         let mut activated = began;
         let mut degraded_since = None;
+        let mut has_waited = !self.is_unchecked();
         loop {
             let why = match self.check(stage).await {
-                Condition::Up => return Ok(()),
+                Condition::Up if has_waited => return Ok(()),
+                Condition::Up => {
+                    sleep(UNCHECKED_START_TIME).await;
+                    has_waited = true;
+                    continue;
+                }
                 Condition::Degraded(why) => {
                     if degraded_since.get_or_insert_with(Instant::now).elapsed()
                         >= DEGRADED_START_TIME
@@ -180,6 +213,7 @@ impl Monitor<'_> {
             })
             .await;
             match self.payload.condition(self.inquiry(Stage::Proving)).await {
+                _ if self.refusal.recent().is_some() => up_since = Instant::now(),
                 // The user's own check runs once, because it may be expensive.
                 Condition::Up if up_since.elapsed() >= STEADY_TIME => {
                     match self.check(Stage::Proving).await {
@@ -208,6 +242,11 @@ impl Monitor<'_> {
     }
 
     fn set_trouble(&self, why: Option<&str>) {
-        self.heartbeat.note(|findings| findings.trouble = why.map(one_line));
+        let why =
+            why.map(|why| self.refusal.explain(why.to_owned())).or_else(|| self.refusal.recent());
+        self.heartbeat.note(|findings| {
+            let unsteady = self.last_failure.filter(|_| findings.steady_epoch.is_none());
+            findings.trouble = why.as_deref().or(unsteady).map(one_line);
+        });
     }
 }

@@ -1,5 +1,7 @@
 //! What a guard asks of the node on its machine.
 
+use std::net::IpAddr;
+
 use litefs_py_base::applications::{ApplicationError, ApplicationStatus, GuardAnswer, GuardReport};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_mesh::relay::Side;
@@ -20,6 +22,11 @@ pub trait Node: Send + Sync {
         name: &'a str,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>>;
 
-    /// Connects to the instance of this epoch, on another machine. `port` is a position among its ports.
-    fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>>;
+    /// Connects a client to the instance of this epoch, on another machine. `port` is a position among its ports.
+    fn connect(
+        &self,
+        epoch: u64,
+        port: usize,
+        client: IpAddr,
+    ) -> BoxedFuture<'_, Result<Side, ApplicationError>>;
 }

@@ -90,7 +90,7 @@ impl Numbers {
 }
 
 /// Changes the owners at and below a path. The path itself comes last, so its owner tells whether all is done.
-pub fn renumber(
+fn renumber(
     top: &Path,
     skipped: &[&Path],
     users: &Renumbering,
@@ -110,6 +110,16 @@ pub fn renumber(
     let Some((first, below)) = entries.split_first() else { return Ok(()) };
     in_parallel(MOUNT_THREADS, below, change)?;
     change(first)
+}
+
+/// Gives a path to a user, with all below it that belongs to the path's present owner.
+pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    let found = top.metadata()?;
+    if found.uid() == uid {
+        return Ok(());
+    }
+    let group = (found.gid() != 0 && found.gid() != gid).then_some((found.gid(), gid));
+    renumber(top, &[], &[(found.uid(), uid)].into(), &group.into_iter().collect())
 }
 
 /// Makes the files in an application's directory belong to this machine's users and groups of the observed names. Those

@@ -10,9 +10,11 @@ use std::time::Duration;
 use rustix::process::{geteuid, getppid};
 use serde::{Deserialize, Serialize};
 
+use super::accounts::User;
 use super::blocking;
 use super::compose::habits::update_unit;
 use super::compose::{Docker, Layout, Model, Project, needs_of};
+use super::confinement::Confinement;
 use super::error::GuardError;
 use super::health::{Condition, Inquiry};
 use super::mode::Mode;
@@ -48,6 +50,11 @@ pub struct Payload {
     pub accepted: Vec<PathBuf>,
     #[serde(skip)]
     pub mode: Mode,
+    /// Whom it runs as, if that is known.
+    #[serde(skip)]
+    pub user: Option<User>,
+    #[serde(skip)]
+    pub confinement: Confinement,
     /// The installation that has the usual paths of an observed application.
     #[serde(default)]
     pub installation: Option<PathBuf>,
@@ -72,6 +79,33 @@ fn check_command(command: &[OsString]) -> Result<(), GuardError> {
     Ok(())
 }
 
+/// Fails if the command could not run as the user of `--user`, or could not reach its directory then.
+fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
+    let Some(name) = &settings.user else { return Ok(User::current()) };
+    let lacking =
+        |_| GuardError::Obstacle(format!("it lacks the user {name}; create it, or correct --user"));
+    let user = User::named(name).map_err(lacking)?;
+    if user.is_current() {
+        return Ok(user);
+    }
+    if !geteuid().is_root() {
+        return Err(GuardError::NotRoot);
+    }
+    let has_places = !settings.choices.replicate.is_empty() || settings.choices.whole.is_some();
+    let data = settings.data();
+    match data
+        .ancestors()
+        .skip(1)
+        .find(|above| !has_places && above.exists() && !user.can_search(above))
+    {
+        Some(closed) => Err(GuardError::Input(format!(
+            "the user {name} cannot enter {}, which has its directory; put it into the group of mount.group, or give --replicate",
+            closed.display()
+        ))),
+        None => Ok(user),
+    }
+}
+
 /// The service that this process is the main process of (`systemd.special(7)`, `cgroups(7)`).
 pub fn own_service() -> Option<String> {
     getppid().filter(|parent| parent.is_init())?;
@@ -85,20 +119,29 @@ impl Payload {
             places: Vec::new(),
             accepted: Vec::new(),
             mode: Mode::ByHand,
+            user: None,
+            confinement: Confinement::Unwanted,
             installation: None,
             data: PathBuf::new(),
             plan: None,
         }
     }
 
-    fn new(kind: Kind, places: Vec<Place>, settings: &Settings) -> Self {
+    fn new(kind: Kind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
         let installed = settings
             .installation
             .as_ref()
             .filter(|_| settings.mode.policy().replaces_original && !settings.shares_machine);
+        let confinement = match &kind {
+            Kind::Command(_) => Confinement::of_command(settings, &places, user.as_ref()),
+            Kind::Units(_) => Confinement::of_units(settings, &places, user.as_ref()),
+            Kind::Compose(_) => Confinement::Unwanted,
+        };
         Self {
             kind,
             places,
+            user,
+            confinement,
             accepted: settings.choices.local.clone(),
             mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
@@ -116,10 +159,10 @@ impl Payload {
             return Err(GuardError::NotRoot);
         }
         let mut places: Vec<_> = choices.replicate.iter().map(|it| choices.place_of(it)).collect();
-        let kind = match &settings.workload {
+        let (kind, user) = match &settings.workload {
             Workload::Command(command) => {
                 check_command(command)?;
-                Kind::Command(command.clone())
+                (Kind::Command(command.clone()), Some(user_of_command(settings)?))
             }
             Workload::Units { units, is_derived } => {
                 units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
@@ -130,13 +173,13 @@ impl Payload {
                         return Err(units.main.failure(why.to_owned()));
                     }
                 }
-                Kind::Units(units.clone())
+                (Kind::Units(units.clone()), units.user())
             }
             Workload::Compose { invocation, original_file } => {
                 let (project, model, layout) =
                     Project::resolve(settings, invocation, original_file.as_deref()).await?;
                 let mut payload =
-                    Self::new(Kind::Compose(Box::new(project)), layout.places(), settings);
+                    Self::new(Kind::Compose(Box::new(project)), layout.places(), None, settings);
                 payload.accepted.extend(layout.local_targets.iter().cloned());
                 payload.plan = Some(Box::new((model, layout)));
                 return Ok(payload);
@@ -149,7 +192,7 @@ impl Payload {
         }
         let originals: Vec<_> = places.iter().filter_map(|one| one.original.as_deref()).collect();
         choices.check(&originals, &settings.mount)?;
-        Ok(Self::new(kind, places, settings))
+        Ok(Self::new(kind, places, user, settings))
     }
 
     /// Whether it is only processes below the guard, so that there is nothing to install or to clean up.
@@ -234,7 +277,11 @@ impl Payload {
         fs::write(directory.join(LOG_UNITS_FILE), log_units.join("\n"))?;
         match &self.kind {
             Kind::Command(_) => Ok(()),
-            Kind::Units(units) => units.install(&settings.name, settings.mode.policy().drop_in),
+            Kind::Units(units) => units.install(
+                &settings.name,
+                settings.mode.policy().drop_in,
+                self.confinement.writable(),
+            ),
             Kind::Compose(project) => project.install(),
         }
     }
@@ -283,10 +330,15 @@ impl Payload {
             }
         }
         self.with_owners().iter().try_for_each(|observed| owners::adopt(data, observed, &[]))?;
+        self.give_to_user(data)?;
         match &self.installation {
             Some(installation) => UsualPaths::of(installation)?.bind(data)?,
             None => self.bound().iter().try_for_each(|place| usual_paths::bind(place, data))?,
         }
+        self.confinement
+            .writable()
+            .iter()
+            .try_for_each(|it| it.create_missing(self.user.as_ref()))?;
         match &self.kind {
             Kind::Command(_) => {}
             Kind::Units(_) => self
@@ -298,6 +350,16 @@ impl Payload {
             Kind::Compose(project) => project.link_override(),
         }
         Ok(())
+    }
+
+    /// Gives a command's data to the user of `--user`. Blocks.
+    fn give_to_user(&self, data: &Path) -> io::Result<()> {
+        let is_other = |user: &&User| matches!(self.kind, Kind::Command(_)) && !user.is_current();
+        let Some(user) = self.user.as_ref().filter(is_other) else { return Ok(()) };
+        let places = self.places.iter().map(|place| data.join(&place.directory));
+        places
+            .chain(self.is_plain().then(|| data.to_owned()))
+            .try_for_each(|top| owners::give(&top, user.uid, user.gid))
     }
 
     /// The places that are bound for an application that was not observed. Docker mounts those of a project itself.

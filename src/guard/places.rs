@@ -14,20 +14,13 @@ use super::gaps::is_database;
 /// The places of the machine's own paths are below this directory.
 pub const HOST_DIRECTORY: &str = "host";
 
-/// What is below these belongs to one machine, so it needs no choice.
-const OF_THE_MACHINE: [&str; 11] = [
-    "/dev",
-    "/proc",
-    "/sys",
-    "/run",
-    "/var/run",
-    "/tmp",
-    "/var/tmp",
-    "/var/log",
-    "/var/cache",
-    "/etc/localtime",
-    "/etc/timezone",
-];
+/// What is below these belongs to one machine, so it needs no choice: devices, temporary files, logs and caches.
+pub const DIRECTORIES_OF_THE_MACHINE: [&str; 9] =
+    ["/dev", "/proc", "/sys", "/run", "/var/run", "/tmp", "/var/tmp", "/var/log", "/var/cache"];
+const FILES_OF_THE_MACHINE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+
+/// A file with one of these extensions is no data by itself.
+const OF_A_RUN: [&str; 5] = ["log", "pid", "lock", "sock", "out"];
 
 /// Neither these nor what is above them can be replaced by a directory on the mount.
 const OF_THE_SYSTEM: [&str; 9] =
@@ -131,7 +124,11 @@ pub fn is_of_the_system(path: &Path) -> bool {
 }
 
 pub fn belongs_to_the_machine(path: &Path) -> bool {
-    OF_THE_MACHINE.iter().any(|directory| path.starts_with(directory))
+    DIRECTORIES_OF_THE_MACHINE.iter().chain(&FILES_OF_THE_MACHINE).any(|top| path.starts_with(top))
+}
+
+pub fn is_of_a_run(path: &Path) -> bool {
+    path.extension().is_some_and(|it| OF_A_RUN.iter().any(|known| it == *known))
 }
 
 /// Makes a path absolute, and removes `.` and `..` as Compose does, without looking at the disk.

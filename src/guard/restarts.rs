@@ -23,6 +23,11 @@ pub struct Restarts {
 }
 
 impl Restarts {
+    /// Whether the last exit was more than one crash of an instance that had worked.
+    pub fn is_failing(&self) -> bool {
+        self.failed_starts > 0 || self.crashes > 1
+    }
+
     /// The pause before the next start. `ready_for` is `None` if the instance was never ready. Returns `None` if the
     /// application should move to another machine.
     pub fn after_exit(&mut self, ready_for: Option<Duration>) -> Option<Duration> {

@@ -12,7 +12,7 @@ use sd_notify::NotifyState;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{sleep, timeout};
 
-use super::address::FloatingAddress;
+use super::address::{FloatingAddress, Sources};
 use super::blocking;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
@@ -32,6 +32,8 @@ use litefs_py_base::applications::{GuardFindings, GuardReport, InstanceReport};
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+const SOURCES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause before a guard looks again at an application that cannot start on its machine.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -104,6 +106,7 @@ pub async fn run(
         to: settings.to.first().map(ToString::to_string),
         further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
         port: None,
+        sources: None,
         instance: InstanceReport::Unknown,
         // It would otherwise be listed as a standby while it still waits for systemd, Docker or the network.
         is_leaving: address.is_some() || !resolved.as_ref().is_ok_and(Payload::is_plain),
@@ -194,6 +197,21 @@ impl Guard {
         }
     }
 
+    /// Tells the forwarder and the node from which addresses they can reach the instance.
+    async fn keep_sources(&self) -> Infallible {
+        let Some(sources) = Sources::of(&self.settings) else {
+            return std::future::pending().await;
+        };
+        loop {
+            let now = Some(sources.prepare());
+            self.forwarder.sources.send_replace(now.clone());
+            self.heartbeat.report.send_if_modified(|report| {
+                std::mem::replace(&mut report.sources, now.clone()) != now
+            });
+            sleep(SOURCES_CHECK_INTERVAL).await;
+        }
+    }
+
     /// `None`: the guard has to exit.
     async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Option<Renewal> {
         let mut is_stopping = self.is_stopping.subscribe();
@@ -254,6 +272,9 @@ impl Guard {
         let inspector =
             Inspector::new(&self.settings, &payload, &self.heartbeat, self.address.as_ref());
         let last_epoch = tokio::select! {
+            biased;
+            // No client may reach an instance before this has run once.
+            never = self.keep_sources() => match never {},
             last_epoch = self.serve_grants(&payload, registered.answer.index) => last_epoch,
             never = inspector.run() => match never {},
         };

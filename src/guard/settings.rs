@@ -38,6 +38,8 @@ pub struct Installed {
     pub directory: PathBuf,
     /// The node's configuration file.
     pub config: PathBuf,
+    /// The file with this machine's `--app-version`, if the definition has that option.
+    pub version_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone)]
@@ -52,6 +54,8 @@ pub struct Settings {
     pub version: Option<String>,
     pub workload: Workload,
     pub choices: Choices,
+    /// The value of `--user`.
+    pub user: Option<String>,
     pub mode: Mode,
     /// It is set for the guard of a definition.
     pub installation: Option<Installed>,

@@ -1,5 +1,6 @@
 //! Runs the instance for as long as one grant lasts: it starts it, restarts it after a crash, and stops it.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::address::FloatingAddress;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::{habits, images};
+use super::confinement::LastRefusal;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::health::first_in_use;
-use super::heartbeat::{Heartbeat, Renewal};
+use super::heartbeat::{Heartbeat, Renewal, one_line};
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::Monitor;
@@ -36,6 +38,13 @@ const DRAIN_TIME: Duration = Duration::from_millis(100);
 /// The grant is no longer renewed if killed processes take longer than this to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The journal of services is searched for refused writes at an interval that grows between these two.
+const JOURNAL_INTERVAL: Duration = Duration::from_secs(1);
+const JOURNAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// journald needs a moment for the last lines of a service that has exited.
+const JOURNAL_DELAY: Duration = Duration::from_millis(100);
+
 /// Why a grant ends on this machine.
 enum End {
     /// The cluster or a signal to the guard has requested it, so the instance is stopped gracefully.
@@ -47,7 +56,7 @@ enum End {
 
 /// What has become of an instance while its grant lasted.
 enum Outcome {
-    Exited,
+    Exited(String),
     Unhealthy(String),
     /// Somebody has replaced its containers, so it is started again.
     Replaced(String),
@@ -89,6 +98,7 @@ impl Supervisor<'_> {
     pub async fn run(&self) -> Option<String> {
         let end = self.run_instances().await;
         self.remove_address();
+        self.heartbeat.note(|findings| findings.trouble = None);
         match end {
             End::Requested => {
                 tracing::info!(epoch = self.epoch, "the application has stopped here");
@@ -112,8 +122,9 @@ impl Supervisor<'_> {
             return end;
         }
         let mut restarts = Restarts::default();
+        let mut last_failure = None;
         loop {
-            let ran = self.run_instance().await;
+            let ran = self.run_instance(last_failure.as_deref()).await;
             self.kill().await;
             let (how, ready_for) = match ran {
                 Ok(Some(exit)) => exit,
@@ -129,6 +140,10 @@ impl Supervisor<'_> {
                 return End::Failed(format!("it {when} ({how})"));
             };
             tracing::warn!(epoch = self.epoch, "the application has exited ({how}); restarting it");
+            last_failure = restarts
+                .is_failing()
+                .then(|| one_line(&format!("it had to be started again ({how})")));
+            self.heartbeat.note(|findings| findings.trouble.clone_from(&last_failure));
             self.set_ready(false);
             if let Err(end) = self.while_granted(None, sleep(delay)).await {
                 return end;
@@ -155,7 +170,10 @@ impl Supervisor<'_> {
     }
 
     /// Runs the instance until it exits. Returns how, and for how long it had been ready, or `None` for a requested restart.
-    async fn run_instance(&self) -> Result<Option<(String, Option<Duration>)>, End> {
+    async fn run_instance(
+        &self,
+        last_failure: Option<&str>,
+    ) -> Result<Option<(String, Option<Duration>)>, End> {
         let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
         self.heartbeat.note(|findings| findings.restart = restart);
         let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
@@ -181,6 +199,7 @@ impl Supervisor<'_> {
             self.open_files,
         );
         let instance = instance.map_err(|error| failed("it cannot be started", error))?;
+        let started_ms = unix_ms();
         let mut ready_since = None;
         let watched = async {
             let mut signals = self.signals.subscribe();
@@ -189,19 +208,29 @@ impl Supervisor<'_> {
                 payload: &self.payload,
                 heartbeat: self.heartbeat,
                 epoch: self.epoch,
-                started_ms: unix_ms(),
+                started_ms,
+                refusal: &instance.refusal,
+                last_failure,
             };
             let mut unhealthy = pin!(monitor.run(|is_ready| {
                 self.set_ready(is_ready);
                 ready_since = ready_since.or(is_ready.then(Instant::now));
             }));
+            let mut journal = pin!(self.watch_journal(&instance.refusal, started_ms));
             let mut replaced = pin!(self.watch_project());
             let is_new = |it: &Renewal| it.answer.restart.is_some_and(|new| Some(new) != restart);
             loop {
                 tokio::select! {
-                    () = instance.exited() => return Outcome::Exited,
+                    how = instance.exited() => {
+                        if self.payload.units().is_some() {
+                            sleep(JOURNAL_DELAY).await;
+                            self.search_journal(&instance.refusal, started_ms).await;
+                        }
+                        return Outcome::Exited(instance.refusal.explain(how));
+                    }
+                    never = &mut journal => match never {},
+                    why = &mut unhealthy => return Outcome::Unhealthy(instance.refusal.explain(why)),
                     _ = self.heartbeat.until(is_new) => return Outcome::Restart,
-                    why = &mut unhealthy => return Outcome::Unhealthy(why),
                     why = &mut replaced => return Outcome::Replaced(why),
                     signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
                 }
@@ -214,7 +243,7 @@ impl Supervisor<'_> {
         });
         let ready_for = ready_since.map(|at: Instant| at.elapsed());
         let end = match outcome {
-            Ok(Outcome::Exited) => return Ok(Some((instance.outcome().await, ready_for))),
+            Ok(Outcome::Exited(how)) => return Ok(Some((how, ready_for))),
             Ok(Outcome::Restart) => {
                 self.stop(&instance, ready_for.is_some()).await;
                 return Ok(None);
@@ -231,6 +260,27 @@ impl Supervisor<'_> {
             self.stop(&instance, ready_for.is_some()).await;
         }
         Err(end)
+    }
+
+    /// Notes the last write that the services have logged as refused since a Unix time.
+    async fn search_journal(&self, refusal: &LastRefusal, since_ms: u64) {
+        let payload = Arc::clone(&self.payload);
+        let search =
+            move || payload.units()?.refused_write(payload.confinement.writable()?, since_ms);
+        if let Ok(Ok(Some(refused))) = timeout(JOURNAL_INTERVAL_MAX, spawn_blocking(search)).await {
+            refusal.set(one_line(&refused.to_string()));
+        }
+    }
+
+    async fn watch_journal(&self, refusal: &LastRefusal, mut since_ms: u64) -> Infallible {
+        let began = Instant::now();
+        while self.payload.units().is_some() {
+            sleep((began.elapsed() / 4).clamp(JOURNAL_INTERVAL, JOURNAL_INTERVAL_MAX)).await;
+            // A line may arrive a little after its time.
+            let next_ms = unix_ms().saturating_sub(JOURNAL_DELAY.as_millis() as u64);
+            self.search_journal(refusal, std::mem::replace(&mut since_ms, next_ms)).await;
+        }
+        std::future::pending().await
     }
 
     /// Returns only if somebody has replaced the containers by ones that must not stay, with the reason.

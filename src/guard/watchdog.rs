@@ -2,8 +2,7 @@
 //! happens even if the guard is killed or frozen (Rule 57).
 //!
 //! Its standard input is a socket. The guard sends numbers of 8 bytes, big-endian: a deadline in milliseconds of
-//! [`since_boot`], [`TERMINATE`], or a signal. When the instance has exited, the watchdog answers with a text
-//! that says how.
+//! [`since_boot`], [`TERMINATE`], or a signal. The watchdog answers with [`News`], as one line of JSON each.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -13,10 +12,12 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::pin::pin;
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -25,8 +26,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::blocking;
 use super::clock::{CHECK_INTERVAL, since_boot};
 use super::compose::Project;
+use super::confinement::launch::Launch;
 use super::exec;
 use super::health::Condition;
+use super::heartbeat::one_line;
 use super::payload::{Kind, Payload};
 use super::processes::terminate_descendants;
 use super::running::Running;
@@ -50,8 +53,24 @@ const LOG_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a planned stop waits for the last lines of the containers.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// With `exec_socket`, it takes the commands of `litefs-py app exec`.
-pub async fn run(payload: &Payload, exec_socket: Option<&Path>) -> io::Result<()> {
+#[derive(Serialize, Deserialize)]
+pub enum News {
+    /// The confinement has refused a write.
+    Refused(String),
+    /// The instance has exited in this way. It is the last message.
+    Ended(String),
+}
+
+impl News {
+    /// It never blocks, and a socket takes a short message whole or not at all.
+    fn tell(&self, mut guard: &std::os::unix::net::UnixStream) {
+        // The guard may be gone or frozen.
+        let _ = serde_json::to_string(self).map(|json| guard.write_all((json + "\n").as_bytes()));
+    }
+}
+
+/// `launch` is for a command. With `exec_socket`, it takes the commands of `litefs-py app exec`.
+pub async fn run(payload: &Payload, launch: &Launch, exec_socket: Option<&Path>) -> io::Result<()> {
     // The application can run without it, for example on a full disk, and `app exec` says that it is missing.
     let commands = exec_socket.and_then(|path| exec::listen(path).ok());
     set_child_subreaper(Some(getpid()))?;
@@ -59,6 +78,7 @@ pub async fn run(payload: &Payload, exec_socket: Option<&Path>) -> io::Result<()
     let _ignored = Signals::new()?;
     let guard = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     guard.set_nonblocking(true)?;
+    let answers = Arc::new(guard.try_clone()?);
     let mut guard = UnixStream::from_std(guard)?;
     let deadline = Duration::from_millis(guard.read_u64().await?);
     let units = payload.units();
@@ -72,7 +92,9 @@ pub async fn run(payload: &Payload, exec_socket: Option<&Path>) -> io::Result<()
     };
     let instance = async {
         match &payload.kind {
-            Kind::Command(command) => run_command(command, orders, &main_pid).await,
+            Kind::Command(command) => {
+                run_command(command, launch, Arc::clone(&answers), orders, &main_pid).await
+            }
             Kind::Units(units) => run_units(units, orders).await,
             Kind::Compose(project) => run_project(project, orders).await,
         }
@@ -82,9 +104,7 @@ pub async fn run(payload: &Payload, exec_socket: Option<&Path>) -> io::Result<()
         () = obey(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
         never = exec::serve(commands, running) => match never {},
     };
-    // The guard may be gone.
-    let _ = guard.write_all(how.as_bytes()).await;
-    let _ = guard.shutdown().await;
+    News::Ended(how).tell(&answers);
     payload.kill_with_descendants();
     Ok(())
 }
@@ -128,18 +148,22 @@ fn send_signal(pid: u32, order: u64) {
 /// shell.
 async fn run_command(
     command: &[OsString],
+    launch: &Launch,
+    guard: Arc<std::os::unix::net::UnixStream>,
     mut orders: mpsc::UnboundedReceiver<u64>,
     main_pid: &Cell<u32>,
 ) -> io::Result<String> {
     let mut child_ended = signal(SignalKind::child())?;
-    let child = Command::new(OWN_PROGRAM)
+    let mut child = Command::new(OWN_PROGRAM);
+    child
         .args(["dev-child", "--parent", &std::process::id().to_string(), "--"])
         .args(command)
         .stdin(Stdio::null())
-        .process_group(0)
-        .spawn()?;
-    main_pid.set(child.id());
-    let main = Pid::from_child(&child);
+        .process_group(0);
+    let tell = move |refused| News::Refused(one_line(&format!("{refused}"))).tell(&guard);
+    let child = launch.start(child, tell).await?;
+    let main = Pid::from_raw(child.pid.cast_signed());
+    main_pid.set(child.pid);
     let mut how = None;
     let mut is_terminating = false;
     loop {
@@ -149,12 +173,12 @@ async fn run_command(
                 is_terminating = true;
                 terminate_descendants();
             } else if how.is_none() {
-                send_signal(child.id(), order);
+                send_signal(child.pid, order);
             },
         }
         let has_children = loop {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if pid == main => {
+                Ok(Some((pid, status))) if Some(pid) == main => {
                     how = Some(ExitStatus::from_raw(status.as_raw()).to_string());
                 }
                 Ok(Some(_)) => {}
@@ -162,6 +186,7 @@ async fn run_command(
             }
         };
         if let Some(how) = how.take_if(|_| !has_children || !is_terminating) {
+            child.settle().await;
             return Ok(how);
         }
     }

@@ -24,6 +24,7 @@
 
 mod call;
 mod calls;
+pub mod client_source;
 mod codec;
 mod connection;
 mod error;

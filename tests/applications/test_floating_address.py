@@ -60,9 +60,9 @@ def run_everywhere(site, health, local, script):
     bind = f'mount --bind "$LITEFS_PY_APP_DATA" {local}/app; cd {local}/app; {script}'
     for machine in site.nodes:
         command = ["unshare", "--mount", "sh", "-ec", bind]
-        site.guard(
-            machine, "app", "--health", f"http://127.0.0.1:{TO}{health}", command=command
-        ).start()
+        # A confined command cannot mount.
+        options = ["--health", f"http://127.0.0.1:{TO}{health}", "--local", "/"]
+        site.guard(machine, "app", *options, command=command).start()
     wait_for(lambda: ask(site, health), START, "the first answer")
 
 

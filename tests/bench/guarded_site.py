@@ -53,7 +53,7 @@ class GuardedSite:
     ) -> Iterator[Guard]:
         """Runs the command under `litefs-py run` on the leader, with two standbys. Yields the leader's guard."""
         options = {"address": None, "command": list(command), "ports": ports or (None, None)}
-        guards = []
+        guards, flags = [], [*flags, "--local", str(self.site.directory)]
         for machine in sorted(self.site.nodes, key=lambda machine: machine is not self.holder):
             guards.append(self.site.guard(machine, name, *flags, **options).start())
             wait_for_state(machine, name, "running", deadline=4 * LONG)

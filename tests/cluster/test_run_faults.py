@@ -514,3 +514,24 @@ def test_a_node_that_keeps_ending_is_restarted_ever_more_slowly(tmp_path):
     finally:
         process.terminate()
         end_process(process)
+
+
+def test_a_forwarded_client_keeps_its_address(site, name):
+    """Rule 168. A client of another family than the instance's port gets an address that stands for none."""
+    holder = site.nodes[0]
+    site.run_application(name, holder)
+    for number, machine in enumerate(site.nodes, 1):
+        assert site.answer(host=machine.address)["client"] == site.network.address("client")
+        assert site.answer(host=f"fd77::{number}")["client"] == "192.0.0.8"
+        assert site.call(lambda: get("127.0.0.1", PORT), on=machine)["client"] == "127.0.0.1"
+    while site.guards:
+        site.guards.pop().stop()
+    assert str(TO) not in run("ip", "-n", holder.name, "rule").stdout
+
+
+def test_without_the_rights_for_that_a_client_does_not_look_like_localhost(site, name):
+    holder, other, _ = site.nodes
+    for machine in (holder, other):
+        weak = [*machine.inside, "setpriv", "--bounding-set=-net_admin,-net_raw,-sys_admin"]
+        site.guard(machine, name, address=None, inside=weak).start()
+        assert site.answer(host=machine.address)["client"] == holder.address

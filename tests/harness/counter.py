@@ -79,6 +79,7 @@ class Handler(socketserver.StreamRequestHandler):
                 return
             answer = {**WHO, "pid": os.getpid(), "header": header, **counter.answer(words[1])}
             answer["port"] = self.server.server_address[1]
+            answer["client"] = self.client_address[0]
             body = json.dumps(answer).encode()
             status = "200 OK" if counter.is_healthy or words[1] != "/health" else "503 Sick"
             head = f"HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"

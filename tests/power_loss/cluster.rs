@@ -445,6 +445,8 @@ impl Node {
         command.args(["run", "history", "--write-behind", "--lease", "2s", "--config"]);
         command
             .arg(self.directory.join("config.yml"))
+            .arg("--local")
+            .arg(logs)
             .args(["--", "python3", HISTORY, "run"])
             .arg(logs);
         command.stdout(log.try_clone().unwrap()).stderr(log);

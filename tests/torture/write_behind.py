@@ -21,7 +21,17 @@ class WriteBehind:
         self.database = f"{self.name}/steps.db"
         options = {"ports": (None, None), "command": [*HISTORY, "run", logs]}
         self.guards = [
-            Guard(node, self.name, "--write-behind", "--lease", "2s", inside=node.inside, **options)
+            Guard(
+                node,
+                self.name,
+                "--write-behind",
+                "--lease",
+                "2s",
+                "--local",
+                logs,
+                inside=node.inside,
+                **options,
+            )
             for node in nodes
         ]
         self.over = threading.Event()

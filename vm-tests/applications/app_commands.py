@@ -164,8 +164,8 @@ with subtest("a definition comes back from the backup, and runs only when root a
 
 with subtest("a database outside the directory and an empty directory are reported"):
     said(n1, "litefs-py app remove shop --yes")
-    command = "python3 /usr/local/share/counter.py /root"
+    command = "python3 /usr/local/share/counter.py /var/tmp"
     said(n1, f"litefs-py app add stray --to :8080 --yes -- {command}")
-    until_listed(n2, "stray: it is not protected on n1: it writes the database /root/counts.db")
+    until_listed(n2, "stray: it is not protected on n1: it writes the database /var/tmp/counts.db")
     until_listed(n2, "its directory /litefs/stray stays empty", timeout=90)
-    t.assertIn("/root/counts.db", n2.execute("litefs-py status")[1])
+    t.assertIn("/var/tmp/counts.db", n2.execute("litefs-py status")[1])

@@ -247,7 +247,6 @@ def sandbox(node, unit):
         f"systemd-analyze security {unit}",
         f"grep -E '^(Cap|NoNewPrivs|Seccomp|Umask)' {process}/status",
         f"grep -c '^Uid:.0' {process}/status || true",
-        f"findmnt --task {process[6:]} --noheadings --output VFS-OPTIONS --mountpoint / | tail -1 | cut -c1-2",
     )
 
 
@@ -293,6 +292,9 @@ for name, (units, directories) in SHAPES.items():
             until_recorded(n3, on_mount(name, directory), "n1 n1 n2")
         for unit in set(units) & set(LASTING):
             t.assertEqual(sandbox(n2, unit), plain[unit])
+            process = until_started(n2, unit).strip()
+            root = f"findmnt --task {process} --noheadings --output VFS-OPTIONS --mountpoint /"
+            n2.succeed(f"{root} | tail -1 | grep ^ro")
 
 with subtest("their companions have moved with them"):
     t.assertEqual((active(n1), active(n2)), ([], LASTING))

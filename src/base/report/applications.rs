@@ -1,6 +1,7 @@
 //! Applications that run on one machine at a time, as the API reports them and as their guards describe them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,9 @@ pub const EXEC_SOCKET: &str = "exec.sock";
 
 /// The protocol of a tunnel that carries resets too, in the header `Upgrade`.
 pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
+
+/// The header that has the address of the client for which a tunnel is opened.
+pub const TUNNEL_CLIENT: &str = "x-forwarded-for";
 
 /// The options on which all guards of an application have to agree.
 // The log stores this type, so a new field needs a new format.
@@ -249,6 +253,15 @@ pub enum InstanceReport {
     },
 }
 
+/// The addresses from which forwarded clients can come to an instance that listens on localhost.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ClientSources {
+    /// An address of the machine for each family in which it has another than that of localhost.
+    pub own: Vec<IpAddr>,
+    /// The ports of the instance that can answer any address, so that a client keeps its own.
+    pub routed_back: Vec<SocketAddr>,
+}
+
 /// What a guard tells its node twice a second.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct GuardReport {
@@ -265,6 +278,9 @@ pub struct GuardReport {
     /// The TCP port at which clients reach the application from other machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// Without these, forwarded clients come from whatever address the kernel chooses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<ClientSources>,
     pub instance: InstanceReport,
     /// The guard is about to exit.
     pub is_leaving: bool,

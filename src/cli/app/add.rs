@@ -69,6 +69,7 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
 pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Failure> {
     let refuse =
         |why: String| Err(Failure::new(Exit::Usage, format!("cannot run {}: {why}", cluster.name)));
+    cluster.check_version()?;
     let mut settings = settings::of_options(
         cluster.name,
         &definition.given,
@@ -78,10 +79,9 @@ pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<S
     if let Workload::Units { is_derived, .. } = &mut settings.workload {
         *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
     }
-    if settings.version.is_some() {
+    if settings.version.is_some() && !definition.given.compose.is_empty() {
         return refuse(
-            "--app-version is only for litefs-py run, because a definition has its own revision"
-                .into(),
+            "--app-version is not for a Compose project, whose images are pinned".into(),
         );
     }
     if settings.choices.whole.is_some() {
@@ -222,6 +222,7 @@ fn prepare(
     };
     plan::confirm(&(plan::of_adoption(cluster, &adoption, &ties) + &steps), args.yes)?;
     cluster.serve_here()?;
+    cluster.state_version(&args.given.0)?;
     while_showing("storing the definition", || {
         adoption.store_project(&cluster.store(), definition)
     })?;

@@ -15,7 +15,7 @@ use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
 use litefs_py_base::engine::{SafetyLevel, Status};
 use litefs_py_guard::definition::{Installation, SERVICE, Store};
-use litefs_py_guard::systemctl;
+use litefs_py_guard::{Options, systemctl};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -89,6 +89,19 @@ impl<'a> Cluster<'a> {
 
     pub fn status(&self) -> Result<Status, Failure> {
         block_on(async { self.target.client().await?.get("/cluster").await })
+    }
+
+    /// Fails while a machine may still go back to a release that cannot read a new definition.
+    pub fn check_version(&self) -> Result<(), Failure> {
+        Ok(self.status()?.cluster_version.require(ClusterVersion::V5, "a new definition")?)
+    }
+
+    /// An `--app-version` is that of the machine on which it was `typed`.
+    pub fn state_version(&self, typed: &Options) -> Result<(), Failure> {
+        Ok(typed
+            .app_version
+            .iter()
+            .try_for_each(|version| self.installation().state_version(version))?)
     }
 
     pub fn barrier(&self) -> Result<(), Failure> {

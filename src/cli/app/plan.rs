@@ -79,7 +79,8 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
         "the images are pinned, so an updater such as Watchtower skips them; use docker compose pull and up, or app update --pull".to_owned()
     }));
     if let Workload::Command(words) = &adoption.settings().workload {
-        let user = if cluster.dev.is_some() { "you" } else { "root" };
+        let own = if cluster.dev.is_some() { "you" } else { "root" };
+        let user = adoption.settings().user.as_deref().unwrap_or(own);
         notes.push(format!(
             "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
             data.display()
@@ -92,6 +93,9 @@ pub fn of_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> S
             }),
         );
     }
+    notes.extend(adoption.is_confined().then(|| {
+        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs and caches".to_owned()
+    }));
     notes.extend(
         (!cluster.is_served_here()).then(|| format!("{SERVICE} will be enabled on this machine")),
     );

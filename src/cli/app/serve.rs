@@ -167,8 +167,10 @@ pub fn installed(
     let definition = cluster.installation().definition()?;
     let mut settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
     let directory = cluster.installation().directory().to_owned();
+    let version_file =
+        definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());
     settings.installation =
-        Some(Installed { directory, config: normalize(&cluster.target.config) });
+        Some(Installed { directory, config: normalize(&cluster.target.config), version_file });
     // A machine that has missed an update does not take over.
     settings.version = Some(approval.revision.to_string());
     if let Workload::Compose { original_file, .. } = &mut settings.workload {

@@ -74,6 +74,11 @@ impl Proof {
     }
 }
 
+fn is_untroubled(application: &ApplicationStatus) -> bool {
+    application.state == ApplicationState::Running
+        && application.active_findings().is_none_or(|findings| findings.trouble.is_none())
+}
+
 /// Waits until this revision is ready, or with `is_proven` until it is steady.
 pub fn await_start(
     cluster: &Cluster<'_>,
@@ -91,7 +96,7 @@ pub fn await_start(
     let status = cluster.wait("the start", timeout, |status, application| {
         verdict = match application {
             Some(one) if one.version.as_ref() != Some(&version) => None,
-            Some(one) if !is_proven && one.state == ApplicationState::Running => Some(Ok(())),
+            Some(one) if !is_proven && is_untroubled(one) => Some(Ok(())),
             Some(one) if one.failure.is_some() && one.state != ApplicationState::Running => {
                 views::trouble(one).map(Err)
             }

@@ -237,6 +237,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         );
         plan::confirm(&(plan::of_adoption(&cluster, &adoption, &ties) + &steps), args.common.yes)?;
         cluster.serve_here()?;
+        cluster.state_version(&args.common.given.0)?;
         let _progress = Progress::start("storing the definition");
         adoption.store_project(&store, &mut definition)?;
         store.encode(&definition)?;

@@ -40,6 +40,8 @@ pub struct WatchdogArgs {
     application: Option<String>,
     #[arg(long)]
     exec_socket: Option<PathBuf>,
+    #[command(flatten)]
+    launch: guard::Launch,
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -141,7 +143,7 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
             Some(name) => Payload::installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
             None => Payload::of_command(args.command.clone()),
         };
-        guard::run_watchdog(&payload, args.exec_socket.as_deref()).await
+        guard::run_watchdog(&payload, &args.launch, args.exec_socket.as_deref()).await
     };
     block_on(async {
         watch().await.map_err(|error| {

@@ -1,5 +1,7 @@
 //! The node's API, as a guard uses it.
 
+use std::net::IpAddr;
+
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
@@ -72,12 +74,17 @@ impl Node for ApiNode {
         })
     }
 
-    fn connect(&self, epoch: u64, port: usize) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
+    fn connect(
+        &self,
+        epoch: u64,
+        port: usize,
+        client: IpAddr,
+    ) -> BoxedFuture<'_, Result<Side, ApplicationError>> {
         Box::pin(async move {
             // A node of version 0.2 refuses this parameter.
             let port = if port == 0 { String::new() } else { format!("&port={port}") };
             let path = format!("{}/connections?epoch={epoch}{port}", self.path);
-            let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL).await;
+            let upgraded = self.client.upgrade(&path, CHUNKED_TUNNEL, Some(client)).await;
             let (tunnel, has_chunks) =
                 upgraded.map_err(|failure| ApplicationError::Unavailable(failure.message))?;
             Ok(Side::tunnel(tunnel, has_chunks))

@@ -1,9 +1,8 @@
-//! Tells the other machines of the network that an address is here now, so that they update their caches, and lets
-//! connections close cleanly after it has moved away.
+//! Tells the other machines of the network that an address is here now, so that they update their caches.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with, sockopt,
@@ -76,18 +75,4 @@ pub fn broadcast_arp(socket: &OwnedFd, interface: u32, packet: &[u8]) -> io::Res
         )
     };
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-/// Sets `IP_TRANSPARENT`, which accepted connections inherit. With it, the kernel sends from an address that the
-/// machine does not have (`inet_sk_flowi_flags`, `include/net/inet_sock.h`).
-#[expect(unsafe_code, reason = "neither std nor rustix has this option")]
-pub fn allow_any_source(socket: BorrowedFd<'_>) -> io::Result<()> {
-    let descriptor = socket.as_raw_fd();
-    let on: libc::c_int = 1;
-    let value = (&raw const on).cast();
-    let bytes = size_of_val(&on) as libc::socklen_t;
-    // SAFETY: the descriptor is open, and the kernel only reads `bytes` bytes of `on` during the call.
-    let result =
-        unsafe { libc::setsockopt(descriptor, libc::SOL_IP, libc::IP_TRANSPARENT, value, bytes) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -8,11 +8,12 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use super::announce::{allow_any_source, announce, open_socket};
+use super::announce::{announce, open_socket};
 use super::netlink::{self, Address, Link};
 use super::probe::{Rival, find_rival};
 use crate::blocking;
 use crate::error::GuardError;
+use litefs_py_mesh::client_source::allow_any_source;
 
 /// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
 const FIRST_ANNOUNCEMENTS: u32 = 10;

@@ -1,10 +1,12 @@
-//! The floating address, which is on the machine that runs the instance.
+//! The floating address, which is on the machine that runs the instance, and the [`sources`] of forwarded clients.
 
 mod announce;
 mod floating;
 mod netlink;
 mod probe;
+mod sources;
 mod vacancy;
 
 pub use floating::{AddressSpec, FloatingAddress, address_bits};
+pub use sources::Sources;
 pub use vacancy::Vacancy;

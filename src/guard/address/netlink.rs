@@ -1,8 +1,8 @@
-//! The few requests to the kernel that a floating address needs (`netlink(7)`, `rtnetlink(7)`). They block only
+//! The few requests to the kernel that addresses need (`netlink(7)`, `rtnetlink(7)`). They block only
 //! briefly.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
@@ -25,6 +25,20 @@ const IFA_F_NOPREFIXROUTE: u32 = 0x200;
 
 /// The metric of a route that the guard adds. The routes of network managers have lower ones, and so win.
 const ROUTE_METRIC: u32 = 1 << 20;
+
+/// From `linux/fib_rules.h`, which the libc crate lacks.
+const FRA_SRC: u16 = 2;
+const FRA_PRIORITY: u16 = 6;
+const FRA_TABLE: u16 = 15;
+const FRA_PROTOCOL: u16 = 21;
+const FRA_IP_PROTO: u16 = 22;
+const FRA_SPORT_RANGE: u16 = 23;
+const FR_ACT_TO_TBL: u8 = 1;
+
+/// The routing table that delivers everything locally, and the priority of the rules that lead there. It comes before
+/// those of VPNs.
+const LOCAL_TABLE: u32 = 4321;
+const RULE_PRIORITY: u32 = 43;
 
 /// An address on an interface.
 #[derive(Debug, Clone, Copy)]
@@ -228,4 +242,40 @@ impl Address {
     pub fn forget_neighbour(&self) -> io::Result<()> {
         done_despite(&[libc::ENOENT], request(libc::RTM_DELNEIGH, 0, &self.neighbour()))
     }
+}
+
+/// `systemd-networkd` removes all foreign rules and routes, except those that are marked as the kernel's.
+fn rule_of(port: SocketAddr) -> Vec<u8> {
+    let source = octets(port.ip());
+    [
+        // These two are `fib_rule_hdr`.
+        vec![family(port.ip()), 0, 8 * source.len() as u8, 0, 0, 0, 0, FR_ACT_TO_TBL],
+        vec![0; 4],
+        attribute(FRA_SRC, &source),
+        attribute(FRA_IP_PROTO, &[libc::IPPROTO_TCP as u8]),
+        attribute(FRA_SPORT_RANGE, &[port.port().to_ne_bytes(); 2].concat()),
+        attribute(FRA_TABLE, &LOCAL_TABLE.to_ne_bytes()),
+        attribute(FRA_PRIORITY, &RULE_PRIORITY.to_ne_bytes()),
+        attribute(FRA_PROTOCOL, &[libc::RTPROT_KERNEL]),
+    ]
+    .concat()
+}
+
+/// Delivers all that is sent from this TCP port on this machine, whatever its destination (`ip-rule(8)`).
+pub fn route_back(port: SocketAddr) -> io::Result<()> {
+    let route = [
+        // These three are `rtmsg`.
+        vec![family(port.ip()), 0, 0, 0],
+        vec![libc::RT_TABLE_UNSPEC, libc::RTPROT_KERNEL, libc::RT_SCOPE_HOST, libc::RTN_LOCAL],
+        vec![0; 4],
+        attribute(libc::RTA_TABLE, &LOCAL_TABLE.to_ne_bytes()),
+        attribute(libc::RTA_OIF, &link("lo")?.index.to_ne_bytes()),
+    ];
+    let flags = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
+    done_despite(&[libc::EEXIST], request(libc::RTM_NEWROUTE, flags, &route.concat()))?;
+    done_despite(&[libc::EEXIST], request(libc::RTM_NEWRULE, flags, &rule_of(port)))
+}
+
+pub fn remove_route_back(port: SocketAddr) -> io::Result<()> {
+    request(libc::RTM_DELRULE, 0, &rule_of(port)).map(drop)
 }

@@ -3,7 +3,8 @@
 //! [`model`] is the project as Compose has resolved it into a [`config`], and [`layout`] decides which of its volumes move
 //! to the mount. The result is one more Compose file, with which [`project`] runs it. [`containers`] and [`images`] ask the
 //! [`docker`] engine what is on this machine, and [`requirements`] says what has to be there. [`started`] compares the
-//! containers with the model, [`condition`] judges them, and [`habits`] notices when somebody replaces them.
+//! containers with the model, [`condition`] judges them, and [`habits`] notices when somebody replaces them. Their own
+//! [`layer`] is watched for data.
 
 mod condition;
 pub mod config;
@@ -11,6 +12,7 @@ mod containers;
 mod docker;
 pub(crate) mod habits;
 pub(crate) mod images;
+pub(crate) mod layer;
 mod layout;
 mod model;
 mod project;

@@ -108,6 +108,9 @@ impl Adoption {
         let is_new = last.is_none();
         let earlier = last.and_then(|last| last.observed.as_ref());
         settings.choices.files.extend(earlier.iter().flat_map(|it| it.files.clone()));
+        if matches!(settings.workload, Workload::Command(_)) && settings.user.is_none() {
+            settings.user = last.and_then(|last| last.options.user.clone());
+        }
         let mut seen = Observation::begin(&mut settings, earlier, is_new).await?;
         settings.mode = Mode::Adopted(Box::new(seen.observed.clone()));
         let payload = Payload::resolve(&settings).await?;
@@ -378,6 +381,7 @@ impl Adoption {
         definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
         let options = &mut definition.options;
         options.data = Some(self.settings.data());
+        options.user.clone_from(&self.settings.user);
         if self.capture.is_some() {
             options.replicate.clone_from(&self.settings.choices.replicate);
         } else {
@@ -491,6 +495,10 @@ impl Adoption {
 
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    pub fn is_confined(&self) -> bool {
+        self.payload.confinement.writable().is_some()
     }
 
     /// Whether it is a command without directories of its own, so that nothing has to be stopped or copied.

@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use super::{Definition, Store, editable, format, local_images};
+use crate::app_version;
 use crate::compose::{PROJECT_DIRECTORY, Project};
 use crate::error::{GuardError, failed};
 use crate::paths::guard_directory;
@@ -69,6 +70,23 @@ impl Installation {
     /// Where an update keeps a copy of the data while it runs.
     pub fn undo_directory(&self) -> PathBuf {
         self.directory.with_file_name(".undo").join(&self.name)
+    }
+
+    /// It is beside the installation, because `app add` writes it before there is one.
+    pub fn version_file(&self) -> PathBuf {
+        self.directory.with_file_name(".versions").join(&self.name)
+    }
+
+    /// Keeps the `--app-version` that root has typed on this machine.
+    pub fn state_version(&self, version: &str) -> Result<(), GuardError> {
+        let path = self.version_file();
+        let state = || {
+            path.parent()
+                .iter()
+                .try_for_each(|it| DirBuilder::new().recursive(true).mode(0o700).create(it))?;
+            app_version::write(&path, version)
+        };
+        state().map_err(failed("write", &path))
     }
 
     pub fn project_directory(&self) -> PathBuf {
@@ -202,6 +220,8 @@ impl Installation {
                 let _ = fs::remove_file(unit_file);
                 remove_tree(&guard_directory(&self.name))?;
             }
+            // It is missing unless a version was stated.
+            let _ = fs::remove_file(self.version_file());
             return remove_tree(&self.directory);
         };
         let write = |name: &str, bytes: serde_json::Result<Vec<u8>>| {

@@ -1,17 +1,20 @@
 //! Looks at an application on this machine, and completes its settings by what it sees. It changes nothing.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::accounts::Accounts;
+use crate::accounts::{Accounts, User};
 use crate::compose::{
     Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
 };
+use crate::confinement::{Writable, directory_to_choose};
 use crate::error::GuardError;
+use crate::gaps::is_database;
 use crate::needs::Need;
-use crate::observation::{Observed, Process, list, listening_ports, numbers_in};
+use crate::observation::{Observed, Process, list, listening_ports, numbers_in, path_in};
 use crate::payload::Payload;
-use crate::places::{Place, belongs_to_the_machine};
+use crate::places::{Place, belongs_to_the_machine, undecided};
 use crate::settings::{Settings, Workload};
 use crate::systemd::software::{packages_of, settings_files};
 use crate::systemd::{DropIn, Evidence, Units};
@@ -55,7 +58,51 @@ fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTre
     numbers
 }
 
+/// The user that a new command runs as by default. Returns `None` for the guard's own, and if there is no data yet.
+fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
+    let own = [settings.data()];
+    let tops =
+        if settings.choices.replicate.is_empty() { &own[..] } else { &settings.choices.replicate };
+    let owners: BTreeSet<_> =
+        tops.iter().filter_map(|top| Some(top.metadata().ok()?.uid())).collect();
+    let ask =
+        |why: String| GuardError::Usage(format!("{why}; say with --user whom the command runs as"));
+    match Vec::from_iter(owners)[..] {
+        [] => Ok(None),
+        [uid] if uid == User::current().uid => Ok(None),
+        [uid] => match User::named(&uid.to_string()) {
+            Ok(user) => Ok(Some(user.name)),
+            Err(_) => Err(ask(format!("its data belongs to the number {uid}, which no user has"))),
+        },
+        _ => Err(ask(format!(
+            "{} belong to different users",
+            list(tops.iter().map(|top| top.display()))
+        ))),
+    }
+}
+
 impl Observation {
+    /// Fails if the application is writing where it could not any more. Notes the other directories that a command names.
+    fn check_writes(&mut self, settings: &Settings, writable: &Writable) -> Result<(), GuardError> {
+        let written = self.processes.iter().flat_map(|process| &process.written);
+        let refused = written.filter(|path| path.is_file() && !writable.includes(path));
+        let directories: BTreeSet<_> =
+            refused.map(|path| directory_to_choose(path).display().to_string()).collect();
+        undecided(&settings.name, &Vec::from_iter(directories))?;
+        if let Workload::Command(words) = &settings.workload {
+            let named = words.iter().skip(1).filter_map(|word| path_in(word.as_encoded_bytes()));
+            let closed = named
+                .filter(|path| !writable.includes(path) && (path.is_dir() || is_database(path)));
+            self.notes.extend(closed.map(|path| {
+                format!(
+                    "it can only read {}; if it writes there, give --replicate or --local",
+                    path.display()
+                )
+            }));
+        }
+        Ok(())
+    }
+
     /// The first look, from which the places follow. `last` is what the last definition has, if this is an update.
     pub async fn begin(
         settings: &mut Settings,
@@ -64,6 +111,9 @@ impl Observation {
     ) -> Result<Self, GuardError> {
         let mut seen = Self { observed: last.cloned().unwrap_or_default(), ..Self::default() };
         match &mut settings.workload {
+            Workload::Command(_) if is_new && settings.user.is_none() => {
+                settings.user = owner_of_data(settings)?
+            }
             Workload::Command(_) => {}
             Workload::Units { units, is_derived } => {
                 units.all().try_for_each(|unit| unit.check(DropIn::Lasting))?;
@@ -104,6 +154,10 @@ impl Observation {
         if let Some(units) = payload.units() {
             self.observe_units(units, settings, &payload.places);
         }
+        if let Some(writable) = payload.confinement.writable() {
+            self.check_writes(settings, writable)?;
+        }
+        self.notes.extend(payload.confinement.gap());
         if let Some((project, (model, layout))) = payload.planned_project() {
             self.observed.needs = observe_needs(&project.docker, model, layout).await?;
             self.observe_services(model, &settings.name);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::needs::Need;
 pub use ports::{Port, Protocol, listening_ports, numbers_in, ports_of_machine};
-pub use process::{FileId, Process, find_user_of, written_files};
+pub use process::{FileId, Process, find_user_of, path_in, written_files};
 
 /// The part of a definition that does not follow from its options.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -87,7 +87,7 @@ pub fn find_user_of(except: &[u32], is_wanted: impl Fn(FileId, bool) -> bool) ->
 }
 
 /// A word such as `/srv/a` or `--data=/srv/a`.
-fn path_in(word: &[u8]) -> Option<PathBuf> {
+pub fn path_in(word: &[u8]) -> Option<PathBuf> {
     let value = word.rsplit(|byte| *byte == b'=').next()?;
     value.starts_with(b"/").then(|| OsStr::from_bytes(value).into())
 }

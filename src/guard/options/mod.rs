@@ -51,10 +51,16 @@ pub struct Options {
     #[arg(long, value_name = "PATH", requires = "data", conflicts_with = "compose")]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub data_at: Option<PathBuf>,
-    /// Leave this path or Compose volume on each machine. A failover does not take it along.
+    /// Leave this path or Compose volume on each machine, and let a service or a command write there. A failover does not
+    /// take it along.
     #[arg(long, value_name = "PATH")]
     #[serde(with = "many", skip_serializing_if = "Vec::is_empty")]
     pub local: Vec<PathBuf>,
+    /// Run the command as this user, who is given its data. By default, `app add` takes the owner of its data, and `run`
+    /// the guard's user.
+    #[arg(long, value_name = "USER")]
+    #[serde(with = "one", skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     /// Accept clients here, such as :3000, and forward them to wherever the application runs. For several ports, repeat
     /// --listen and --to, in the same order on all machines.
     #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::parse)]
@@ -111,6 +117,7 @@ pub struct Options {
     #[serde(with = "switch", skip_serializing_if = "Not::not")]
     pub apart: bool,
     /// The application's version on this machine. A machine with an older version than the last one does not take over.
+    /// For an added service or command, state it on each machine with `app update`.
     #[arg(long, value_name = "VERSION")]
     #[serde(with = "one", skip_serializing_if = "Option::is_none")]
     pub app_version: Option<String>,
@@ -149,7 +156,7 @@ pub enum Arity {
 
 impl Options {
     /// Only `litefs-py run` takes these.
-    pub const OF_RUN: [&str; 2] = ["data-at", "app-version"];
+    pub const OF_RUN: [&str; 1] = ["data-at"];
 
     /// The long names of all options.
     pub fn arities() -> BTreeMap<String, Arity> {

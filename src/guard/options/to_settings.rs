@@ -142,6 +142,8 @@ impl Options {
             fault(&["health", "health-command"], "give either --health or --health-command")
         } else if !self.env_file.is_empty() && self.compose.is_empty() {
             fault(&["compose", "env-file"], "--env-file needs --compose")
+        } else if self.user.is_some() && !(self.compose.is_empty() && self.unit.is_empty()) {
+            fault(&["user"], "--user is for a command; a unit or a Compose file names its own")
         } else if self.with.iter().any(|other| other == name || !is_valid_name(other)) {
             fault(&["with"], "--with takes the name of another application")
         } else if [self.health_interval, self.health_timeout].contains(&Some(Duration::ZERO)) {
@@ -229,6 +231,7 @@ impl Options {
                 whole: self.data_at.clone(),
                 files: [].into(),
             },
+            user: self.user.clone(),
             with: self.with.clone(),
             mode: Mode::ByHand,
             installation: None,

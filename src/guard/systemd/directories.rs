@@ -4,13 +4,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::properties::{Properties, path_in, words};
-use super::units::{Units, numbers_of};
+use super::units::Units;
+use crate::accounts::User;
 use crate::error::GuardError;
 use crate::places::{Choices, Place, belongs_to_the_machine, normalize, undecided};
 use crate::tool;
 
-const PROPERTIES: &str =
-    "StateDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
+pub(super) const PROPERTIES: &str = "StateDirectory,ConfigurationDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
 
 /// The directories that hold a service's state, and the others that it may write.
 fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
@@ -31,6 +31,13 @@ fn directories(shown: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<P
     [state, writable.filter(|path| !is_state(path) && !belongs_to_the_machine(path)).collect()]
 }
 
+/// What a service can write even if all else is read-only, apart from its logs, caches and files of a run.
+pub(super) fn own_writable(shown: &Properties) -> Vec<PathBuf> {
+    let settings = words(shown.get("ConfigurationDirectory"));
+    let settings = settings.iter().map(|name| Path::new("/etc").join(path_in(name)));
+    directories(shown, |_| false).into_iter().flatten().chain(settings).collect()
+}
+
 /// Creates what packages expect below a directory (`tmpfiles.d(5)`). At boot, their rules reach only the local disk.
 pub fn create_tmpfiles(directory: &Path) {
     let mut command = tool::command("systemd-tmpfiles");
@@ -48,8 +55,9 @@ pub fn derive_places(
     let mut state = Vec::new();
     let mut writable = Vec::new();
     for unit in units.all().filter(|unit| unit.is_service()) {
-        let shown = unit.show(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
-        let uid = numbers_of(shown.get("User")).map_or(0, |(uid, _)| uid);
+        let shown =
+            unit.show_unconfined(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
+        let uid = User::named(shown.get("User")).map_or(0, |user| user.uid);
         let is_its_own = |path: &Path| uid != 0 && path.metadata().is_ok_and(|it| it.uid() == uid);
         let [its_state, its_writable] = directories(&shown, is_its_own);
         state.extend(its_state);

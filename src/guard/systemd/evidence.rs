@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::accounts::Accounts;
 use crate::gaps::is_database;
 use crate::observation::Process;
-use crate::places::{Choices, belongs_to_the_machine, is_of_the_system};
+use crate::places::{Choices, belongs_to_the_machine, is_of_a_run, is_of_the_system};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 
 /// Each directory in one of these belongs to one application (`file-hierarchy(7)`).
@@ -20,9 +20,6 @@ const IN_HOME: [&str; 4] = [".", ".local/share/", ".local/state/", ".config/"];
 
 /// Several unrelated services run as these.
 const SHARED_USERS: [&str; 5] = ["www-data", "daemon", "mail", "nginx", "apache"];
-
-/// A file with one of these extensions is no data by itself.
-const OF_A_RUN: [&str; 5] = ["log", "pid", "lock", "sock", "out"];
 
 /// The first number of a person's account (`login.defs(5)`).
 const UID_MIN: u32 = 1000;
@@ -91,10 +88,10 @@ impl Evidence<'_> {
     /// The files with data that the processes are writing.
     pub fn written(&self) -> BTreeSet<&PathBuf> {
         let is_data = |path: &&PathBuf| {
-            let is_of_a_run =
-                path.extension().is_some_and(|it| OF_A_RUN.iter().any(|known| it == *known));
             let is_cached_database = path.starts_with("/var/cache") && is_database(path);
-            path.is_file() && !is_of_a_run && (is_cached_database || !belongs_to_the_machine(path))
+            path.is_file()
+                && !is_of_a_run(path)
+                && (is_cached_database || !belongs_to_the_machine(path))
         };
         self.processes.iter().flat_map(|process| &process.written).filter(is_data).collect()
     }

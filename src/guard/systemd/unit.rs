@@ -9,6 +9,7 @@ use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
 use super::properties::Properties;
+use super::sandbox;
 use crate::cgroup;
 use crate::clock::since_boot;
 use crate::error::GuardError;
@@ -104,8 +105,8 @@ impl Unit {
         Path::new(PERMITS).join(&self.0)
     }
 
-    fn drop_in(&self, kind: DropIn) -> PathBuf {
-        Path::new(kind.directory()).join(format!("{}.d", self.0)).join(DROP_IN)
+    pub(super) fn drop_in(&self, kind: DropIn, name: &str) -> PathBuf {
+        Path::new(kind.directory()).join(format!("{}.d", self.0)).join(name)
     }
 
     /// The name without its instance and its suffix.
@@ -215,10 +216,14 @@ impl Unit {
         if !self.show("RootDirectory,RootImage")?.0.values().all(String::is_empty) {
             text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", word(&program));
         }
-        let path = self.drop_in(drop_in);
         fs::create_dir_all(PERMITS)?;
+        self.write_drop_in(drop_in, DROP_IN, &text)
+    }
+
+    pub(super) fn write_drop_in(&self, kind: DropIn, name: &str, text: &str) -> io::Result<()> {
+        let path = self.drop_in(kind, name);
         path.parent().iter().try_for_each(fs::create_dir_all)?;
-        write_unit_file(&path, &text)
+        write_unit_file(&path, text)
     }
 
     /// Reloads systemd unless it has the present version of a file of this unit. A reload takes seconds on a slow
@@ -235,12 +240,13 @@ impl Unit {
     }
 
     pub(super) fn has_drop_in(&self) -> bool {
-        self.drop_in(DropIn::Lasting).exists()
+        self.drop_in(DropIn::Lasting, DROP_IN).exists()
     }
 
     pub fn remove_drop_in(&self) {
-        for path in [DropIn::UntilReboot, DropIn::Lasting].map(|kind| self.drop_in(kind)) {
-            // At least one is missing, and the directory may have the user's own drop-ins.
+        let of_kind = |kind| [DROP_IN, sandbox::DROP_IN].map(|name| self.drop_in(kind, name));
+        for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(of_kind) {
+            // Some are missing, and the directory may have the user's own drop-ins.
             let _ = fs::remove_file(&path);
             let _ = path.parent().map(fs::remove_dir);
         }

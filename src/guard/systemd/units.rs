@@ -9,10 +9,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::properties::Properties;
+use super::sandbox;
 use super::unit::{DROP_IN, DropIn, Unit, systemctl, write_unit_file};
+use crate::accounts::User;
+use crate::confinement::Writable;
 use crate::health::{Condition, Inquiry, Stage};
 use crate::observation::{Observed, listening_ports};
-use crate::owners::renumber;
+use crate::owners;
 use crate::places::HOST_DIRECTORY;
 use crate::tool;
 use litefs_py_base::procfs::own_program;
@@ -35,15 +38,6 @@ pub struct Units {
     /// The application is up while this service is.
     pub main: Unit,
     pub others: Vec<Unit>,
-}
-
-/// The numbers of a user and its group on this machine.
-pub(super) fn numbers_of(user: &str) -> io::Result<(u32, u32)> {
-    let number = |option: &str| {
-        let printed = tool::output(tool::command("id").args([option, "--", user]))?;
-        printed.parse().map_err(io::Error::other)
-    };
-    Ok((number("-u")?, number("-g")?))
 }
 
 /// A time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`).
@@ -73,9 +67,23 @@ impl Units {
         systemctl(&[verb, &["--"], &names].concat()).map(drop)
     }
 
-    pub fn install(&self, application: &str, drop_in: DropIn) -> io::Result<()> {
+    pub fn install(
+        &self,
+        application: &str,
+        drop_in: DropIn,
+        writable: Option<&Writable>,
+    ) -> io::Result<()> {
         self.all().try_for_each(|unit| unit.install_drop_in(application, drop_in))?;
-        self.all().try_for_each(|unit| unit.load(DROP_IN))
+        self.confine(writable, drop_in)?;
+        self.all().try_for_each(|unit| unit.load(DROP_IN))?;
+        self.all().filter(|unit| unit.is_service()).try_for_each(|unit| unit.load(sandbox::DROP_IN))
+    }
+
+    /// The user of the main service. Returns `None` if systemd makes one up for each start.
+    pub fn user(&self) -> Option<User> {
+        let shown =
+            self.main.show("User,DynamicUser").ok().filter(|it| it.get("DynamicUser") != "yes")?;
+        User::named(Some(shown.get("User")).filter(|name| !name.is_empty()).unwrap_or("0")).ok()
     }
 
     /// Has dpkg lift the covers of the usual paths while it works, because the scripts of packages change the owners of
@@ -261,9 +269,9 @@ impl Units {
         self.all().flat_map(Unit::processes).collect()
     }
 
-    /// The user and group that should own the files which the units see at `path`. Returns `None` if that is root, or
+    /// The user that should own the files which the units see at `path`. Returns `None` if that is root, or
     /// if systemd sets the owner itself, as it does for a state directory.
-    fn owner_of(&self, path: &Path) -> io::Result<Option<(u32, u32)>> {
+    fn owner_of(&self, path: &Path) -> io::Result<Option<User>> {
         let services = self.all().filter(|unit| unit.is_service());
         let shown =
             services.map(|unit| unit.show("User,DynamicUser,StateDirectory,WorkingDirectory"));
@@ -275,14 +283,14 @@ impl Units {
         let owner = shown.iter().find(works_there).or(shown.first());
         let owner =
             owner.filter(|one| !one.get("User").is_empty() && one.get("DynamicUser") != "yes");
-        owner.map(|one| numbers_of(one.get("User"))).transpose()
+        owner.map(|one| User::named(one.get("User"))).transpose()
     }
 
     /// Gives `directory`, which the units see at `path`, to their user. Distributions number their system users in the
     /// order of installation, so the number can differ between machines. This is for an application whose users were not
     /// observed.
     pub fn give(&self, directory: &Path, path: &Path) -> io::Result<()> {
-        let Some((uid, gid)) = self.owner_of(path)? else { return Ok(()) };
+        let Some(User { uid, gid, .. }) = self.owner_of(path)? else { return Ok(()) };
         let found = directory.metadata()?;
         if found.uid() == 0 {
             // The directory of --data-at may already have the other places.
@@ -290,10 +298,6 @@ impl Units {
             let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);
             return if is_new { chown(directory, Some(uid), Some(gid)) } else { Ok(()) };
         }
-        if found.uid() == uid {
-            return Ok(());
-        }
-        let group = (found.gid() != 0 && found.gid() != gid).then_some((found.gid(), gid));
-        renumber(directory, &[], &[(found.uid(), uid)].into(), &group.into_iter().collect())
+        owners::give(directory, uid, gid)
     }
 }

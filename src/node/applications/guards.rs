@@ -1,6 +1,7 @@
 //! The guards on this machine: their reports go to the leader, and the node prepares the directory for each new epoch.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::messages::{Heard, keeps_changing, unavailable};
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{
-    ApplicationError, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
+    ApplicationError, ClientSources, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
 };
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_commit::AllDatabases;
@@ -127,14 +128,20 @@ impl Guards {
 
     /// Rule 60: where the instance of this epoch listens, if it runs here and is ready. So no client reaches an
     /// instance of another epoch.
-    pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<String> {
+    pub fn address_of(
+        &self,
+        name: &str,
+        epoch: u64,
+        port: usize,
+    ) -> Option<(SocketAddr, Option<ClientSources>)> {
         let all = self.leader.applications();
         all.get(name).filter(|application| !application.is_ending())?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
         let last = &guards.get(name).filter(|guard| guard.last.instance == ready)?.last;
-        last.to.iter().chain(&last.further_to).nth(port).cloned()
+        let address = last.to.iter().chain(&last.further_to).nth(port)?.parse().ok()?;
+        Some((address, last.sources.clone()))
     }
 
     pub fn request_restart(&self, name: &str, epoch: u64) {

@@ -1,9 +1,9 @@
 //! Carries a client's connection through the mesh, to the machine that runs the application.
 //!
-//! The first frame names the application and the epoch, followed by [`Wishes`]. The answer says that the instance has
-//! accepted the connection. From then on, the bytes are those of [`relay`]. Version 0.2 sends no wishes, ignores them,
-//! and answers with an empty frame.
+//! The first frame names the application and the epoch, followed by [`Wishes`] and the client's address. The answer says that the instance has
+//! accepted the connection. From then on, the bytes are those of [`relay`].
 
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use futures::future::select_ok;
 use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +24,7 @@ use super::spare_connections::{SPARE_TIME, SpareConnections};
 use litefs_py_api::{Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationError;
+use litefs_py_mesh::client_source::connect_for;
 use litefs_py_mesh::relay::{Side, relay};
 use litefs_py_mesh::{Connection, Purpose};
 
@@ -50,7 +50,7 @@ static PLACES: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
 
 type Result<T> = std::result::Result<T, ApplicationError>;
 
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 struct Wishes {
     port: usize,
     has_chunks: bool,
@@ -79,9 +79,10 @@ async fn ask(
     name: &str,
     epoch: u64,
     wishes: Wishes,
+    client: Option<IpAddr>,
 ) -> Result<(Connection, Bytes)> {
-    let request =
-        postcard::to_allocvec(&(name, epoch, wishes)).map_err(|error| unavailable(&error))?;
+    let request = postcard::to_allocvec(&(name, epoch, wishes, client))
+        .map_err(|error| unavailable(&error))?;
     connection.sender.send(request.into()).await.map_err(|error| unavailable(&error))?;
     match connection.receiver.recv().await {
         Ok(Some(answer)) if answer == WISHES_MET || wishes.port == 0 => Ok((connection, answer)),
@@ -96,7 +97,7 @@ pub async fn open(
     name: &str,
     request: TunnelRequest,
 ) -> Result<Tunnel> {
-    let TunnelRequest { epoch, port, has_chunks } = request;
+    let TunnelRequest { epoch, port, has_chunks, client } = request;
     let holder = holder(leader, name, epoch)?;
     let place = take_place()?;
     let attempt = |node: NodeId, turn: u32| {
@@ -109,11 +110,11 @@ pub async fn open(
             // the client is sent before the answer, so the request can be repeated.
             if let Some(spare) = spares.take(node)
                 && let Ok(Ok(answer)) =
-                    timeout(SPARE_TIMEOUT, ask(spare, name, epoch, wishes)).await
+                    timeout(SPARE_TIMEOUT, ask(spare, name, epoch, wishes, client)).await
             {
                 return Ok(Ok(answer));
             }
-            let answer = ask(dial(leader, node).await?, name, epoch, wishes).await;
+            let answer = ask(dial(leader, node).await?, name, epoch, wishes, client).await;
             // The holder's own refusal is final.
             if wishes.is_detour { answer.map(Ok) } else { Ok(answer) }
         }
@@ -142,13 +143,14 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
     if let Some(request) = request.strip_prefix(exec::MARK) {
         return exec::serve(leader, request, connection).await;
     }
-    let ((name, epoch), rest): ((&str, u64), _) = postcard::take_from_bytes(&request).ok()?;
-    let wishes =
-        if rest.is_empty() { Wishes::default() } else { postcard::from_bytes(rest).ok()? };
+    let ((name, epoch, wishes), rest): ((&str, u64, Wishes), _) =
+        postcard::take_from_bytes(&request).ok()?;
+    // The frame of a node of the release before ends here.
+    let client: Option<IpAddr> = postcard::from_bytes(rest).unwrap_or_default();
     if wishes.is_detour {
         let onward = async {
             let onward = dial(leader, holder(leader, name, epoch)?).await?;
-            ask(onward, name, epoch, Wishes { is_detour: false, ..wishes }).await
+            ask(onward, name, epoch, Wishes { is_detour: false, ..wishes }, client).await
         };
         let (onward, answer) = timeout(OPEN_TIMEOUT, onward).await.ok()?.ok()?;
         connection.sender.send(answer).await.ok()?;
@@ -156,9 +158,9 @@ pub async fn serve(leader: &Leader, guards: &Guards, mut connection: Connection)
         let mut instance = onward.into_stream();
         return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
-    let address = guards.address_of(name, epoch, wishes.port)?;
-    let instance = timeout(OPEN_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
-    instance.set_nodelay(true).ok()?;
+    let (address, sources) = guards.address_of(name, epoch, wishes.port)?;
+    let instance =
+        timeout(OPEN_TIMEOUT, connect_for(client, address, sources.as_ref())).await.ok()?.ok()?;
     connection.sender.send(Bytes::from_static(WISHES_MET)).await.ok()?;
     let epoch_ends = async {
         leader.until(|all| all.holder_in(name, epoch).is_none()).await;

@@ -9,7 +9,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod ties;
-mod version;
 
 pub use scheduler::{Decision, Fenced, Report, Scheduler};
 pub use table::{

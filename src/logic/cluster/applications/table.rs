@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::version::is_older;
 use crate::cluster::Refused;
+use litefs_py_base::app_version::is_older;
 use litefs_py_base::applications::{
     APPLICATIONS_MAX, ApplicationOptions, ApplicationState, is_within,
 };

@@ -1,0 +1,61 @@
+//! Finds and prepares the addresses from which forwarded clients can come to the instance on this machine.
+//!
+//! A client keeps its own address only if the instance's answers come back to whoever has connected in its name. A rule
+//! for each port sees to that: it delivers locally all that leaves that port of the loopback address. Such packets could go
+//! nowhere else, so a rule that a killed guard leaves behind does no harm.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::netlink::{self, Address};
+use crate::settings::{Settings, Workload};
+use litefs_py_base::applications::ClientSources;
+
+pub struct Sources {
+    /// The instance's ports whose answers can be routed back.
+    ports: Vec<SocketAddr>,
+}
+
+impl Sources {
+    /// Returns `None` if connections are made as usual. With the PROXY protocol, applications accept its header from
+    /// localhost, and take the client's address from there.
+    pub fn of(settings: &Settings) -> Option<Self> {
+        // Docker may pass a published port on to the container, whose answers no rule here catches.
+        let is_routable =
+            !matches!(settings.workload, Workload::Compose { .. }) && !settings.shares_machine;
+        let ports =
+            settings.to.iter().copied().filter(|to| is_routable && to.ip().is_loopback()).collect();
+        (!settings.to.is_empty() && !settings.options.proxy_protocol).then(|| Self { ports })
+    }
+
+    /// Call it again from time to time, because addresses change and network managers remove rules. It blocks only briefly.
+    pub fn prepare(&self) -> ClientSources {
+        let mut own: Vec<_> =
+            netlink::addresses().unwrap_or_default().into_iter().map(|(own, _)| own).collect();
+        own.retain(|own| match own.ip {
+            IpAddr::V4(ip) => !ip.is_loopback(),
+            IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+        });
+        // A floating address has a network of its own, and may leave.
+        own.sort_by_key(|own| matches!(own, Address { prefix_len: 32 | 128, .. }));
+        let first = |is_ipv4| own.iter().map(|own| own.ip).find(|ip| ip.is_ipv4() == is_ipv4);
+        ClientSources {
+            own: [true, false].into_iter().filter_map(first).collect(),
+            // It fails without `CAP_NET_ADMIN`.
+            routed_back: self
+                .ports
+                .iter()
+                .copied()
+                .filter(|to| netlink::route_back(*to).is_ok())
+                .collect(),
+        }
+    }
+}
+
+impl Drop for Sources {
+    fn drop(&mut self) {
+        for port in &self.ports {
+            // It fails if there is none.
+            let _ = netlink::remove_route_back(*port);
+        }
+    }
+}
