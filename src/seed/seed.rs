@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -10,12 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::application::Application;
 use crate::error::{SeedError, damaged, failed};
-use crate::files::SEED_BYTES_MAX;
-use crate::format;
 use crate::project::Content;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{self, Config};
-use litefs_py_base::{date, durable, text};
+use litefs_py_base::{date, durable};
 use litefs_py_guard::address_bits;
 use litefs_py_mesh::{SharedIdentity, SharedTls};
 
@@ -113,24 +110,6 @@ impl Seed {
     /// Each application comes after those of its `with`. Those that wait for each other in a circle are left out.
     pub fn in_order_of_starting(&self) -> Vec<(&String, &Application)> {
         in_order_of_starting(&self.applications)
-    }
-
-    pub fn encode(&self) -> Result<String, SeedError> {
-        format::encode(self)
-    }
-
-    /// Reads no more than the limit, and accepts the encodings that editors save.
-    pub fn read(file: impl Read, path: &Path) -> Result<Self, SeedError> {
-        let mut bytes = Vec::new();
-        file.take(SEED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed("read", path))?;
-        if bytes.len() as u64 > SEED_BYTES_MAX {
-            return Err(SeedError::TooLarge);
-        }
-        Self::decode(&text::decode(&bytes).map_err(damaged)?)
-    }
-
-    pub fn decode(text: &str) -> Result<Self, SeedError> {
-        format::decode(text)
     }
 
     pub fn has_expired(&self) -> bool {

@@ -54,7 +54,9 @@ with subtest("a service writes only its own paths, and a refused one is named"):
 
 with subtest("the option of the report cures it"):
     said(n1, "litefs-py app update wiki --replicate /srv/uploads --yes")
-    n1.succeed(asks_to_write("/srv/uploads/after"), "cd /litefs/wiki/host/srv/uploads; ls before after")
+    n1.succeed(
+        asks_to_write("/srv/uploads/after"), "cd /litefs/wiki/host/srv/uploads; ls before after"
+    )
     t.assertNotIn("may not write", said(n1, "litefs-py app list"))
 
 with subtest("a service that is handed back can write anywhere again"):
