@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from harness import PROGRAM, Machine, run, taken_down
+from harness import LONG, PROGRAM, Machine, run, taken_down, wait_for
 from harness.applications import Program
 from harness.backups import ROWS, TABLE, Target, back_up, backing_up, configure
 from harness.guards import LONG_LEASE, Guard, wait_for_state
@@ -216,27 +216,79 @@ def test_a_file_that_only_one_node_has(cluster, inbox, programs):
 # Other clusters
 
 
-def test_two_members_that_do_not_reach_each_other(tmp_path):
+@pytest.fixture
+def three(tmp_path):
+    """Three nodes in a network, of which the first leads."""
     network = Network(["n1", "n2", "n3"], "notify-")
     try:
         network.make()
-        with taken_down(
-            [Machine(tmp_path, name, network=network) for name in network.names]
-        ) as nodes:
-            n1, n2, n3 = nodes
+        machines = [Machine(tmp_path, name, network=network) for name in network.names]
+        with taken_down(machines) as (n1, n2, n3):
             n1.init().start()
             n2.become_member(n1)
             n3.become_member(n1)
             n1.take_lead()
-            with (
-                network.call_inside(n1.name, lambda: Inbox(n1)) as inbox,
-                inbox.incident("members_cut", "n2 and n3") as message,
-            ):
-                network.cut(between([n2.name], [n3.name]))
-                message()
-                network.heal()
+            yield machines
     finally:
         network.clear()
+
+
+def test_two_members_that_do_not_reach_each_other(three):
+    n1, network = three[0], three[0].network
+    with (
+        network.call_inside("n1", lambda: Inbox(n1)) as inbox,
+        inbox.incident("members_cut", "n2 and n3") as message,
+    ):
+        network.cut(between(["n2"], ["n3"]))
+        message()
+        network.heal()
+
+
+def test_each_side_of_a_partition_tells_what_it_knows(three):
+    """Rule 175. Each node reaches only the receiver in its own namespace."""
+    n1, _, n3 = three
+    network = n1.network
+    with network.call_inside("n1", Inbox) as majority, network.call_inside("n3", Inbox) as minority:
+        for node, inbox in ((n1, majority), (n3, minority)):
+            assert node.by_socket("/config", "PATCH", {"notify": [inbox.receiver]})[0] == 200
+        majority.wait_for("no_backup")
+        network.cut(between(["n1", "n2"], ["n3"]))
+        majority.wait_for("member_lost", "n3")
+        minority.wait_for("no_quorum")
+        network.heal()
+        majority.wait_for("member_lost", "n3", is_over=True)
+        assert minority.told("no_backup") == majority.told("member_lost", "n1") == []
+
+
+def test_a_reboot_of_all_machines_is_quiet(make_cluster, tmp_path):
+    """Rule 177. One node is back long before the others, and the application's machines are the last."""
+    cluster = make_cluster()
+    first, *others = cluster.nodes
+    target = Target.in_directory(tmp_path / "backup")
+    with guards("shop") as start, backing_up(cluster.nodes, target):
+        started = [start(node) for node in others]
+        wait_for(lambda: first.ask("/safe")[0] == 200, LONG, "safety")
+
+        def open_kinds():
+            return {one["kind"] for one in first.by_socket("/incidents")[1] if not one["until_ms"]}
+
+        with Inbox(first) as inbox:
+            cluster.kill(first, signal.SIGTERM)
+            for guard in started:
+                guard.stop()
+                cluster.kill(guard.node, signal.SIGTERM)
+            starts = [cluster.restarting(first)]
+            wait_for(lambda: first.ask("/incidents")[0] == 200, LONG, "the first node")
+            wait_for(lambda: {"no_quorum", "member_lost"} <= open_kinds(), LONG, "the outage")
+            for process in [*starts, *map(cluster.restarting, others)]:
+                process.wait(LONG)
+            for node in cluster.nodes:
+                cluster.has_restarted(node)
+            wait_for(lambda: "application_down" in open_kinds(), LONG, "the missing guards")
+            for node in others:
+                start(node)
+            wait_for(lambda: not open_kinds(), LONG, "the end of all problems")
+            assert inbox.requests == []
 
 
 def test_a_witness_that_is_in_use_and_one_that_is_down(tmp_path):

@@ -36,7 +36,7 @@ async function readNewer(name, node, journal) {
     if (!page.lines.length) return null;
     journal.pages.push(page);
     journal.cursor = page.cursor;
-    journal.hasEarlier ||= !after;
+    journal.hasEarlier ||= !after && Boolean(page.first_cursor);
   }
   return `${node} has written more lines, which are being read.`;
 }

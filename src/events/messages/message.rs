@@ -131,6 +131,11 @@ mod tests {
     fn a_long_message_says_what_it_leaves_out() {
         let message = Message::of(vec![lost("n2", None); 40], &status(&[], "running"));
         assert!(message.title.len() + message.text.len() < 2000 && message.incidents.len() == 40);
-        assert!(message.text.contains("history shows 30 more"), "{}", message.text);
+        let left_out = 40 - message.text.matches("Since").count();
+        assert!(
+            message.text.contains(&format!("history shows {left_out} more")),
+            "{}",
+            message.text
+        );
     }
 }

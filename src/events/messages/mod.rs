@@ -1,5 +1,5 @@
-//! The messages that tell a person of incidents. [`schedule`] decides which are due, [`message`] words them, and
-//! [`delivery`] sends them.
+//! The messages that tell a person of incidents. The [`Situation`] decides which are due, [`Message`] words them, and
+//! [`deliver`] sends them.
 
 mod delivery;
 mod message;

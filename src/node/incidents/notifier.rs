@@ -49,7 +49,7 @@ pub struct Notifier {
 /// One request or command.
 #[derive(Clone)]
 enum Job {
-    Message(Receiver, Message),
+    Message(Receiver, Arc<Message>),
     Heartbeat(SecretUrl),
 }
 
@@ -65,8 +65,9 @@ impl Job {
 
     /// A job for each destination of a configuration.
     fn tests(config: &Config) -> Vec<Self> {
-        let message = Message::test(&config.cluster, &config.node.name);
-        let messages = config.notify.iter().map(|one| Self::Message(one.clone(), message.clone()));
+        let message = Arc::new(Message::test(&config.cluster, &config.node.name));
+        let messages =
+            config.notify.iter().map(|one| Self::Message(one.clone(), Arc::clone(&message)));
         messages.chain(config.heartbeat.clone().map(Self::Heartbeat)).collect()
     }
 
@@ -117,7 +118,11 @@ impl Notifier {
                     let message =
                         Message::of(due.iter().map(|one| one.incident.clone()).collect(), status);
                     let told = with_told(&due, &channel.id(), Told::all_of);
-                    self.begin(Job::Message(receiver.clone(), message), told, Duration::ZERO);
+                    self.begin(
+                        Job::Message(receiver.clone(), Arc::new(message)),
+                        told,
+                        Duration::ZERO,
+                    );
                 }
             }
             if let Some(url) = config.heartbeat.as_ref().filter(|url| is_free(url))

@@ -34,6 +34,9 @@ use litefs_py_raft::RaftNode;
 /// default. With slow heartbeats, it waits longer ([`NodeGroup::quorum_age_max`]).
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 
+/// After this time without a quorum, a switchover is refused at once. Before, it may only have met a pause.
+const SWITCHOVER_QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
+
 /// Rule 106 can keep a quorum that was restored from images from electing anybody, so the status names the way out.
 const LACKS_COMMITTED: &str = "this node has heard of commits that it lacks, and elects only a node that has them; start \
                                such a node, or restart this one if they are lost for good";
@@ -469,14 +472,14 @@ impl Engine for EmbeddedEngine {
                     SwitchoverError::Refused(format!("there is no member named {name:?}"))
                 })?),
             };
-            let leader = self.raft.status().leader.ok_or_else(|| {
-                SwitchoverError::Unavailable("no leader is known; nothing to hand over".to_owned())
-            })?;
-            if !self.quorum().ok {
+            if self.group.quorum_age().is_some_and(|age| age > SWITCHOVER_QUORUM_AGE_MAX) {
                 let why =
                     "there is no quorum, so no node can take over; start the members that are down";
                 return Err(SwitchoverError::Unavailable(why.to_owned()));
             }
+            let leader = self.raft.status().leader.ok_or_else(|| {
+                SwitchoverError::Unavailable("no leader is known; nothing to hand over".to_owned())
+            })?;
             if target == Some(leader) {
                 return Err(SwitchoverError::Refused(format!(
                     "{} leads already",
