@@ -61,8 +61,10 @@ def sections(name: str, schema: dict[str, Any]) -> list[str]:
         if key in schema.get("required", []):
             default = ""
         about = " ".join(value.get("description", "").split())
-        parts = [part for part in (default, f"description={about!r}") if part]
-        fields.append(f"    {key}: {kind} = Field({', '.join(parts)})")
+        # pydantic's models have a method of this name.
+        field, alias = ("json_", "alias='json'") if key == "json" else (key, "")
+        parts = [part for part in (default, alias, f"description={about!r}") if part]
+        fields.append(f"    {field}: {kind} = Field({', '.join(parts)})")
     about = " ".join(schema.get("description", name).split())
     doc = textwrap.fill(f'"""{about}"""', 96, initial_indent="    ", subsequent_indent="    ")
     return [*classes, f"\n\nclass {name}(Section):\n{doc}\n\n" + "\n".join(fields)]
@@ -81,7 +83,9 @@ def kind_of(value: dict[str, Any]) -> str:
         "null": "None",
         "number": "float",
     }
-    kind = " | ".join(names[k] for k in kinds)
+    kind = " | ".join(
+        f"list[{kind_of(value['items'])}]" if k == "array" else names[k] for k in kinds
+    )
     limits = [f"pattern={value['pattern']!r}"] if "pattern" in value else []
     limits += [f"ge={value['minimum']}"] if "minimum" in value else []
     return f"Annotated[{kind}, Field({', '.join(limits)})]" if limits else kind

@@ -276,7 +276,7 @@ class Cluster:
             wait_for(lambda: self._is_ready() or made.exists(), self.timeout, "dev.json")
             self._end_dev()
         for path in self.folder.glob("n*/config.yml"):
-            config = files.load(path).model_dump(exclude_defaults=True)
+            config = files.load(path).model_dump(exclude_defaults=True, by_alias=True)
             for section, values in settings.items():
                 if isinstance(values, Mapping):
                     config[section] = {**config.get(section, {}), **values}

@@ -44,7 +44,7 @@ def load(path: str | Path = DEFAULT_FILE) -> Config:
 
 def render(config: Config) -> str:
     """Returns YAML with the values that differ from the defaults."""
-    return yaml.safe_dump(config.model_dump(exclude_defaults=True), sort_keys=False)
+    return yaml.safe_dump(config.model_dump(exclude_defaults=True, by_alias=True), sort_keys=False)
 
 
 def save(config: Config, path: str | Path) -> None:

@@ -237,6 +237,30 @@ class Node(Section):
     )
 
 
+class Notify(Section):
+    """A receiver of messages. It has exactly one of `ntfy`, `slack`, `json` and `command`."""
+
+    after: Annotated[str, Field(pattern=_DURATION)] = Field(
+        default="30s", description="How long a problem has to last before this receiver is told."
+    )
+    command: list[str] | None = Field(
+        default=None,
+        description="A program and its arguments, such as `[/usr/sbin/sendmail, me@example.org]`. It gets each message as a mail on its standard input. Only the configuration file can name a command.",
+    )
+    json_: str | None = Field(
+        default=None,
+        alias="json",
+        description="A URL to which messages are posted as JSON, or the path of a file that holds it.",
+    )
+    ntfy: str | None = Field(
+        default=None, description="The URL of a topic of ntfy, or the path of a file that holds it."
+    )
+    slack: str | None = Field(
+        default=None,
+        description="The URL of an incoming webhook in Slack's format, or the path of a file that holds it.",
+    )
+
+
 class Raft(Section):
     """Heartbeats, elections and the replicated log."""
 
@@ -273,10 +297,12 @@ class Webhook(Section):
         description="A file whose only line is the key with which each request is signed.",
     )
     types: list[
-        Literal["state", "position", "deleted", "leader", "members", "health", "application"]
+        Literal[
+            "state", "position", "deleted", "leader", "members", "health", "application", "incident"
+        ]
     ] = Field(
         default_factory=list,
-        description="Send only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`. An empty list means all types.",
+        description="Send only events of these types: `position`, `deleted`, `leader`, `members`, `health`, `application`, `incident`. An empty list means all but the last.",
     )
     url: str = Field(
         description="An `http://` or `https://` URL. Logs, status and metrics hide its query and the long parts of its path."
@@ -328,6 +354,10 @@ class Config(Section):
     engine: Literal["embedded", "litefs"] = Field(
         default="embedded", description="The replication engine."
     )
+    heartbeat: str | None = Field(
+        default=None,
+        description="A URL that is called once a minute while all is safe, or the path of a file that holds it.",
+    )
     journal: Literal["wal", "any"] = Field(
         default="wal", description="The journal mode of new databases."
     )
@@ -342,6 +372,10 @@ class Config(Section):
         description="The mount, where applications find the databases. By default only root can open them, so set `group` to a group that your application belongs to, such as `www-data`.",
     )
     node: Node = Field(description="The identity of this node.")
+    notify: list[Notify] = Field(
+        default_factory=list,
+        description="Who is [told of problems](../operate/monitoring.md#messages). Use the same list on every node.",
+    )
     raft: Raft = Field(
         default_factory=Raft, description="Heartbeats, elections and the replicated log."
     )
