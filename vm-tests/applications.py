@@ -119,6 +119,23 @@ def count(client, where=f"{ADDRESS}:8080", other_than="none"):
     return int(said[0]), *said[1:]
 
 
+def keep_counting(client, name, where):
+    """Asks the counter all the time, and keeps its answers."""
+    loop = (
+        f"while sleep 0.1; do curl -sf -m 60 http://{where} && echo; done >> /root/counted-{name}"
+    )
+    client.succeed(f"systemd-run --unit=counting-{name} sh -c '{loop}' 2>&1")
+
+
+def versions_counted(client, name, where):
+    """Checks that no count was answered twice, so none was lost. Returns the versions that have answered."""
+    lines = client.succeed(f"grep . /root/counted-{name}").splitlines()
+    answers = [words for words in map(str.split, lines) if len(words) == 4]
+    numbers = [int(words[0]) for words in answers] + [count(client, where)[0]]
+    t.assertEqual(numbers, sorted(set(numbers)))
+    return {words[3] for words in answers}
+
+
 def refused(node, command, *words):
     """Checks that a command fails with one line that has these words."""
     code, output = node.execute(f"timeout 60 {command} 2>&1 >/dev/null")

@@ -1,5 +1,6 @@
 //! Applications that run on one machine at a time: what operators ask for, and what guards use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +20,11 @@ use super::request::{PathParams, QueryParams, TimeoutQuery, read_body};
 use super::viewer::Viewer;
 use litefs_py_base::applications::{
     ApplicationAction, ApplicationError, ApplicationLog, ApplicationStatus, CHUNKED_TUNNEL,
-    GuardAnswer, GuardReport, LogRequest, TUNNEL_CLIENT,
+    GuardAnswer, GuardReport, LogRequest, TUNNEL_CLIENT, check_name,
 };
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, Engine};
+use litefs_py_base::releases::{OperationRequest, OperationStatus, ReleaseHistory};
 
 /// How long a request waits for a change of an application.
 const WATCH_TIME: Duration = Duration::from_secs(5);
@@ -73,6 +75,20 @@ pub trait Applications: Send + Sync {
         action: ApplicationAction,
         time: Duration,
     ) -> Outcome<'a, Option<ApplicationStatus>>;
+
+    /// It is empty for an application that has had no operation, or does not exist.
+    fn history(&self, name: &str) -> ReleaseHistory;
+
+    /// Those that are under way, by the names of their applications.
+    fn operations(&self) -> BTreeMap<String, OperationStatus>;
+
+    /// Takes a step of an operation. A pause also waits for the stop.
+    fn operate<'a>(
+        &'a self,
+        name: &'a str,
+        request: OperationRequest,
+        time: Duration,
+    ) -> Outcome<'a, ReleaseHistory>;
 
     /// Moves all applications and the leadership off a member, or lets it run applications again.
     fn drain<'a>(
@@ -235,6 +251,31 @@ pub(super) async fn forget(
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Option<ApplicationStatus>> {
     act(service, &name, ApplicationAction::Forget, &query).await
+}
+
+pub(super) async fn history(
+    service: Service,
+    PathParams(name): PathParams<String>,
+) -> Answer<ReleaseHistory> {
+    Ok(Json(supported(service)?.history(&name)))
+}
+
+pub(super) async fn operations(service: Service) -> Answer<BTreeMap<String, OperationStatus>> {
+    Ok(Json(supported(service)?.operations()))
+}
+
+pub(super) async fn operate(
+    service: Service,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<TimeoutQuery>,
+    body: Body,
+) -> Answer<ReleaseHistory> {
+    let bad = |why: &str| Rejection(StatusCode::BAD_REQUEST, why.to_owned());
+    let request = read_body::<Option<OperationRequest>>(body)
+        .await?
+        .ok_or_else(|| bad("the body is missing"))?;
+    check_name(&name).and_then(|()| request.action.check()).map_err(bad)?;
+    Ok(Json(supported(service)?.operate(&name, request, query.read()?).await?))
 }
 
 pub(super) async fn drain(

@@ -230,8 +230,12 @@ impl Naming for ApplicationStatus {
             port: _,
             index: _,
             proven_on: _,
+            release,
+            operation,
         } = self;
         withhold_text(failure);
+        release.iter_mut().for_each(|release| withhold_text(&mut release.failure));
+        operation.iter_mut().for_each(|operation| withhold_text(&mut operation.trouble));
         if options.directory != *name && !may_learn(&options.directory) {
             options.directory.clear();
         }

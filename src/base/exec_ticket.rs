@@ -1,4 +1,4 @@
-//! Rule 164: `litefs-py app exec` proves with a ticket that it can write to the node's data directory, as an approval does.
+//! Rule 164: `litefs-py app exec` proves with a ticket that it can write to the node's data directory, and so does the offer of a definition.
 //! Access to the API is not enough to run a command, and neither is being root in a container that has the API's socket.
 
 use std::fs::{self, File};

@@ -42,7 +42,7 @@ pub use ids::{Boot, DatabaseName, EntryId, Incarnation, NameError, NodeId, Trans
 pub use journal_mode::JournalMode;
 pub use position::{Checksum, Position, Txid};
 pub use quorum::QuorumSet;
-pub use report::{applications, history, members, transfer};
+pub use report::{applications, history, members, releases, transfer};
 pub use sha256::sha256_of;
 pub use short_path::ShortPath;
 pub use sqlite::SQLITE_MAGIC;

@@ -1,5 +1,7 @@
 //! Asks the cluster to start, stop or move an application.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 use crate::Failure;
@@ -10,6 +12,9 @@ use litefs_py_mesh::http::percent_encode;
 
 /// The query for the longest wait that the API allows.
 pub const WAIT: &str = "timeout=60s";
+
+/// A service may take 5 minutes for its stop.
+pub const STOP_TIMEOUT: Duration = Duration::from_mins(6);
 
 /// Returns the status when the application has done it, or when the timeout in the query `wait` has passed.
 pub async fn request(

@@ -18,11 +18,12 @@ use tokio::time::{sleep, timeout};
 use super::error::GuardError;
 use super::health::proxy_header;
 use super::node::Node;
+use super::settings::Settings;
 use litefs_py_base::applications::ClientSources;
 use litefs_py_mesh::client_source::connect_for;
 use litefs_py_mesh::relay::{Side, relay};
 
-/// How long a connection waits for an instance.
+/// How long a connection waits for an instance, besides the time of an operation.
 const HOLD_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -47,12 +48,22 @@ pub struct Route {
     pub local: Option<u64>,
     /// The epoch of the grant on another machine, and whether its instance accepts connections.
     pub remote: Option<(u64, bool)>,
+    /// An operation is under way, and will end with an instance.
+    pub has_operation: bool,
+}
+
+/// The ports of the present definition.
+#[derive(Default)]
+struct Ports {
+    /// Each of these leads to the address at the same position of `to`.
+    listen: Vec<SocketAddr>,
+    to: Vec<SocketAddr>,
+    proxy_protocol: bool,
 }
 
 pub struct Forwarder {
     node: Arc<dyn Node>,
-    to: Vec<SocketAddr>,
-    proxy_protocol: bool,
+    ports: watch::Sender<Ports>,
     pub route: watch::Sender<Route>,
     pub sources: watch::Sender<Option<ClientSources>>,
     /// How many connections are open.
@@ -96,17 +107,15 @@ pub fn listen(address: SocketAddr, is_shared: bool) -> Result<TcpListener, Guard
 }
 
 impl Forwarder {
-    pub fn new(node: Arc<dyn Node>, to: Vec<SocketAddr>, proxy_protocol: bool) -> Arc<Self> {
+    pub fn new(node: Arc<dyn Node>) -> Arc<Self> {
         let route = watch::Sender::default();
         let open = watch::Sender::default();
-        // A connection takes two descriptors. So does a listener, with the client that is next.
+        // A connection takes two descriptors.
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) as usize;
-        let places =
-            (descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2).saturating_sub(to.len());
+        let places = descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2;
         Arc::new(Self {
             node,
-            to,
-            proxy_protocol,
+            ports: watch::Sender::default(),
             route,
             sources: watch::Sender::default(),
             open,
@@ -115,8 +124,17 @@ impl Forwarder {
         })
     }
 
-    /// `port` is the listener's position among the application's ports.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener, port: usize) {
+    pub fn configure(&self, Settings { listen, to, options, .. }: &Settings) {
+        self.sources.send_replace(None);
+        let proxy_protocol = options.proxy_protocol;
+        self.ports.send_replace(Ports { listen: listen.clone(), to: to.clone(), proxy_protocol });
+    }
+
+    /// `port` is the address on which it listens.
+    pub async fn serve(self: Arc<Self>, listener: Arc<TcpListener>, port: SocketAddr) {
+        // A listener takes two descriptors too, with the client that is next. One place has to stay for a client.
+        let has_room = self.places.available_permits() > 1;
+        let _own_place = has_room.then(|| self.places.try_acquire());
         loop {
             let Ok((client, _)) = listener.accept().await else {
                 // There may be no free file descriptor.
@@ -136,13 +154,17 @@ impl Forwarder {
         }
     }
 
-    async fn forward(&self, client: TcpStream, port: usize) -> io::Result<()> {
+    async fn forward(&self, client: TcpStream, port: SocketAddr) -> io::Result<()> {
         client.set_nodelay(true)?;
         sockopt::set_socket_keepalive(&client, true)?;
         sockopt::set_tcp_keepidle(&client, CLIENT_IDLE_TIME)?;
-        let (mut instance, remote_epoch) =
-            timeout(HOLD_TIMEOUT, self.connect(port, client.peer_addr()?.ip())).await?;
-        if self.proxy_protocol {
+        let client_ip = client.peer_addr()?.ip();
+        let (mut instance, remote_epoch) = tokio::select! {
+            biased;
+            connected = self.connect(port, client_ip) => connected,
+            () = self.until_hopeless() => return Err(io::ErrorKind::TimedOut.into()),
+        };
+        if self.ports.borrow().proxy_protocol {
             let header = proxy_header(client.peer_addr()?, client.local_addr()?);
             instance.send(&header).await?;
         }
@@ -163,8 +185,15 @@ impl Forwarder {
         let _ = self.route.subscribe().wait_for(is_so).await;
     }
 
+    /// Returns when there has been no operation for [`HOLD_TIMEOUT`].
+    async fn until_hopeless(&self) {
+        while timeout(HOLD_TIMEOUT, self.until(|route| route.has_operation)).await.is_ok() {
+            self.until(|route| !route.has_operation).await;
+        }
+    }
+
     /// Waits until an instance has accepted a connection. Returns its epoch, too, if it is on another machine.
-    async fn connect(&self, port: usize, client: IpAddr) -> (Side, Option<u64>) {
+    async fn connect(&self, port: SocketAddr, client: IpAddr) -> (Side, Option<u64>) {
         loop {
             let route = *self.route.borrow();
             let attempt = async {
@@ -176,7 +205,7 @@ impl Forwarder {
             };
             tokio::select! {
                 connected = attempt => if let Some(connected) = connected { return connected },
-                () = self.until(|now| *now != route) => {}
+                () = self.until(|now| (now.local, now.remote) != (route.local, route.remote)) => {}
             }
         }
     }
@@ -184,15 +213,21 @@ impl Forwarder {
     async fn connect_by(
         &self,
         route: Route,
-        port: usize,
+        port: SocketAddr,
         client: IpAddr,
     ) -> Option<(Side, Option<u64>)> {
+        let (port, to) = {
+            let ports = self.ports.borrow();
+            let position = ports.listen.iter().position(|at| *at == port)?;
+            (position, *ports.to.get(position)?)
+        };
         match route {
             // A machine that was paused may hear of a later epoch before its own instance is killed.
-            Route { local: Some(own), remote } if remote.is_none_or(|(epoch, _)| epoch < own) => {
+            Route { local: Some(own), remote, .. }
+                if remote.is_none_or(|(epoch, _)| epoch < own) =>
+            {
                 let sources = self.sources.borrow().clone();
-                let instance =
-                    connect_for(Some(client), *self.to.get(port)?, sources.as_ref()).await.ok()?;
+                let instance = connect_for(Some(client), to, sources.as_ref()).await.ok()?;
                 Some((Side::Tcp(instance), None))
             }
             Route { remote: Some((epoch, true)), .. } => {

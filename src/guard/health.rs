@@ -64,6 +64,8 @@ pub struct Inquiry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     Starting,
+    /// It is the start of a new release, which is ready only when all of it works.
+    Trial,
     /// It is ready, but not steady yet.
     Proving,
     Running,
@@ -73,7 +75,12 @@ pub enum Stage {
 
 impl Stage {
     pub fn awaits_readiness(self) -> bool {
-        matches!(self, Self::Starting | Self::Returning)
+        matches!(self, Self::Starting | Self::Trial | Self::Returning)
+    }
+
+    /// Whether a container's own health check has to have passed, and not only not to have failed.
+    pub fn awaits_verdicts(self) -> bool {
+        matches!(self, Self::Trial | Self::Proving)
     }
 }
 
@@ -111,6 +118,17 @@ pub enum Probe {
     Url(HealthUrl),
     /// A command of the shell exits with 0.
     Command(OsString),
+}
+
+impl Probe {
+    /// Whether its host or its command contains this text.
+    pub fn mentions(&self, text: &str) -> bool {
+        match self {
+            Self::Port => false,
+            Self::Url(url) => url.host.contains(text),
+            Self::Command(command) => command.to_string_lossy().contains(text),
+        }
+    }
 }
 
 impl fmt::Debug for Probe {

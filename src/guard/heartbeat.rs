@@ -172,7 +172,11 @@ impl Heartbeat {
             index = status.index;
             let elsewhere = status.epoch.filter(|_| status.node.as_deref() != Some(own_node));
             let remote = elsewhere.map(|epoch| (epoch, status.state == ApplicationState::Running));
-            forwarder.route.send_modify(|route| route.remote = remote);
+            forwarder.route.send_modify(|route| {
+                route.remote = remote;
+                route.has_operation =
+                    status.operation.as_ref().is_some_and(|it| it.trouble.is_none());
+            });
             self.changed.notify_one();
         }
     }

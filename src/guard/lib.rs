@@ -4,7 +4,8 @@
 //! [`heartbeat`] reports to the node, and so gets and renews the grant. [`supervisor`] starts and stops the instance,
 //! and holds the floating [`address`], while a [`monitor`] checks its [`health`]. The instance runs below a [`watchdog`], a
 //! second process that kills it if the guard dies or freezes. [`forwarder`] forwards the connections of clients to wherever
-//! the instance runs. The watchdog also lets root [`exec`] a command in what is [`running`].
+//! the instance runs. The ports belong to the [`station`], which outlasts a definition, and [`holding`] says whether all
+//! clients come that way. The watchdog also lets root [`exec`] a command in what is [`running`].
 //!
 //! The [`payload`] is a command, some [`systemd`] units or a [`compose`] project, with the [`places`] where it keeps its
 //! data. Those appear at their [`usual_paths`], and belong to the same [`owners`] on each machine. Its
@@ -32,6 +33,7 @@ mod forwarder;
 mod gaps;
 mod health;
 mod heartbeat;
+mod holding;
 mod inspector;
 mod instance;
 mod mode;
@@ -52,6 +54,7 @@ mod run;
 mod running;
 mod settings;
 mod signals;
+mod station;
 mod supervisor;
 mod systemd;
 pub mod tool;
@@ -64,6 +67,7 @@ pub use address::address_bits;
 pub use confinement::launch::Launch;
 pub use error::GuardError;
 pub use health::STEADY_TIME;
+pub use heartbeat::one_line;
 pub use instance::clean_up;
 pub use mode::Mode;
 pub use needs::Need;
@@ -74,9 +78,10 @@ pub use paths::is_mounted;
 pub use payload::{Kind, Payload};
 pub use places::{Choices, Place, belongs_to_the_machine, normalize};
 pub use preflight::check_address;
-pub use run::run;
+pub use run::{Departure, run};
 pub use running::Running;
 pub use settings::{Installed, Settings, Workload};
+pub use station::Station;
 pub use systemd::{Unit, Units, is_permitted, systemctl};
 pub use tree::{Extent, remove_all, remove_directory};
 pub use usual_paths::ASIDE_SUFFIX;

@@ -20,7 +20,7 @@ const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// An instance of which nothing can be checked is ready when it has not exited for this long.
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(1);
 
-/// A degraded instance gets this long to become whole, and then serves as it is.
+/// A degraded instance gets this long to become whole, and then serves as it is, unless it is on trial.
 const DEGRADED_START_TIME: Duration = Duration::from_secs(30);
 
 /// An instance that somebody has stopped is left alone for this long, which is enough for most backups.
@@ -43,9 +43,9 @@ pub struct Monitor<'a> {
 
 impl Monitor<'_> {
     /// Returns why the instance has to be given up. It tells `set_ready` whenever that changes.
-    pub async fn run(&self, set_ready: impl FnMut(bool)) -> String {
+    pub async fn run(&self, stage: Stage, set_ready: impl FnMut(bool)) -> String {
         tokio::select! {
-            why = self.watch(set_ready) => why,
+            why = self.watch(stage, set_ready) => why,
             never = self.refusal.follow(|| self.set_trouble(None)) => match never {},
         }
     }
@@ -63,8 +63,7 @@ impl Monitor<'_> {
             && !has_observed_ports
     }
 
-    async fn watch(&self, mut set_ready: impl FnMut(bool)) -> String {
-        let mut stage = Stage::Starting;
+    async fn watch(&self, mut stage: Stage, mut set_ready: impl FnMut(bool)) -> String {
         loop {
             if let Err(why) = self.until_ready(stage).await {
                 return why;
@@ -96,7 +95,8 @@ impl Monitor<'_> {
             self.payload.project().filter(|_| self.payload.mode.policy().replaces_original);
         match (condition, project) {
             (Condition::Down(why), Some(project))
-                if stage != Stage::Starting && project.is_stopping(self.started_ms).await =>
+                if !matches!(stage, Stage::Starting | Stage::Trial)
+                    && project.is_stopping(self.started_ms).await =>
             {
                 Condition::Restarting(why)
             }
@@ -147,7 +147,7 @@ impl Monitor<'_> {
                         >= DEGRADED_START_TIME
                         || activated.elapsed() > limit
                     {
-                        return Ok(());
+                        return if stage == Stage::Trial { Err(why) } else { Ok(()) };
                     }
                     why
                 }

@@ -1,22 +1,21 @@
 //! The main loop of a guard: it checks its settings, registers, serves one grant after the other, and leaves.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{
-    Resource, Rlimit, Signal, getpid, getrlimit, set_child_subreaper, setrlimit,
-};
-use sd_notify::NotifyState;
+use rustix::process::{Signal, getpid, set_child_subreaper};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{sleep, timeout};
 
 use super::address::{FloatingAddress, Sources};
 use super::blocking;
 use super::error::GuardError;
-use super::forwarder::{self, Forwarder};
+use super::forwarder::Forwarder;
 use super::heartbeat::{Heartbeat, Renewal, one_line};
+use super::holding::holds_clients;
 use super::inspector::Inspector;
 use super::instance;
 use super::node::Node;
@@ -25,6 +24,7 @@ use super::preflight::{check_unused, floating_address, resolve};
 use super::proof;
 use super::settings::Settings;
 use super::signals::{Meaning, Signals};
+use super::station::Station;
 use super::supervisor::Supervisor;
 use litefs_py_base::applications::{GuardFindings, GuardReport, InstanceReport};
 
@@ -50,7 +50,7 @@ const SIGNALS_MAX: usize = 16;
 /// 2. When its first report is accepted, the guard kills what an earlier one has left, and removes the floating address.
 /// 3. It waits until the [`Payload`] can be resolved, and installs it, so that nothing starts it without a grant.
 /// 4. It is a standby while the [`Inspector`] finds no obstacle. For each grant, a [`Supervisor`] runs the instance.
-/// 5. A signal ends it: it stops the instance, releases the grant and returns. If the node refuses it, it returns at
+/// 5. A signal or a later approval ends it: it stops the instance, releases the grant and returns. If the node refuses it, it returns at
 ///    once, and the watchdog kills the instance as the process exits.
 ///
 /// # Invariants
@@ -72,12 +72,21 @@ struct Guard {
     open_files: Option<u64>,
 }
 
-/// Runs until a signal stops it. `on_start` is called once the guard has passed its checks and is registered.
+/// Why a guard has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Departure {
+    Signalled,
+    /// Its definition is no longer the approved one.
+    Outdated,
+}
+
+/// `on_start` is called once the guard has passed its checks and is registered.
 pub async fn run(
     settings: Settings,
-    node: Arc<dyn Node>,
+    station: &mut Station,
     on_start: impl FnOnce(),
-) -> Result<(), GuardError> {
+) -> Result<Departure, GuardError> {
+    let node = Arc::clone(&station.node);
     let resolved = match resolve(&settings, &*node).await {
         Err(error)
             if settings.mode.policy().exits_on_error
@@ -87,20 +96,13 @@ pub async fn run(
         }
         resolved => resolved,
     };
-    let signals = Signals::new().map_err(GuardError::system("handle signals"))?;
-    let open_files = raise_open_files();
-    let listeners =
-        settings.listen.iter().map(|address| forwarder::listen(*address, settings.shares_machine));
-    let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
     let address = floating_address(&settings)?;
-    if let Some(address) = &address {
-        listeners.iter().try_for_each(|listener| address.keep_answering(listener))?;
-    }
+    station.listen(&settings, address.as_ref()).await?;
     check_unused(&settings, &*node, address.as_ref()).await?;
     set_child_subreaper(Some(getpid()))
         .map_err(|error| GuardError::system("adopt orphaned processes")(error.into()))?;
     let first = GuardReport {
-        guard: rand::random(),
+        guard: station.number,
         options: settings.options.clone(),
         version: settings.version.clone(),
         to: settings.to.first().map(ToString::to_string),
@@ -117,67 +119,58 @@ pub async fn run(
         findings: Some(GuardFindings {
             is_proven: proof::exists(&settings),
             with: settings.ties(),
+            revision: settings.installation.as_ref().map(|it| it.revision),
             ..GuardFindings::default()
         }),
     };
     let guard = Guard {
         heartbeat: Heartbeat::new(Arc::clone(&node), &settings, first),
-        forwarder: Forwarder::new(
-            Arc::clone(&node),
-            settings.to.clone(),
-            settings.options.proxy_protocol,
-        ),
+        forwarder: Arc::clone(&station.forwarder),
         address,
         is_stopping: watch::Sender::new(false),
         signals: broadcast::Sender::new(SIGNALS_MAX),
-        open_files,
+        open_files: station.open_files,
         settings: Arc::new(settings),
     };
     if let Err(error) = &resolved {
         guard.heartbeat.set_obstacle(Some(error));
     }
-    for (port, listener) in listeners.into_iter().enumerate() {
-        tokio::spawn(Arc::clone(&guard.forwarder).serve(listener, port));
-    }
-    tokio::spawn(notify_systemd());
+    station.tell_systemd();
+    let departure = Cell::new(Departure::Outdated);
     let outcome = tokio::select! {
-        never = guard.obey(signals) => match never {},
+        never = guard.obey(&mut station.signals, &departure) => match never {},
+        never = guard.watch_approval() => match never {},
         never = guard.watch_link() => match never {},
         outcome = guard.serve(&*node, resolved.ok(), on_start) => outcome,
         error = guard.heartbeat.beat() => Err(error),
         error = guard.heartbeat.follow(&guard.settings.node, &guard.forwarder) => Err(error),
     };
     // If an instance is left, its watchdog kills it as this process exits, and its address expires.
-    outcome
-}
-
-/// Each connection takes two descriptors. Returns the previous limit, which the application gets.
-fn raise_open_files() -> Option<u64> {
-    let limit = getrlimit(Resource::Nofile);
-    // With the lower limit, further clients wait in the backlog.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    limit.current
-}
-
-async fn notify_systemd() {
-    // These fail if systemd is not listening.
-    let _ = sd_notify::notify(&[NotifyState::Ready]);
-    let Some(limit) = sd_notify::watchdog_enabled() else { return };
-    loop {
-        let _ = sd_notify::notify(&[NotifyState::Watchdog]);
-        sleep(limit / 3).await;
-    }
+    outcome.map(|()| departure.get())
 }
 
 impl Guard {
-    async fn obey(&self, mut signals: Signals) -> Infallible {
+    async fn obey(&self, signals: &mut Signals, departure: &Cell<Departure>) -> Infallible {
         loop {
             match signals.receive().await {
-                Meaning::Stop => _ = self.is_stopping.send_replace(true),
+                Meaning::Stop => {
+                    departure.set(Departure::Signalled);
+                    self.is_stopping.send_replace(true);
+                }
                 // Without an instance on this machine, nobody gets it.
                 Meaning::PassOn(signal) => _ = self.signals.send(signal),
             }
         }
+    }
+
+    async fn watch_approval(&self) -> Infallible {
+        if let Some(installed) = &self.settings.installation {
+            self.heartbeat
+                .until(|renewal| renewal.answer.revision > Some(installed.revision))
+                .await;
+            self.is_stopping.send_replace(true);
+        }
+        std::future::pending().await
     }
 
     /// Tells the leader whether clients could reach the floating address here.
@@ -268,6 +261,8 @@ impl Guard {
         self.install(&payload).await?;
         // It becomes a standby when the inspector has found no obstacle.
         self.heartbeat.report.send_modify(|report| report.port = payload.port(&self.settings));
+        self.heartbeat
+            .note(|findings| findings.holds_clients = holds_clients(&self.settings, &payload));
         on_start();
         let inspector =
             Inspector::new(&self.settings, &payload, &self.heartbeat, self.address.as_ref());

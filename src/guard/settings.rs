@@ -40,6 +40,8 @@ pub struct Installed {
     pub config: PathBuf,
     /// The file with this machine's `--app-version`, if the definition has that option.
     pub version_file: Option<PathBuf>,
+    /// The revision of its approval.
+    pub revision: u64,
 }
 
 #[derive(Debug, Clone)]

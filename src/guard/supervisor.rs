@@ -16,8 +16,9 @@ use super::compose::{habits, images};
 use super::confinement::LastRefusal;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::health::first_in_use;
+use super::health::{Stage, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
+use super::holding::holds_clients;
 use super::inspector::check_start;
 use super::instance::{self, Instance};
 use super::monitor::Monitor;
@@ -79,6 +80,7 @@ enum Outcome {
 /// - The watchdog's deadline is the end of the last renewal of this epoch, unless the user has given `--keep-running`.
 ///   The address lives no longer than that renewal in either case.
 /// - New clients are forwarded to the instance only while it is ready.
+/// - Rule 157: until the log says that a release on trial has passed, no client is forwarded, and the address is withheld.
 pub struct Supervisor<'a> {
     pub settings: Arc<Settings>,
     pub payload: Arc<Payload>,
@@ -212,7 +214,8 @@ impl Supervisor<'_> {
                 refusal: &instance.refusal,
                 last_failure,
             };
-            let mut unhealthy = pin!(monitor.run(|is_ready| {
+            let stage = if self.is_on_trial() { Stage::Trial } else { Stage::Starting };
+            let mut unhealthy = pin!(monitor.run(stage, |is_ready| {
                 self.set_ready(is_ready);
                 ready_since = ready_since.or(is_ready.then(Instant::now));
             }));
@@ -403,7 +406,11 @@ impl Supervisor<'_> {
         let Some(instance) = instance else { return Ok(()) };
         let Some(until) = self.granted_until() else { return Ok(()) };
         instance.run_until(self.deadline());
+        self.admit_clients();
         let Some(address) = self.address else { return Ok(()) };
+        if self.is_on_trial() && holds_clients(&self.settings, &self.payload) {
+            return Ok(());
+        }
         let held = address.hold(until.saturating_sub(since_boot()));
         held.map_err(|error| End::Failed(error.to_string()))
     }
@@ -436,7 +443,20 @@ impl Supervisor<'_> {
 
     fn set_ready(&self, is_ready: bool) {
         self.heartbeat.set_instance(InstanceReport::Running { epoch: self.epoch, is_ready });
-        self.forwarder.route.send_modify(|route| route.local = is_ready.then_some(self.epoch));
+        self.admit_clients();
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.heartbeat.renewal.borrow().as_ref().is_some_and(|it| it.answer.is_on_trial)
+    }
+
+    fn admit_clients(&self) {
+        let ready = InstanceReport::Running { epoch: self.epoch, is_ready: true };
+        let is_open = self.heartbeat.report.borrow().instance == ready && !self.is_on_trial();
+        let local = is_open.then_some(self.epoch);
+        self.forwarder
+            .route
+            .send_if_modified(|route| std::mem::replace(&mut route.local, local) != local);
     }
 
     fn remove_address(&self) {

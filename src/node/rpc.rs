@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::applications::{APPLICATIONS_METHOD, LogCall, RestartCall};
+use super::applications::{APPLICATIONS_METHOD, LogCall, OperateCall, RestartCall};
 use super::backup::BACKUP_METHOD;
 use super::cluster_settings::SettingsCall;
 use super::events::EventsCall;
@@ -28,7 +28,7 @@ use litefs_py_mesh::{
 use litefs_py_raft::RaftHandlers;
 
 /// The numbers of the calls that [`answer`] answers.
-const METHODS: [u8; 16] = [
+const METHODS: [u8; 17] = [
     CheckCall::NUMBER,
     PageCall::NUMBER,
     BACKUP_METHOD,
@@ -37,6 +37,7 @@ const METHODS: [u8; 16] = [
     ReportCall::NUMBER,
     StandingCall::NUMBER,
     APPLICATIONS_METHOD,
+    OperateCall::NUMBER,
     SettingsCall::NUMBER,
     ApprovalsCall::NUMBER,
     LogCall::NUMBER,
@@ -122,6 +123,10 @@ async fn answer(
             StandingCall::write_answer(&own.message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
+        OperateCall::NUMBER => {
+            let request = OperateCall::read_request(request)?;
+            OperateCall::write_answer(&services.applications.operate_as_leader(&request).await)
+        }
         ApprovalsCall::NUMBER | CursorsCall::NUMBER => {
             services.upgrade.files.answer(method, request).await
         }

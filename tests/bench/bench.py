@@ -26,6 +26,7 @@ from applications import applications
 from backup import backup
 from common import Bench, Skipped
 from counts import counts
+from deploys import deploys
 from directories import files, growth
 from distance import distance
 from elections import elections
@@ -55,7 +56,7 @@ PARTS = {
     part.__name__: part
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
-        switchover, failover, restarts, real, guarded, scattered, pgbench, adding, wear, applications, half_faults,
+        switchover, failover, restarts, real, guarded, scattered, pgbench, adding, deploys, wear, applications, half_faults,
         elections, peers, distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
     )
 }  # fmt: skip

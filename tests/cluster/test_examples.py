@@ -67,6 +67,10 @@ ELSEWHERE = {
     "litefs-py app update gitea": "wants that application; test_write_behind.py gives the flag to a guard",
     "litefs-py app exec shop": "wants that project; make torture PART=added runs it, by app_tools.py",
     "15 3 * * *": "wants cron; test_app_exec.py runs the command on each node",
+    "litefs-py app update shop": "wants that application; test_deploys.py and the step added run these commands",
+    "deploy:": "wants GitHub Actions",
+    "services:\n  caddy:": "wants Docker and the internet",
+    "shop.example.com": "wants Caddy and the internet",
     "litefs-py app test gitea": "wants that application; the step added runs it",
     "systemctl enable --now litefs-py-apps": "wants systemd; the step added runs it",
     "litefs-py upgrade": "wants systemd and apt; the step machines runs it, by upgrade_turns.py",
@@ -191,7 +195,7 @@ def is_typed(block):
 
 
 TYPED = [block for block in BLOCKS if is_typed(block)]
-FAILOVER = "docs/applications/one-machine-at-a-time.md"
+FAILOVER = "docs/applications/run.md"
 BACKUP = [block for block in TYPED if block.page == "docs/operate/backup.md"]
 RESTORE = [
     block for block in TYPED if block.page == "docs/operate/restore.md" and "restore" in block.text

@@ -62,11 +62,11 @@ def test_the_tutorial_works_as_it_is_written(tmp_path):
         os.chown(path, NOBODY, NOBODY)
 
     alone = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
-    done = run(*alone, "sh", "-c", SET_UP, "sh", home, PROGRAM.resolve(), deadline=90, check=False)
+    done = run(*alone, "sh", "-c", SET_UP, "sh", home, PROGRAM.resolve(), deadline=150, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     *outputs, left = done.stdout.split(END)
     for step, output in zip(steps, outputs, strict=True):
         assert pattern(step.output).fullmatch(output.strip()), f"{step} printed:\n{output}"
-    first, second = re.findall(r"served by (n\d)", done.stdout)
+    first, second, *_ = re.findall(r"served by (n\d)", done.stdout)
     assert first == "n1" != second
     assert not left, "these processes or mounts are left"

@@ -123,18 +123,17 @@ with subtest("it is tested on each standby, and its log follows it"):
     n3.wait_until_succeeds("grep 'n2 web-1 .* starts at 3' /root/log", timeout=30)
     t.assertEqual(n3.succeed("grep -c 'n2 web-1 .* starts at 3' /root/log").strip(), "1")
 
-with subtest("an update reaches a machine that was off, and is undone by what it prints"):
+with subtest("an update reaches a machine that was off, and is rolled back"):
     publish(2)
     n2.shutdown()
-    told = said(n3, "litefs-py app update shop --pull --yes", timeout=240)
-    undo = next(line for line in told.splitlines() if "restore" in line)
+    said(n3, "litefs-py app update shop --pull --yes", timeout=240)
     number, _, _, version = count(n3)
     t.assertEqual((number, version), (4, "2"))
     n2.start()
     until_running(n1, "shop", standbys=2)
     n1.succeed("litefs-py app move shop --to n2", timeout=70)
     t.assertEqual(count(n3)[1::2], ("n2", "2"))
-    said(n1, f"({undo})", timeout=240)
+    said(n1, "litefs-py app rollback shop --yes", timeout=240)
     t.assertEqual(count(n3)[::3], (4, "1"))
 
 with subtest("a definition that was changed on the mount does not run"):
@@ -145,8 +144,8 @@ with subtest("a definition that was changed on the mount does not run"):
     n1.succeed(f"cp {stored} /root/definition; sed -i s/8080/8081/g {stored}")
     node.succeed("systemctl stop litefs-py-apps; rm -r /var/lib/litefs-py-apps/shop")
     node.succeed("litefs-py barrier; systemctl start litefs-py-apps")
-    node.wait_until_succeeds("journalctl -u litefs-py-apps | grep 'has been changed'", timeout=30)
-    node.fail("systemctl is-active litefs-py-app-shop")
+    node.wait_until_succeeds("journalctl -t shop | grep 'has been changed'", timeout=30)
+    t.assertNotIn(node.name, application(n1, "shop")["guards"])
     n1.succeed(f"cp /root/definition {stored}")
     until_running(n1, "shop", standbys=2)
 

@@ -44,7 +44,7 @@ with subtest("a second writer and a variable of the shell are refused before any
 
 with subtest("a project that does not come up runs again as it did"):
     number = count(n1, "n1:8001")[0]
-    told = n1.fail(f"{add} --health-command false --start-timeout 2s 2>&1")
+    told = n1.fail(f"{add} --address {ADDRESS} --health-command false --start-timeout 2s 2>&1")
     t.assertIn("wiki runs again as it did before", told)
     t.assertEqual((application(n1, "wiki"), count(n1, "n1:8001")[0]), ({}, number + 1))
     n1.fail("findmnt /srv/wiki/docker/data", "ls /srv/wiki/docker/*.before-litefs-py 2>&1")

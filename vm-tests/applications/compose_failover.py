@@ -110,6 +110,26 @@ with subtest("its machine loses its power"):
     until_running(n1, "shop", standbys=2)
     t.assertEqual(containers(holder), "0")
 
+with subtest("no client reaches an update whose health check does not pass"):
+    keep_counting(n3, "shop", f"{ADDRESS}:8080")
+    check = "healthcheck: {test: [CMD, ls, /ready], interval: 1s, start_period: 60s}"
+    put(n1, "/root/shop/compose.yaml", PROJECT.replace("counter:1", f"counter:2\n    {check}"))
+    put(n1, "/root/shop/web.env", "VERSION=bad")
+    make_s6_image(n1, "counter:2", "python3 /usr/local/share/counter.py /data")
+    told = n1.fail("litefs-py app update shop --start-timeout 5s --yes 2>&1", timeout=240)
+    t.assertRegex(told, "(?s)shop runs again as it did before.*taken back.*has no verdict")
+    t.assertEqual(versions_counted(n3, "shop", f"{ADDRESS}:8080"), {"secret$1"})
+
+with subtest("an update that passes loses nothing"):
+    put(n1, "/root/shop/compose.yaml", PROJECT.replace("counter:1", f"counter:2\n    {check}"))
+    put(n1, "/root/shop/web.env", "VERSION=secret$$1")
+    make_s6_image(n1, "counter:2", "python3 /usr/local/share/counter.py /data", "touch ready")
+    said(n1, "litefs-py app update shop --yes", timeout=240)
+    t.assertEqual(versions_counted(n3, "shop", f"{ADDRESS}:8080"), {"secret$1"})
+    n3.succeed("systemctl stop counting-shop")
+    t.assertRegex(said(n2, "litefs-py app history shop"), r"(?s)taken back.*\(present\).*counter:2")
+    until_running(n1, "shop", standbys=2)
+
 with subtest("it is handed back on a machine that never had the project"):
     start = said(n2, "litefs-py app remove shop --copy-to /root/back --yes").splitlines()[-1]
     t.assertEqual(application(n1, "shop"), {})

@@ -17,7 +17,7 @@ services:
 volumes:
   counts:
 """
-# The unit of docs/applications/one-machine-at-a-time.md.
+# The unit of docs/applications/run.md.
 GUARD = f"""
 [Unit]
 Requires=litefs-py.target

@@ -10,7 +10,7 @@ with subtest("an attempt that fails leaves the server as it was, and the other m
         node.succeed("systemctl enable --now postgresql 2>&1")
     add = "litefs-py app add pg --unit postgresql --lease 10s --yes"
     # The server has to be up within the timeout, so that the health check is what fails.
-    told = n1.fail(f"{add} --health-command false --start-timeout 15s 2>&1")
+    told = n1.fail(f"{add} --address {ADDRESS} --health-command false --start-timeout 15s 2>&1")
     t.assertRegex(told, "(?s)pg runs again as it did before.*pg was not added: .*exit status: 1")
     POSTGRESQL.knows(n1, "plain")
     n1.fail("findmnt /var/lib/postgresql", "test -e /litefs/pg")

@@ -182,13 +182,14 @@ with subtest("the usual upgrade becomes the cluster's version, and an older one 
     t.assertEqual((together(), asked("wiki")), (n1, ("n1", "2")))
     refused(n1, "litefs-py app update wiki --yes", "is older than")
 
-with subtest("an update that fails is taken back, with the data"):
+with subtest("an update that fails behind the proxy stays until it is rolled back, with the data"):
     put(n1, "/usr/local/share/migrate.py", "import os\nos.remove('/data/counts.db')\nexit(1)")
     make_wiki(n1, 3, program="/usr/local/share/migrate.py")
     told = n1.fail("litefs-py app update wiki --start-timeout 5s --yes 2>&1")
     # At the timeout, Docker is either waiting to restart the container, or has just done so.
     crashed = "wiki (is restarting|has crashed)"
-    t.assertRegex(told, f"(?s)wiki runs again as it did before.*wiki was not updated: .*{crashed}")
+    t.assertRegex(told, f"(?s)wiki is not running: .*{crashed}.*nothing was taken back")
+    said(n1, "litefs-py app rollback wiki --yes", timeout=240)
     t.assertEqual(asked("wiki"), (together().name, "2"))
 
 with subtest("they lose their machine"):

@@ -28,7 +28,7 @@ Restart=always
 WantedBy=multi-user.target
 """
 RUN = "run web --data /litefs/web --unit web.service --listen :3000 --to 127.0.0.1:3001 --address 192.168.1.50/24"
-# The unit of docs/applications/one-machine-at-a-time.md.
+# The unit of docs/applications/run.md.
 GUARD = f"""
 [Unit]
 Requires=litefs-py.target

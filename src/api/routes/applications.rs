@@ -1,11 +1,14 @@
 //! The routes for applications.
 
+use std::collections::BTreeMap;
+
 use super::parameter::Parameter;
 use super::route::{Content, Route};
 use crate::access::Access;
 use crate::applications::{self, MoveBody, StartBody};
 use litefs_py_base::applications::{ApplicationLog, ApplicationStatus, GuardAnswer, GuardReport};
 use litefs_py_base::approvals::Approvals;
+use litefs_py_base::releases::{OperationRequest, OperationStatus, ReleaseHistory};
 
 pub fn routes() -> Vec<Route> {
     let lists = [
@@ -19,6 +22,23 @@ pub fn routes() -> Vec<Route> {
                 "For litefs-py app: the definitions that root has approved, by application",
             )
             .answer::<Approvals>(200, "The approvals.")
+            .error(412, "The node cannot run applications."),
+        Route::get("/operations", applications::operations)
+            .named(
+                "operations",
+                "The additions, updates, rollbacks and restores that are under way, by application",
+            )
+            .answer::<BTreeMap<String, OperationStatus>>(200, "The operations.")
+            .error(412, "The node cannot run applications."),
+        Route::get("/applications/{name}/history", applications::history)
+            .named(
+                "application_history",
+                "The releases of an application, whose commands may hold secrets",
+            )
+            .answer::<ReleaseHistory>(
+                200,
+                "The releases. There are none for an unknown application.",
+            )
             .error(412, "The node cannot run applications."),
     ];
     let by_name = [reading(), actions(), for_guards()].into_iter().flatten().map(|route| {
@@ -83,6 +103,11 @@ fn actions() -> Vec<Route> {
 
 fn for_guards() -> Vec<Route> {
     vec![
+        Route::post("/applications/{name}/operation", applications::operate)
+            .named("operate_on_application", "For litefs-py app and restore: take one step of an operation")
+            .parameter(Parameter::timeout())
+            .body::<OperationRequest>()
+            .answer::<ReleaseHistory>(200, "The history after the step."),
         Route::post("/applications/{name}/reports", applications::report)
             .named("report_application", "For litefs-py run: report on this machine's instance, and renew its lease")
             .body::<GuardReport>()

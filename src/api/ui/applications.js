@@ -90,6 +90,7 @@ function makeCard(name) {
       if (!action.obstacle) askQuestion(action, button.textContent);
     });
   }
+  attachReleases(name, part(card, "releases"));
   attachLog(name, part(card, "log"));
   return card;
 }
@@ -126,6 +127,7 @@ function showCard(card, application) {
     button.setAttribute("aria-disabled", Boolean(obstacle));
     button.title = obstacle || "";
   }
+  showReleases(application, part(card, "releases"));
   showTimeline(application, part(card, "timeline"));
 }
 

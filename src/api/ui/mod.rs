@@ -23,6 +23,7 @@ const SCRIPT: &str = concat!(
     include_str!("applications.js"),
     include_str!("timeline.js"),
     include_str!("log.js"),
+    include_str!("history.js"),
     include_str!("graphs.js"),
     include_str!("backup.js"),
     include_str!("main.js"),

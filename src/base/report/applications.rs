@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::releases::{OperationStatus, Release};
 use crate::DatabaseName;
 
 pub const APPLICATIONS_MAX: usize = 256;
@@ -201,6 +202,12 @@ pub struct ApplicationStatus {
     /// What the guards say, by the names of their nodes. Only `/cluster` has this.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub machines: BTreeMap<String, GuardFindings>,
+    /// The newest release, without its software.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<Release>,
+    /// The addition, update, rollback or restore that is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationStatus>,
 }
 
 impl ApplicationStatus {
@@ -234,6 +241,10 @@ pub struct GuardFindings {
     /// The last restart that had been requested when the instance was started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart: Option<u32>,
+    /// The revision of the definition on this machine.
+    pub revision: Option<u64>,
+    /// Clients reach the application only through the guard's ports or the floating address, so it can make them wait.
+    pub holds_clients: bool,
 }
 
 /// What a guard knows about the application's processes on its machine.
@@ -337,6 +348,12 @@ pub struct GuardAnswer {
     /// A random number for the last restart that was requested in this epoch. The guard's own node adds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<u32>,
+    /// The release has not passed its first check yet, so no client may reach the instance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_trial: bool,
+    /// The revision of the application's approval.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A part of an application's log on one machine.

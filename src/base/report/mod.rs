@@ -15,6 +15,7 @@ pub(crate) mod metrics;
 pub mod nodes;
 pub mod position_text;
 pub(crate) mod problem;
+pub mod releases;
 pub mod restore;
 pub(crate) mod safety;
 mod size;

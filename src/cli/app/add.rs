@@ -1,26 +1,26 @@
-//! `litefs-py app add`: takes over an application of this machine, as a transaction. Nothing but the copy on the mount
-//! changes before the approval, so the command can be interrupted and repeated. If the application is not what it was after
-//! the approval, that is taken back.
+//! `litefs-py app add`: takes over an application of this machine, as an operation of the cluster. Until the original stops,
+//! nothing changes but the copy on the mount. If the application is not what it was afterwards, the original runs again.
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 
 use super::arguments::{Common, Named};
-use super::cluster::{Cluster, STOP_TIMEOUT};
+use super::cluster::Cluster;
 use super::settings::{self, Given};
-use super::start::{StartFailure, await_start, not_running, report_standbys};
-use super::{neighbours, plan, remove, stored, trial};
+use super::start::{await_running, await_start, await_steadiness, not_running, report_standbys};
+use super::{neighbours, original, plan, stored, trial};
+use crate::backup::revert;
+use crate::operation::{self, Operation, Start};
 use crate::output::{print, show_progress, tell};
 use crate::progress::{Progress, while_showing};
 use crate::run::application_name;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, dev, file_failure};
+use crate::{Exit, Failure, block_on, dev};
 use litefs_py_base::applications::{ApplicationState, is_within};
 use litefs_py_base::approvals::Approval;
-use litefs_py_guard::definition::{
-    Adoption, Definition, Transfer, Wishes, check_complete, keep_failed,
-};
-use litefs_py_guard::{Options, Settings, Workload, check_address, remove_all};
+use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
+use litefs_py_guard::definition::{Adoption, Definition, SERVICE, Wishes, check_complete};
+use litefs_py_guard::{Options, Settings, Workload, check_address, one_line};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("payload"))]
@@ -90,6 +90,14 @@ pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<S
     if let Err(why) = check_command(&definition.command) {
         return refuse(why.into());
     }
+    check_fit(cluster, &settings)?;
+    Ok(settings)
+}
+
+/// Fails if an application with these settings does not fit into the cluster.
+pub fn check_fit(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Failure> {
+    let refuse =
+        |why: String| Err(Failure::new(Exit::Usage, format!("cannot run {}: {why}", cluster.name)));
     let status = cluster.status()?;
     let own = &settings.options;
     if let Some(node) =
@@ -112,7 +120,7 @@ pub fn settings_here(cluster: &Cluster<'_>, definition: &Definition) -> Result<S
             ));
         }
     }
-    Ok(settings)
+    Ok(())
 }
 
 /// On a `dev` cluster, fails if a port for clients is taken, unless it is one of the application's `own`.
@@ -132,12 +140,14 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = Cluster::open(&args.target, &args.name)?;
     let name = &args.name;
     cluster.check_service()?;
+    operation::await_turn(&args.target, name)?;
+    original::settle_earlier(&cluster)?;
     let last = cluster.approval_to_change()?;
     cluster.barrier()?;
     let mut given = args.given.0.clone();
     given.make_absolute(&cluster.config.mount.path);
     let definition = Definition::new(&cluster.config.node.name, given, args.command.clone());
-    if let Some(approval @ Approval { definition: Some(id), .. }) = &last {
+    if let Some(Approval { definition: Some(id), .. }) = &last {
         let known = cluster.store().read(id)?;
         let is_repeated =
             args.definition.as_ref().is_some_and(|id| stored::leads_to(&cluster, args, id, &known))
@@ -152,11 +162,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
             return print(&format!("it is stopped; litefs-py app start {name} starts it\n"));
         }
-        return report_start(
-            &cluster,
-            &settings::of_definition(name, &known, &cluster.config)?,
-            approval,
-        );
+        return report_start(&cluster, await_running(&cluster)?);
     }
     if cluster.application()?.is_some() {
         let why = format!(
@@ -168,8 +174,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let (id, definition) = stored::choose(&cluster, args, id, None)?;
         let settings = settings::of_definition(name, &definition, &cluster.config)?;
         check_complete(&settings.data())?;
-        cluster.serve_here()?;
-        return report_start(&cluster, &settings, &cluster.approve(last.as_ref(), Some(&id))?);
+        return launch(&cluster, &id, last.as_ref());
     }
     if !args.has_workload() {
         let stored = cluster
@@ -183,15 +188,30 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     adopt(&cluster, args, definition, last.as_ref())
 }
 
-/// For an application that has no earlier state to go back to.
-fn report_start(
-    cluster: &Cluster<'_>,
-    settings: &Settings,
-    approval: &Approval,
-) -> Result<(), Failure> {
-    await_start(cluster, settings, approval, false)?
-        .map_err(|failure| not_running(cluster.name, &failure.why))?;
-    report_standbys(cluster).map(drop)
+fn begin(cluster: &Cluster<'_>, last: Option<&Approval>) -> Result<Operation, Failure> {
+    let plan = (ReleaseKind::Add, Some(last.map_or(0, |it| it.revision)));
+    Operation::begin((cluster.target, cluster.name), plan, "", revert)
+}
+
+/// Adds an application whose definition and data are on the mount already. `last` is its approval so far.
+pub fn launch(cluster: &Cluster<'_>, id: &str, last: Option<&Approval>) -> Result<(), Failure> {
+    cluster.serve_here()?;
+    let operation = begin(cluster, last)?;
+    cluster.offer(&operation, (id, &cluster.store().read(id)?), None)?;
+    operation.pause()?;
+    operation.act(Action::Try)?;
+    match await_start(cluster, &operation, None)? {
+        Start::Passed | Start::Untested => report_start(cluster, await_running(cluster)?),
+        Start::Failed { why } | Start::TakenBack { why } => report_start(cluster, Some(why)),
+    }
+}
+
+/// For an application that stays added, even with this `failure`.
+fn report_start(cluster: &Cluster<'_>, failure: Option<String>) -> Result<(), Failure> {
+    match failure {
+        Some(why) => Err(not_running(cluster.name, &why)),
+        None => report_standbys(cluster).map(drop),
+    }
 }
 
 /// Shows the plan. Returns when the user has agreed, and all but the data is on the mount.
@@ -211,12 +231,17 @@ fn prepare(
     })?;
     adoption.describe(definition);
     let ties = neighbours::fit(cluster, &adoption, definition, None)?;
+    let after_failure = if adoption.holds_clients() && ties.is_empty() {
+        "Clients wait for its first passed check. If it does not work as before, the original runs again."
+    } else {
+        "Its clients cannot be made to wait, so it stays added even if it does not work, and loses nothing that they write."
+    };
     let steps = if adoption.is_plain() {
         format!("{name} will run on one machine at a time.\n")
     } else {
         format!(
             "Most of the copy happens while {name} runs. Its downtime will be about {} s, plus its own stop and start.\n\
-             If it does not work as before then, the original runs again.\n",
+             {after_failure}\n",
             adoption.expected_downtime().as_secs()
         )
     };
@@ -240,94 +265,62 @@ fn adopt(
 ) -> Result<(), Failure> {
     let name = cluster.name;
     let adoption = prepare(cluster, args, &mut definition)?;
-    let had_directory = adoption.settings().data().exists();
+    let operation = begin(cluster, last)?;
+    let way_back = adoption.way_back(operation.release, last.map_or(0, |it| it.revision));
     let begun = adoption.begin_transfer(&mut definition, &plan::show_copy);
     show_progress("");
     let mut transfer = begun?;
+    let stored = adoption
+        .has_earlier_state()
+        .then(|| way_back.store(&cluster.installation()))
+        .transpose()?;
     if !adoption.is_plain() {
-        tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
+        tell(&format!(
+            "stopping {name}; if this is interrupted, the cluster finishes the addition or takes it back"
+        ));
     }
-    // A definition is on the mount only together with all its data.
-    let mut stop_and_store = || {
-        adoption.stop_original()?;
-        adoption.complete_transfer(&mut transfer, &definition, &plan::show_copy)?;
-        cluster.store().write(&definition)
+    let mut switch = || {
+        operation.pause()?;
+        if stored.is_some() {
+            operation.act(Action::Save(Before::Original))?;
+        }
+        // A definition is on the mount only together with all its data.
+        let id = operation.while_writing(|| {
+            adoption.stop_original()?;
+            adoption.complete_transfer(&mut transfer, &definition, &plan::show_copy)?;
+            cluster.store().write(&definition)
+        })??;
+        cluster.offer(&operation, (&id, &definition), None)?;
+        operation.act(Action::Try)
     };
-    let stored = stop_and_store();
+    let switched = switch();
     show_progress("");
-    let id = stored.inspect_err(|_| resume(&adoption, false))?;
-    let approval = cluster.approve(last, Some(&id))?;
-    let settings = settings::of_definition(name, &definition, &cluster.config)?;
-    let is_transaction = adoption.has_earlier_state();
-    let mut outcome = await_start(cluster, &settings, &approval, !adoption.is_plain())?;
-    if outcome.is_ok()
-        && let Some(why) = block_on(async { Ok(adoption.first_change().await?) })?
-    {
-        outcome = Err(StartFailure { why, was_ready: true });
+    let switched = switched
+        .inspect_err(|failure| operation.give_up(Action::Fail { why: one_line(&failure.message) }));
+    let start = switched.and_then(|_| await_start(cluster, &operation, Some(&adoption)));
+    if let Some(Err(failure)) = stored.map(|stored| original::settle(cluster, stored)) {
+        tell(&format!("{}; {SERVICE} goes on with that", failure.message));
     }
-    match outcome {
-        Ok(()) => {}
-        Err(failure) if is_transaction => {
-            return Err(take_back(
-                cluster,
-                &adoption,
-                &transfer,
-                &approval,
-                &failure,
-                had_directory,
+    let failure = match start? {
+        Start::TakenBack { why } => {
+            let advice = format!("journalctl --identifier {name} has its log");
+            return Err(Failure::new(
+                Exit::Unavailable,
+                format!("{name} was not added: {why}; {advice}"),
             ));
         }
-        Err(failure) => return Err(not_running(name, &failure.why)),
+        Start::Failed { why } => Some(why),
+        Start::Passed | Start::Untested if adoption.is_plain() => await_running(cluster)?,
+        Start::Passed | Start::Untested => await_steadiness(cluster)?,
+    };
+    if let Some(why) = failure {
+        return Err(not_running(name, &why));
     }
     print(&plan::of_asides(&adoption))?;
     if report_standbys(cluster)? {
         offer_test(args)?;
     }
     Ok(())
-}
-
-fn resume(adoption: &Adoption, was_replaced: bool) {
-    match adoption.resume_original(was_replaced) {
-        Ok(true) => tell(&format!("{} runs again as it did before", adoption.settings().name)),
-        Ok(false) => {}
-        Err(error) => tell(&error.to_string()),
-    }
-}
-
-/// Removes an application that has not worked, and starts the original again. Returns the command's failure.
-fn take_back(
-    cluster: &Cluster<'_>,
-    adoption: &Adoption,
-    transfer: &Transfer,
-    approval: &Approval,
-    failure: &StartFailure,
-    had_directory: bool,
-) -> Failure {
-    let name = cluster.name;
-    tell(&format!("{name} does not work as it did before, so it is removed again"));
-    let remove = || {
-        // The removal ends its guard, which stops it.
-        cluster.approve(Some(approval), None)?;
-        cluster.wait("the stop", STOP_TIMEOUT, |_, one| one.is_none_or(|it| it.node.is_none()))?;
-        remove::await_removal(cluster)?;
-        resume(adoption, true);
-        let data = adoption.settings().data();
-        if failure.was_ready && !had_directory {
-            tell(&format!("what it has written meanwhile is in {}", keep_failed(&data)?.display()));
-            return Ok(());
-        }
-        transfer.discard()?;
-        if had_directory {
-            Ok(())
-        } else {
-            remove_all(&data).map_err(|error| file_failure("remove", &data, &error))
-        }
-    };
-    if let Err(other) = remove() {
-        tell(&format!("cannot take it back: {}", other.message));
-    }
-    let advice = format!("journalctl --identifier {name} has its log");
-    Failure::new(Exit::Unavailable, format!("{name} was not added: {}; {advice}", failure.why))
 }
 
 fn offer_test(args: &Args) -> Result<(), Failure> {

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::application_control::{WAIT, request};
+use crate::application_control::{STOP_TIMEOUT, WAIT, request};
+use crate::operation::{self, Operation};
 use crate::output::show_progress;
 use crate::progress::Progress;
 use crate::target::Target;
@@ -14,21 +15,18 @@ use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::config::Config;
 use litefs_py_base::engine::{SafetyLevel, Status};
-use litefs_py_guard::definition::{Installation, SERVICE, Store};
-use litefs_py_guard::{Options, systemctl};
+use litefs_py_base::exec_ticket::ExecTicket;
+use litefs_py_base::releases::{Offer, ReleaseHistory, ReleaseKind, ReleaseOutcome};
+use litefs_py_guard::definition::{Definition, Installation, SERVICE, Store};
+use litefs_py_guard::{Options, one_line, systemctl};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Besides the application's own start, the machine has to install the definition.
 pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A service may take 5 minutes for its stop.
-pub const STOP_TIMEOUT: Duration = Duration::from_mins(6);
-
-/// How long the other machines leave a new application to its own, at least and at most, and after a failure there.
-const HEAD_START: Duration = Duration::from_mins(1);
-const PROOF_HEAD_START: Duration = Duration::from_mins(20);
-const FAILURE_HEAD_START: Duration = Duration::from_secs(15);
+/// How long the stop waits for the active machine to fetch the new images.
+const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
 
 pub struct Cluster<'a> {
     pub target: &'a Target,
@@ -69,9 +67,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn installation(&self) -> Installation {
-        self.dev
-            .as_ref()
-            .map_or_else(|| Installation::new(self.name), |dev| dev.installation(self.name))
+        dev::installation(&self.config, self.name)
     }
 
     /// Where to read why this machine does not follow a definition.
@@ -168,12 +164,51 @@ impl<'a> Cluster<'a> {
         Err(Failure::new(Exit::TryAgain, why))
     }
 
-    fn control(&self, verb: &str, wait: &str) -> Result<ApplicationStatus, Failure> {
-        block_on(request(self.target, self.name, verb, None, wait))
+    pub fn history(&self) -> Result<ReleaseHistory, Failure> {
+        operation::history(self.target, self.name)
     }
 
-    pub fn begin_to_start(&self) -> Result<(), Failure> {
-        self.control("start", "timeout=5s").map(drop)
+    pub fn has_backup(&self) -> bool {
+        !self.config.backup.targets.is_empty()
+    }
+
+    /// The approval with its definition, once no other operation is under way. Fails if this machine could not change it.
+    pub fn present(&self) -> Result<(Approval, Definition), Failure> {
+        self.check_service()?;
+        operation::await_turn(self.target, self.name)?;
+        let (approval, id) = self.defined()?;
+        self.barrier()?;
+        Ok((approval, self.store().read(&id)?))
+    }
+
+    /// Gives an operation the stored definition that is to replace the `present` one.
+    pub fn offer(
+        &self,
+        operation: &Operation,
+        (id, definition): (&str, &Definition),
+        present: Option<&Definition>,
+    ) -> Result<(), Failure> {
+        let data_dir = &self.config.data_dir;
+        let ticket = ExecTicket::issue(data_dir, rand::random())
+            .map_err(|error| file_failure("write to", data_dir, &error))?;
+        let offer = Offer {
+            definition: id.to_owned(),
+            software: one_line(&definition.software()),
+            changes_software: present.is_none_or(|it| definition.has_other_software_than(it)),
+        };
+        operation.offer(offer, &ticket)
+    }
+
+    /// Waits until the active machine has the images of the offered definition.
+    pub fn await_images(&self) -> Result<(), Failure> {
+        let lacks_images = |one: &ApplicationStatus| {
+            let active = one.node.as_ref().filter(|node| **node != self.config.node.name);
+            active.zip(one.operation.as_ref()).is_some_and(|(node, it)| !it.fetched.contains(node))
+        };
+        self.wait("the active machine's images", FETCH_TIMEOUT, |_, one| {
+            !one.is_some_and(lacks_images)
+        })
+        .map(drop)
     }
 
     /// Moves another application to this machine.
@@ -193,7 +228,9 @@ impl<'a> Cluster<'a> {
     pub fn stop(&self) -> Result<(), Failure> {
         let _progress = Progress::start(format!("waiting for {} to stop", self.name));
         let began = Instant::now();
-        while self.control("stop", WAIT)?.state != ApplicationState::Stopped {
+        while block_on(request(self.target, self.name, "stop", None, WAIT))?.state
+            != ApplicationState::Stopped
+        {
             if began.elapsed() < STOP_TIMEOUT {
                 continue;
             }
@@ -254,52 +291,29 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// A new application starts on the machine where it was added, unless that takes longer than [`HEAD_START`]. One that was
-    /// observed also has to prove itself there, because a guard would stop the other machines' own copies for good. Returns
-    /// whether the approval still holds.
-    pub fn give_head_start(&self, approval: &Approval) -> Result<bool, Failure> {
-        let definition = self.installation().definition()?;
-        let origin = &definition.node;
-        if *origin == self.config.node.name {
-            return Ok(true);
+    /// Whether this machine has to leave a new application to the one where it was added. It has to work there first,
+    /// because a guard stops the machine's own copy for good.
+    pub fn is_left_to_origin(&self, definition: &Definition) -> Result<bool, Failure> {
+        let history = self.history()?;
+        let Some(added) = history.releases.last().filter(|it| it.kind == ReleaseKind::Add) else {
+            return Ok(false);
+        };
+        if added.node == self.config.node.name {
+            return Ok(false);
+        } else if added.outcome != ReleaseOutcome::Failed || definition.is_plain() {
+            return Ok(added.outcome == ReleaseOutcome::UnderWay);
         }
-        let is_replaced = || {
-            approvals::read(&self.config.data_dir)
-                .is_ok_and(|all| all.get(self.name) > Some(approval))
+        let status = self.status()?;
+        let runs = |one: &ApplicationStatus| {
+            one.name == self.name && one.state == ApplicationState::Running
         };
-        self.wait("the first start", HEAD_START, |_, one| {
-            one.is_some_and(|it| it.grants > 0) || is_replaced()
-        })?;
-        let mut failed_at = None;
-        let is_on_trial = |status: &Status, one: &ApplicationStatus| {
-            one.version == Some(approval.revision.to_string())
-                && one.guards == [origin.clone()]
-                && !one.proven_on.contains(origin)
-                && status.members.iter().any(|member| member.name == *origin && member.reachable)
-        };
-        self.wait("the first start", PROOF_HEAD_START, |status, one| {
-            failed_at = failed_at.or(one
-                .filter(|it| it.failure.is_some() || it.state == ApplicationState::Stopped)
-                .map(|_| Instant::now()));
-            definition.is_plain()
-                || is_replaced()
-                || !one.is_some_and(|one| is_on_trial(status, one))
-                || failed_at.is_some_and(|at| at.elapsed() > FAILURE_HEAD_START)
-        })?;
-        Ok(!is_replaced())
+        let has_origin = status.members.iter().any(|one| one.name == added.node && one.reachable);
+        Ok(has_origin && !status.applications.iter().any(runs))
     }
 
-    /// Waits until this machine stands by with this revision, so that a start that follows finds a guard.
-    pub fn wait_for_guard(&self, approval: &Approval) -> Result<(), Failure> {
-        let is_installed = || self.installation().approval().as_ref() == Some(approval);
-        // The status has to be newer than the installation, which has stopped the old guard.
-        self.wait("the installation", INSTALL_TIMEOUT, |_, _| {
-            is_installed() || !self.is_served_here()
-        })?;
+    /// Waits until this machine stands by with the approved definition, so that a start that follows finds a guard.
+    pub fn wait_for_guard(&self) -> Result<(), Failure> {
         let stands_by = |one: &ApplicationStatus| one.guards.contains(&self.config.node.name);
-        self.wait("the guard", INSTALL_TIMEOUT, |_, one| {
-            one.is_none_or(stands_by) || !is_installed()
-        })
-        .map(drop)
+        self.wait("the guard", INSTALL_TIMEOUT, |_, one| one.is_none_or(stands_by)).map(drop)
     }
 }

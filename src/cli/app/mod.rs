@@ -4,11 +4,15 @@ mod active;
 mod add;
 mod arguments;
 mod cluster;
+mod deployment;
 mod exec;
+mod history;
 mod logs;
 mod neighbours;
+mod original;
 mod plan;
 mod remove;
+mod rollback;
 pub mod seeded;
 mod serve;
 mod settings;
@@ -54,6 +58,10 @@ enum Action {
     List(Common),
     /// Change the options, the Compose project or the images of an added application on all machines.
     Update(update::Args),
+    /// List the releases of an application, with their times, images or commands, and outcomes.
+    History(Named),
+    /// Go back to an earlier release of an added application, with the data that it had.
+    Rollback(rollback::Args),
     /// Remove an added application from all machines, or turn it back into a plain installation.
     Remove(remove::Args),
     /// Print the log of an application and its guards, from all machines.
@@ -71,6 +79,9 @@ enum Action {
     /// Makes the usual paths of the applications fail, unless they run here. This happens at boot, and after dpkg has run.
     #[command(hide = true)]
     Cover(serve::CoverArgs),
+    /// Brings back the data of an operation whose command has died. The node does this.
+    #[command(hide = true)]
+    Revert(serve::GuardArgs),
     #[command(flatten)]
     Control(Control),
 }
@@ -118,6 +129,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             print(&block_on(async { list(common, &common.target.client().await?).await })?)
         }
         Action::Update(args) => update::run(args),
+        Action::History(named) => history::run(named),
+        Action::Rollback(args) => rollback::run(args),
+        Action::Revert(args) => serve::revert(args),
         Action::Remove(args) => remove::run(args),
         Action::Logs(args) => logs::run(args),
         Action::Exec(args) => exec::run(args),

@@ -1,4 +1,5 @@
-//! `litefs-py app serve`: keeps this machine's installations equal to the approved definitions, and starts their guards.
+//! `litefs-py app serve`: starts a guard for each approved definition, fetches its images, and removes what is no longer approved.
+//! A guard installs its definitions itself, so that it keeps its ports.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,15 +8,17 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::cluster::Cluster;
-use super::settings;
+use super::{original, settings};
+use crate::operation::{self, Operation};
 use crate::run::{self, application_name};
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, logging};
+use crate::{Exit, Failure, backup, block_on, dev, logging};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::procfs::own_program;
-use litefs_py_guard::definition::{Definition, Installation, SERVICE};
-use litefs_py_guard::{Installed, Settings, Workload, normalize};
+use litefs_py_base::releases::{OperationPhase, OperationStatus};
+use litefs_py_guard::definition::{Definition, Installation, StoredWayBack, UndoCopy};
+use litefs_py_guard::{Departure, GuardError, Installed, Settings, Workload, normalize};
 
 /// The node's copy of the approvals is read this often.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,6 +28,9 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
+
+/// A guard that has nothing to run looks again this soon.
+const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `docker image prune --all` removes the images of a standby.
 const IMAGE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
@@ -67,6 +73,10 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
         Failure::new(Exit::OsError, format!("cannot find this program: {error}"))
     })?;
     let machine = Arc::new(Machine { target: target.clone(), program });
+    for chore in [Machine::fetch_offered, Machine::settle_additions] {
+        let machine = Arc::clone(&machine);
+        std::thread::spawn(move || machine.repeat(chore));
+    }
     // Each application has a thread, so that a slow pull delays no other one.
     let mut workers: BTreeMap<String, (Approval, mpsc::Sender<Approval>)> = BTreeMap::new();
     let mut exchanged = None::<Instant>;
@@ -102,11 +112,53 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
 }
 
 impl Machine {
+    fn repeat(&self, chore: fn(&Self) -> Result<(), Failure>) -> ! {
+        let mut trouble = None;
+        loop {
+            let failure = chore(self).err();
+            if let Some(failure) = failure.as_ref().filter(|_| failure != trouble) {
+                tracing::warn!("{}", failure.message);
+            }
+            std::thread::sleep(if failure.is_some() { RETRY_DELAY } else { READ_INTERVAL });
+            trouble = failure;
+        }
+    }
+
+    /// Fetches the images of the definitions that root has offered, so that no update waits for them after its stop.
+    fn fetch_offered(&self) -> Result<(), Failure> {
+        let all: BTreeMap<String, OperationStatus> =
+            block_on(async { self.target.client().await?.get("/operations").await })?;
+        for (name, status) in all.iter().filter(|(_, it)| it.phase == OperationPhase::Preparing) {
+            let Some(id) = &status.definition else { continue };
+            let cluster = Cluster::open(&self.target, name)?;
+            if status.fetched.contains(&cluster.config.node.name)
+                || cluster.installation().approval().is_none()
+            {
+                continue;
+            }
+            cluster.barrier()?;
+            let store = cluster.store();
+            if let Err(error) =
+                store.read(id).and_then(|it| cluster.installation().fetch_images_of(&it, &store))
+            {
+                tracing::warn!("cannot fetch the new images of {name}: {error}");
+            }
+            // It is refused if the operation has ended meanwhile. Otherwise the next round repeats it.
+            let _ = operation::report_fetched(&self.target, name);
+        }
+        Ok(())
+    }
+
+    fn settle_additions(&self) -> Result<(), Failure> {
+        let settle = |name: &String| original::settle_earlier(&Cluster::open(&self.target, name)?);
+        StoredWayBack::applications().iter().try_for_each(settle)
+    }
+
     fn follow(&self, name: &str, mut approval: Approval, later: &mpsc::Receiver<Approval>) {
         let mut delay = RETRY_DELAY;
-        let mut is_installed = false;
+        let mut is_started = false;
         loop {
-            let outcome = self.apply(name, &approval, &mut is_installed);
+            let outcome = self.apply(name, &approval, &mut is_started);
             if let Err(failure) = &outcome {
                 tracing::warn!("cannot install {name}, trying again: {}", failure.message);
             }
@@ -114,7 +166,7 @@ impl Machine {
                 Ok(next) => {
                     approval = later.try_iter().last().unwrap_or(next);
                     delay = RETRY_DELAY;
-                    is_installed = false;
+                    is_started = false;
                 }
                 Err(RecvTimeoutError::Timeout) => delay = RETRY_DELAY_MAX.min(delay * 2),
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -123,27 +175,28 @@ impl Machine {
     }
 
     /// Starts the guard once, so that an administrator can stop it, and fetches missing images each time.
-    fn apply(
-        &self,
-        name: &str,
-        approval: &Approval,
-        is_installed: &mut bool,
-    ) -> Result<(), Failure> {
+    fn apply(&self, name: &str, approval: &Approval, is_started: &mut bool) -> Result<(), Failure> {
         let cluster = Cluster::open(&self.target, name)?;
         let installation = Installation::new(name);
-        installation.update(approval, &cluster.store())?;
+        let store = cluster.store();
         if approval.definition.is_none() {
-            return Ok(());
+            return Ok(installation.update(approval, &store)?);
         }
-        if !*is_installed {
-            if !cluster.give_head_start(approval)? {
+        if !*is_started {
+            installation.start_guard(&self.program, &normalize(&self.target.config))?;
+            *is_started = true;
+        }
+        let is_installed =
+            || installation.approval().is_some_and(|it| it.revision >= approval.revision);
+        let is_replaced = || cluster.approval().is_ok_and(|it| it.as_ref() != Some(approval));
+        while !is_installed() {
+            if is_replaced() {
                 return Ok(());
             }
-            installation.start_guard(&self.program, &normalize(&self.target.config))?;
-            tracing::info!("revision {} of {name} is installed", approval.revision);
-            *is_installed = true;
+            // The guard says in its own log what keeps it.
+            std::thread::sleep(IDLE_INTERVAL);
         }
-        Ok(installation.fetch_images(&cluster.store())?)
+        Ok(installation.fetch_images(&store)?)
     }
 }
 
@@ -169,8 +222,12 @@ pub fn installed(
     let directory = cluster.installation().directory().to_owned();
     let version_file =
         definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());
-    settings.installation =
-        Some(Installed { directory, config: normalize(&cluster.target.config), version_file });
+    settings.installation = Some(Installed {
+        directory,
+        config: normalize(&cluster.target.config),
+        version_file,
+        revision: approval.revision,
+    });
     // A machine that has missed an update does not take over.
     settings.version = Some(approval.revision.to_string());
     if let Workload::Compose { original_file, .. } = &mut settings.workload {
@@ -179,24 +236,79 @@ pub fn installed(
     Ok((definition, settings))
 }
 
-pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
+/// Installs the approved definition, and returns the settings of its guard. Returns `None` if there is none to run here yet.
+fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
     let cluster = Cluster::open(target, name)?;
-    // A `dev` cluster has no `app serve` that would have done this.
-    if cluster.dev.is_some()
-        && let Some(approval) = cluster.approval()?.filter(|it| it.definition.is_some())
-    {
-        cluster.barrier()?;
-        cluster.installation().update(&approval, &cluster.store())?;
-        cluster.give_head_start(&approval)?;
+    let installation = cluster.installation();
+    let approval = match cluster.barrier().and_then(|()| cluster.approval()) {
+        Ok(Some(approval)) => approval,
+        Ok(None) => return Ok(None),
+        // Without a quorum, the guard at least opens its ports. It hears of a later approval with the first answer.
+        Err(failure) => {
+            return Ok(Some(installed(&cluster, &installation.approval().ok_or(failure)?)?.1));
+        }
+    };
+    let Some(id) = &approval.definition else { return Ok(None) };
+    if installation.approval().as_ref() != Some(&approval) {
+        // An addition may have been taken back in between.
+        if cluster.is_left_to_origin(&cluster.store().read(id)?)?
+            || cluster.approval()?.as_ref() != Some(&approval)
+        {
+            return Ok(None);
+        }
+        installation.update(&approval, &cluster.store())?;
+        tracing::info!("revision {} of {name} is installed", approval.revision);
     }
-    let approval = cluster.installation().approval().ok_or_else(|| {
-        Failure::new(Exit::NoInput, format!("{name} is not installed here; {SERVICE} does that"))
-    })?;
-    let (_, settings) = installed(&cluster, &approval)?;
-    let config = cluster.config;
-    let data_dir = config.data_dir.clone();
-    let name = name.clone();
-    let is_outdated =
-        move || approvals::read(&data_dir).is_ok_and(|all| all.get(&name) > Some(&approval));
-    run::run_guard(settings, target, &config, is_outdated)
+    Ok(Some(installed(&cluster, &approval)?.1))
+}
+
+/// Whether a guard has failed before it could have had an instance, so that its process can try again.
+fn is_hindered(error: &GuardError) -> bool {
+    use GuardError::{AddressInUse, Listen, NoInterface, TargetInUse};
+    matches!(error, Listen { .. } | TargetInUse(_) | AddressInUse(_) | NoInterface(_))
+}
+
+/// Runs one definition after the other, until a signal stops it.
+pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
+    let Cluster { config, dev, .. } = Cluster::open(target, name)?;
+    if dev.is_some() {
+        logging::init_plain(config.log.level)?
+    } else {
+        logging::init(&config.log)?
+    }
+    block_on(async {
+        let mut station = run::open_station(target, name).await?;
+        station.tell_systemd();
+        let mut trouble = None;
+        loop {
+            let (target, own_name) = (target.clone(), name.clone());
+            let installed = tokio::task::spawn_blocking(move || install(&target, &own_name)).await;
+            let pause =
+                match installed.map_err(|error| Failure::new(Exit::Software, error.to_string()))? {
+                    Ok(None) => Ok(IDLE_INTERVAL),
+                    Ok(Some(settings)) => match run::serve(settings, &mut station).await {
+                        Ok(Departure::Signalled) => return Ok(()),
+                        Ok(Departure::Outdated) => Ok(Duration::ZERO),
+                        Err(error) if is_hindered(&error) => Err(error.to_string()),
+                        Err(error) => return Err(error.into()),
+                    },
+                    Err(failure) => Err(failure.message),
+                };
+            if let Some(why) = pause.as_ref().err().filter(|why| trouble.as_ref() != Some(*why)) {
+                tracing::warn!("cannot install {name}, trying again: {why}");
+            }
+            trouble = pause.as_ref().err().cloned();
+            if station.is_stopped_within(pause.unwrap_or(READ_INTERVAL)).await {
+                return Ok(());
+            }
+        }
+    })
+}
+
+pub fn revert(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
+    let operation = Operation::claim(target, name, backup::revert)?;
+    let status = operation::history(target, name)?.operation;
+    status.iter().try_for_each(|status| operation.bring_data_back(status))?;
+    UndoCopy::remove(&dev::installation(&target.running_config()?, name).undo_directory());
+    Ok(())
 }

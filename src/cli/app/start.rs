@@ -1,34 +1,28 @@
-//! Follows the start of a revision, until it has proven to work or has failed, and then waits for its standbys.
+//! Follows the start of a release, until it has proven to work or has failed, and then waits for its standbys.
 
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, INSTALL_TIMEOUT, warnings};
+use super::cluster::{Cluster, warnings};
+use crate::operation::{Operation, Start};
 use crate::output::print;
-use crate::{Exit, Failure, views};
+use crate::{Exit, Failure, block_on, views};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
-use litefs_py_base::approvals::Approval;
 use litefs_py_base::engine::Status;
-use litefs_py_guard::definition::SERVICE;
-use litefs_py_guard::{STEADY_TIME, Settings, list};
+use litefs_py_base::releases::OperationPhase;
+use litefs_py_guard::definition::{Adoption, SERVICE};
+use litefs_py_guard::{STEADY_TIME, list};
 
 /// How long a command waits for the other machines' guards, and then for their images. Pulls go on after that.
 const GUARD_TIMEOUT: Duration = Duration::from_secs(8);
 const IMAGE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A new application has failed if its own machine has had an obstacle for this long.
+/// A new release has failed if no machine has been able to start it for this long, and one says why.
 const OBSTACLE_TIME: Duration = Duration::from_secs(10);
 
 /// An instance that is ready has failed if it does not become steady within this time. That covers the first verdict of a
 /// container's own health check, unless that keeps finding trouble.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(90);
 const TROUBLE_TIME: Duration = Duration::from_secs(30);
-
-/// Why an instance has not proven to work.
-pub struct StartFailure {
-    pub why: String,
-    /// Clients may have been served meanwhile.
-    pub was_ready: bool,
-}
 
 /// Judges an instance by the statuses of its application, from the moment at which it is ready.
 #[derive(Default)]
@@ -74,61 +68,106 @@ impl Proof {
     }
 }
 
-fn is_untroubled(application: &ApplicationStatus) -> bool {
-    application.state == ApplicationState::Running
-        && application.active_findings().is_none_or(|findings| findings.trouble.is_none())
+/// What keeps all machines from starting the application, unless that is about to pass.
+fn obstacle(status: &Status, name: &str) -> Option<String> {
+    let is_hopeful = |one: &ApplicationStatus| {
+        one.name == name
+            && (!one.guards.is_empty()
+                || one.machines.values().any(|findings| findings.is_fetching))
+    };
+    warnings(status, Some(name))
+        .next()
+        .filter(|_| !status.applications.iter().any(is_hopeful))
+        .cloned()
 }
 
-/// Waits until this revision is ready, or with `is_proven` until it is steady.
+/// Waits until the new release has passed its first check, or the operation has ended otherwise. That of a new
+/// application also has to be like its `original`.
 pub fn await_start(
     cluster: &Cluster<'_>,
-    settings: &Settings,
-    approval: &Approval,
-    is_proven: bool,
-) -> Result<Result<(), StartFailure>, Failure> {
-    let version = approval.revision.to_string();
-    let activation =
-        Duration::from_secs(settings.mode.observation().map_or(0, |it| it.activation_seconds));
-    let mut proof = Proof::default();
+    operation: &Operation,
+    original: Option<&Adoption>,
+) -> Result<Start, Failure> {
     let mut hindered_since = None;
-    let mut verdict = None;
-    let timeout = settings.start_timeout + activation + INSTALL_TIMEOUT + PROOF_TIMEOUT;
-    let status = cluster.wait("the start", timeout, |status, application| {
-        verdict = match application {
-            Some(one) if one.version.as_ref() != Some(&version) => None,
-            Some(one) if !is_proven && is_untroubled(one) => Some(Ok(())),
-            Some(one) if one.failure.is_some() && one.state != ApplicationState::Running => {
-                views::trouble(one).map(Err)
-            }
-            Some(one) => proof.judge(one),
-            None => {
-                let obstacle = warnings(status, Some(cluster.name)).next();
-                hindered_since = obstacle.and(hindered_since.or(Some(Instant::now())));
-                obstacle
-                    .filter(|_| hindered_since.is_some_and(|at| at.elapsed() > OBSTACLE_TIME))
-                    .cloned()
-                    .map(Err)
-            }
-        };
-        verdict.is_some()
-    })?;
-    let verdict = verdict.unwrap_or_else(|| {
-        let application = status.applications.iter().find(|one| one.name == cluster.name);
-        let why = warnings(&status, Some(cluster.name))
-            .next()
-            .cloned()
-            .or(application.and_then(views::trouble));
-        Err(why.unwrap_or_else(|| {
-            format!("it has not started; {} may say why", cluster.service_log())
-        }))
-    });
-    Ok(verdict.map_err(|why| StartFailure { why, was_ready: proof.was_ready() }))
+    operation.await_start(&mut |phase| {
+        if let Some(adoption) = original.filter(|_| phase == OperationPhase::Verifying) {
+            return block_on(async { Ok(adoption.first_change().await?) });
+        }
+        let obstacle = obstacle(&cluster.status()?, cluster.name);
+        hindered_since = obstacle.as_ref().and(hindered_since.or(Some(Instant::now())));
+        Ok(obstacle.filter(|_| hindered_since.is_some_and(|at| at.elapsed() > OBSTACLE_TIME)))
+    })
 }
 
-/// The failure of an application that keeps its new definition.
+/// Watches a release that has passed until it is steady. Returns why it is not.
+pub fn await_steadiness(cluster: &Cluster<'_>) -> Result<Option<String>, Failure> {
+    watch(cluster, |_| false)
+}
+
+/// Like [`await_steadiness`], but it is enough that the application runs, and has had no trouble so far.
+pub fn await_running(cluster: &Cluster<'_>) -> Result<Option<String>, Failure> {
+    watch(cluster, |one| {
+        one.state == ApplicationState::Running
+            && one.active_findings().is_none_or(|it| it.trouble.is_none())
+    })
+}
+
+fn watch(
+    cluster: &Cluster<'_>,
+    is_enough: fn(&ApplicationStatus) -> bool,
+) -> Result<Option<String>, Failure> {
+    let mut proof = Proof::default();
+    let mut verdict = None;
+    cluster.wait("the first seconds to pass", PROOF_TIMEOUT * 2, |_, application| {
+        verdict = application.and_then(|one| match &one.failure {
+            _ if is_enough(one) => Some(Ok(())),
+            Some(why) if one.state != ApplicationState::Running => Some(Err(why.clone())),
+            _ => proof.judge(one),
+        });
+        verdict.is_some()
+    })?;
+    Ok(verdict.map_or(Some("it does not become steady".to_owned()), Result::err))
+}
+
+/// What the operator can do about a release that stays although it does not work.
+pub fn choices(cluster: &Cluster<'_>, release: u64) -> String {
+    let name = cluster.name;
+    let with_data = format!(
+        "litefs-py app rollback {name} goes back with the data from before, and discards what was written since"
+    );
+    let lines = [
+        Some(format!(
+            "clients may have written to it, so nothing was taken back; litefs-py app logs {name} may say more"
+        )),
+        Some(format!("litefs-py app update {name} installs a correction")),
+        Some(format!("litefs-py app rollback {name} --keep-data goes back, and keeps the data")),
+        (cluster.has_backup() || cluster.installation().undo_copy(release).exists())
+            .then_some(with_data),
+    ];
+    lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
+}
+
+/// Rule 158: reports a release that has passed. If it fails now, the operator chooses.
+pub fn report_release(cluster: &Cluster<'_>, release: u64) -> Result<(), Failure> {
+    let name = cluster.name;
+    print(&format!(
+        "release {release} of {name} has passed its first check, and serves clients\n"
+    ))?;
+    if let Some(why) = await_steadiness(cluster)? {
+        let why = format!(
+            "{name} has failed after its first check: {why}\n{}",
+            choices(cluster, release)
+        );
+        return Err(Failure::new(Exit::Unavailable, why));
+    }
+    report_standbys(cluster).map(drop)
+}
+
+/// The failure of a new application that stays added.
 pub fn not_running(name: &str, why: &str) -> Failure {
-    let advice =
-        format!("see litefs-py app logs {name}, and correct it with litefs-py app update {name}");
+    let advice = format!(
+        "see litefs-py app logs {name}, and correct it with litefs-py app update {name}, or undo the addition with litefs-py app remove {name}"
+    );
     Failure::new(Exit::Unavailable, format!("{name} is not running: {why}; {advice}"))
 }
 

@@ -1,24 +1,21 @@
-//! `litefs-py app update`: replaces the definition of an application, as a transaction. If the application does not work
-//! with the new one, the earlier one runs again, on the data that it had.
+//! `litefs-py app update`: makes a new definition of an application, and [deploys](super::deployment) it.
 
 use std::path::PathBuf;
 
 use super::add::{self, check_ports, settings_here};
 use super::cluster::Cluster;
-use super::start::{StartFailure, await_start, not_running, report_standbys};
+use super::deployment::{Deployment, can_save};
 use super::{neighbours, plan, settings, stored};
-use crate::backup::back_up_now;
-use crate::output::{print, show_progress, tell};
-use crate::progress::Progress;
+use crate::output::{print, show_progress};
+use crate::progress::{Progress, while_showing};
 use crate::{Exit, Failure, block_on};
-use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::approvals::Approval;
+use litefs_py_base::releases::{OperationAction, ReleaseKind};
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::definition::{
-    Adoption, Capture, Definition, ProjectCopy, Transfer, UndoCopy, Wishes, has_room_to_undo,
-    provide_images, shell_word,
+    Adoption, Capture, Definition, ProjectCopy, Wishes, provide_images,
 };
-use litefs_py_guard::{Settings, Workload, check_address, list, tool};
+use litefs_py_guard::{Workload, check_address, list};
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -151,261 +148,106 @@ fn observe(
     })
 }
 
-/// How the data goes back if an update fails.
-enum Undo {
-    /// The software stays the same, so the data can too.
-    Needless,
-    Backup,
-    Copy,
-    Impossible,
-}
-
-/// An update that the user has agreed to.
-struct Update<'a> {
-    cluster: &'a Cluster<'a>,
-    last: Approval,
-    last_id: String,
-    earlier: Definition,
-    definition: Definition,
-    /// There is none for a stored definition.
-    adoption: Option<Adoption>,
-    undo: Undo,
-    is_forced: bool,
-}
-
-impl Undo {
-    fn choose(
-        cluster: &Cluster<'_>,
-        args: &Args,
-        changes_software: bool,
-        settings: &Settings,
-    ) -> Self {
-        if args.as_started {
-            // The new software is running already.
-            Self::Impossible
-        } else if !changes_software {
-            Self::Needless
-        } else if !cluster.config.backup.targets.is_empty() {
-            Self::Backup
-        } else if has_room_to_undo(&settings.data(), &cluster.installation().undo_directory()) {
-            Self::Copy
-        } else {
-            Self::Impossible
-        }
-    }
-
-    fn describe(&self) -> &'static str {
-        match self {
-            Self::Needless => "If it does not work then, the present definition runs again.",
-            Self::Backup | Self::Copy => {
-                "If it does not work then, the present definition runs again, with the data from before the update."
-            }
-            Self::Impossible => {
-                "If it does not work then, it cannot go back, because there is no copy of the earlier data."
-            }
-        }
-    }
+/// What the plan says about a new definition that does not pass its first check.
+fn describe_failure(
+    cluster: &Cluster<'_>,
+    adoption: &Adoption,
+    is_tied: bool,
+    is_at_risk: bool,
+) -> String {
+    let is_held = adoption.holds_clients() && !is_tied;
+    let clients = if is_held {
+        "Clients wait until it has passed its first check."
+    } else {
+        "Its clients cannot be made to wait for its first check."
+    };
+    let otherwise = if !is_at_risk {
+        "the present definition runs again"
+    } else if !is_held {
+        "it stays until you roll it back, because they may have written to it"
+    } else if can_save(cluster, adoption.settings()) {
+        "the present definition runs again, with the data from before the update"
+    } else {
+        "it cannot go back, because there is no backup, and no room for a copy of the data"
+    };
+    let ports = if adoption.ports().next().is_some() {
+        " Give --force if its ports change on purpose."
+    } else {
+        ""
+    };
+    format!("{clients} If it does not pass, {otherwise}.{ports}")
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = Cluster::open(&args.common.target, &args.common.name)?;
-    let name = &args.common.name;
-    cluster.check_service()?;
-    let (last, last_id) = cluster.defined()?;
+    let name = cluster.name;
+    let (approval, present) = cluster.present()?;
+    if let Some(id) = &args.common.definition {
+        return deploy_stored(&cluster, args, id, (&approval, &present));
+    }
+    let mut definition = changed(&cluster, args, &present)?;
+    let adoption = observe(&cluster, args, &present, &definition)?;
+    adoption.describe(&mut definition);
+    let ties = neighbours::fit(&cluster, &adoption, &mut definition, Some(&present))?;
+    let changes_software = adoption
+        .capture
+        .as_ref()
+        .map_or(definition.has_other_software_than(&present), Capture::has_other_images);
+    // With --as-started, the new software has been working on the data already.
+    let changes_data = adoption.has_copies() || (args.as_started && changes_software);
+    let is_at_risk = changes_software || changes_data;
+    let steps = format!(
+        "{name} will be stopped, backed up if there is a backup, and started with the new definition.\n{}\n",
+        describe_failure(&cluster, &adoption, !ties.is_empty(), is_at_risk)
+    );
+    plan::confirm(&(plan::of_adoption(&cluster, &adoption, &ties) + &steps), args.common.yes)?;
+
+    let mut deployment = Deployment::begin(&cluster, ReleaseKind::Update, &approval, &present)?;
+    cluster.state_version(&args.common.given.0)?;
     let store = cluster.store();
-    cluster.barrier()?;
-    let earlier = store.read(&last_id)?;
-    let (definition, adoption, undo) = if let Some(id) = &args.common.definition {
-        let (_, definition) = stored::choose(&cluster, &args.common, id, Some(&earlier))?;
-        let settings = settings::of_definition(name, &definition, &cluster.config)?;
-        let undo =
-            Undo::choose(&cluster, args, definition.has_other_software_than(&earlier), &settings);
-        (definition, None, undo)
-    } else {
-        let mut definition = changed(&cluster, args, &earlier)?;
-        let adoption = observe(&cluster, args, &earlier, &definition)?;
-        adoption.describe(&mut definition);
-        let ties = neighbours::fit(&cluster, &adoption, &mut definition, Some(&earlier))?;
-        let changes_software = adoption
-            .capture
-            .as_ref()
-            .map_or(definition.has_other_software_than(&earlier), Capture::has_other_images);
-        let undo = Undo::choose(&cluster, args, changes_software, adoption.settings());
-        let steps = format!(
-            "{name} will be stopped, backed up if there is a backup, and started with the new definition.\n{}\n",
-            undo.describe()
-        );
-        plan::confirm(&(plan::of_adoption(&cluster, &adoption, &ties) + &steps), args.common.yes)?;
-        cluster.serve_here()?;
-        cluster.state_version(&args.common.given.0)?;
-        let _progress = Progress::start("storing the definition");
-        adoption.store_project(&store, &mut definition)?;
-        store.encode(&definition)?;
-        (definition, Some(adoption), undo)
-    };
-    if definition.is_same_as(&earlier) {
+    while_showing("storing the definition", || adoption.store_project(&store, &mut definition))?;
+    store.encode(&definition)?;
+    if definition.is_same_as(&present) {
         return print(&format!("{name} has this definition already\n"));
     }
-    Update {
-        cluster: &cluster,
-        last,
-        last_id,
-        earlier,
-        definition,
-        adoption,
-        undo,
-        is_forced: args.force,
+    let begun = adoption.begin_transfer(&mut definition, &plan::show_copy);
+    show_progress("");
+    let mut transfer = begun?;
+    let id = store.write(&definition)?;
+    deployment.expire(&id)?;
+    deployment.offer(&id, &definition)?;
+    if adoption.has_copies() && !args.as_started {
+        deployment.save()?;
+    } else if !changes_data {
+        deployment.save_for(&definition)?;
     }
-    .carry_out()
-}
-
-/// What brings back the data from before an update.
-#[derive(Default)]
-struct WayBack {
-    copy: Option<UndoCopy>,
-    /// The value of `--at` for a restore.
-    moment: Option<String>,
-}
-
-impl Update<'_> {
-    fn carry_out(mut self) -> Result<(), Failure> {
-        let cluster = self.cluster;
-        let name = cluster.name;
-        let before = cluster.application()?.map(|it| it.state);
-        let was_running = before == Some(ApplicationState::Running);
-        let settings = settings::of_definition(name, &self.definition, &cluster.config)?;
-
-        let begun = self
-            .adoption
-            .as_ref()
-            .map(|it| it.begin_transfer(&mut self.definition, &plan::show_copy));
-        let mut transfer = begun.transpose()?;
-        let mut way_back = WayBack::default();
-        if matches!(self.undo, Undo::Copy) && was_running {
-            way_back.copy = Some(UndoCopy::begin(
-                &settings.data(),
-                &cluster.installation().undo_directory(),
-                &plan::show_copy,
-            )?);
+    deployment.switch(|operation| {
+        if changes_data {
+            operation.act(OperationAction::Change { from_ms: None })?;
         }
-        show_progress("");
-        if before.is_some() {
-            tell(&format!(
-                "stopping {name}; if this is interrupted, repeat the command, and start {name} with litefs-py app start"
-            ));
-            cluster.stop()?;
-        }
-        let replaced = self.replace(&settings, transfer.as_mut(), &mut way_back);
-        show_progress("");
-        let should_run = before.is_some_and(|state| state != ApplicationState::Stopped);
-        let started = should_run.then(|| cluster.begin_to_start());
-        let approval = replaced?;
-        started.transpose()?;
-        if before == Some(ApplicationState::Stopped) {
-            cluster.wait_for_guard(&approval)?;
-            print(&format!(
-                "{name} is stopped, and stays so; litefs-py app start {name} starts it\n"
-            ))?;
-        } else if let Err(failure) = await_start(cluster, &settings, &approval, true)? {
-            if !was_running || matches!(self.undo, Undo::Impossible) {
-                return Err(not_running(name, &failure.why));
-            }
-            return Err(self.take_back(&approval, transfer.as_ref(), &way_back, &failure));
-        } else {
-            report_standbys(cluster)?;
-        }
-        print(&self.adoption.as_ref().map(plan::of_asides).unwrap_or_default())?;
-        Ok(cluster
-            .store()
-            .keep_only(&[approval.definition.as_deref().unwrap_or_default(), &self.last_id])?)
-    }
-
-    /// Prints the way back, and approves the new definition. The application has to be stopped.
-    fn replace(
-        &self,
-        settings: &Settings,
-        transfer: Option<&mut Transfer>,
-        way_back: &mut WayBack,
-    ) -> Result<Approval, Failure> {
-        let cluster = self.cluster;
-        let name = cluster.name;
-        let back = format!("litefs-py app update {name} --definition {} --yes", self.last_id);
-        if cluster.config.backup.targets.is_empty() {
-            print(&format!(
-                "There is no backup, so later changes of the data cannot be undone. This brings back the definition:\n  {back}\n"
-            ))?;
-        } else {
-            let at = back_up_now(cluster.target, &settings.options.directory)?;
-            let directory = shell_word(settings.options.directory.as_ref());
-            print(&format!(
-                "To undo this update, with all changes of the data since:\n  litefs-py app stop {name} && litefs-py restore {directory} --in-place --at '{at}' && {back} && litefs-py app start {name}\n"
-            ))?;
-            way_back.moment = Some(at);
-        }
-        if let Some(copy) = &mut way_back.copy {
-            copy.complete(&plan::show_copy)?;
-        }
-        if let Some((adoption, transfer)) = self.adoption.as_ref().zip(transfer) {
-            adoption.complete_transfer(transfer, &self.definition, &plan::show_copy)?;
-        }
-        // Whoever names a stored definition has chosen its images.
-        if self.is_forced || self.adoption.is_none() {
-            settings.forget_images()?;
-        }
-        let id = cluster.store().write(&self.definition)?;
-        cluster.approve(Some(&self.last), Some(&id))
-    }
-
-    fn restore_data(&self, settings: &Settings, way_back: &WayBack) -> Result<(), Failure> {
-        if let Some(copy) = &way_back.copy {
-            let kept = copy.restore(&plan::show_copy);
-            show_progress("");
-            tell(&format!("the data as the update has left it is in {}", kept?.display()));
-        } else if let (Undo::Backup, Some(at)) = (&self.undo, &way_back.moment) {
-            let mut restore = tool::command("/proc/self/exe");
-            restore.args(["restore", "--in-place", &format!("--at={at}")]);
-            restore.arg(format!("--api=unix:{}", self.cluster.config.api.socket.display()));
-            let restored = tool::output(restore.args(["--", &settings.options.directory]));
-            tell(&restored.map_err(|error| {
-                Failure::new(Exit::Io, format!("cannot restore the data: {error}"))
-            })?);
+        adoption.complete_transfer(&mut transfer, &definition, &plan::show_copy)?;
+        if args.force {
+            adoption.settings().forget_images()?;
         }
         Ok(())
-    }
+    })?;
+    print(&plan::of_asides(&adoption))
+}
 
-    /// Brings back the earlier definition. Returns the command's failure.
-    fn take_back(
-        &self,
-        approval: &Approval,
-        transfer: Option<&Transfer>,
-        way_back: &WayBack,
-        failure: &StartFailure,
-    ) -> Failure {
-        let cluster = self.cluster;
-        let name = cluster.name;
-        tell(&format!(
-            "{name} does not work with the new definition, so the earlier one comes back"
-        ));
-        let go_back = || {
-            let settings = settings::of_definition(name, &self.earlier, &cluster.config)?;
-            cluster.stop()?;
-            self.restore_data(&settings, way_back)?;
-            transfer.iter().try_for_each(|transfer| transfer.discard())?;
-            let approval = cluster.approve(Some(approval), Some(&self.last_id))?;
-            cluster.begin_to_start()?;
-            await_start(cluster, &settings, &approval, false)?
-                .map_err(|again| not_running(name, &again.why))
-        };
-        match go_back() {
-            Ok(()) => tell(&format!("{name} runs again as it did before")),
-            Err(other) => tell(&format!("cannot take the update back: {}", other.message)),
-        }
-        let advice = format!(
-            "see litefs-py app logs {name}, or give --force if its ports have changed on purpose"
-        );
-        Failure::new(
-            Exit::Unavailable,
-            format!("{name} was not updated: {}; {advice}", failure.why),
-        )
+fn deploy_stored(
+    cluster: &Cluster<'_>,
+    args: &Args,
+    id: &str,
+    (approval, present): (&Approval, &Definition),
+) -> Result<(), Failure> {
+    let (id, definition) = stored::choose(cluster, &args.common, id, Some(present))?;
+    let settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
+    if definition.is_same_as(present) {
+        return print(&format!("{} has this definition already\n", cluster.name));
     }
+    let mut deployment = Deployment::begin(cluster, ReleaseKind::Update, approval, present)?;
+    deployment.offer(&id, &definition)?;
+    deployment.save_for(&definition)?;
+    // Whoever names a stored definition has chosen its images.
+    deployment.switch(|_| Ok(settings.forget_images()?))
 }

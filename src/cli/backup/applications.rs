@@ -1,103 +1,131 @@
-//! Stops the applications whose directories a restore changes, and starts them again afterwards.
-//!
-//! An empty file marks each application until it is started again. So the repetition of an interrupted restore can tell
-//! it from one that the operator has stopped.
+//! Makes a restore an operation of each application whose directory it changes. The cluster then starts those again
+//! whatever becomes of the command, and never on a mixture of two states.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::application_control::request_with_progress;
+use super::live_mount::back_up_now;
+use super::rewind::revert;
+use crate::operation::{Operation, Start};
 use crate::output::tell;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on, file_failure};
-use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use crate::{Exit, Failure, block_on};
+use litefs_py_base::ClusterVersion;
+use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::engine::Status;
-use litefs_py_restore::{name_for, private_directory};
+use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
+use litefs_py_guard::one_line;
 
-/// The applications that were stopped for a restore.
-pub struct Stopped<'a> {
+/// The applications that a restore affects.
+pub struct Affected<'a> {
     node: &'a Target,
-    applications: Vec<Application>,
+    /// Each with its application's directory.
+    operations: Vec<(Operation, String)>,
 }
 
-struct Application {
-    name: String,
-    mark: PathBuf,
-    /// An earlier attempt has stopped it, and may have changed a part of its directory.
-    is_inherited: bool,
-}
-
-impl<'a> Stopped<'a> {
-    /// `root` is the path on the mount that will be written.
-    pub fn stop_for(node: &'a Target, mount: &Path, root: &Path) -> Result<Self, Failure> {
+impl<'a> Affected<'a> {
+    /// `root` is the path on the mount that will be written. Nothing is stopped yet.
+    pub fn begin(node: &'a Target, root: &Path) -> Result<Self, Failure> {
         let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
-        let mut stopped = Self { node, applications: Vec::new() };
-        let marks = private_directory()?;
+        let mut operations = Vec::new();
         for application in status.applications {
-            let directory = Path::new(&application.options.directory);
-            if directory.starts_with(root) || root.starts_with(directory) {
-                // A mark is void once the application has run again.
-                let key = name_for(&(mount, root, &application.name, application.grants));
-                let mark = marks.join(format!("stopped-{key}"));
-                stopped.stop(application, mark).inspect_err(|_| stopped.take_back())?;
+            let (name, directory) = (&application.name, application.options.directory);
+            if !Path::new(&directory).starts_with(root) && !root.starts_with(&directory) {
+                continue;
             }
+            let is_stopped = application.state == ApplicationState::Stopped;
+            if is_stopped {
+                tell(&format!(
+                    "{name} is stopped, and stays so; litefs-py app start {name} starts it"
+                ));
+            }
+            let what = format!("a restore of {name}, unless you stop it first,");
+            match status.cluster_version.require(ClusterVersion::V5, &what) {
+                Err(_) if is_stopped => continue,
+                checked => checked?,
+            }
+            let operation =
+                Operation::begin((node, name), (ReleaseKind::Restore, None), "", revert)?;
+            operations.push((operation, directory));
         }
-        Ok(stopped)
+        Ok(Self { node, operations })
     }
 
-    fn stop(&mut self, status: ApplicationStatus, mark: PathBuf) -> Result<(), Failure> {
-        let name = status.name;
-        let is_inherited = mark.exists();
-        if status.state == ApplicationState::Stopped && !is_inherited {
-            tell(&format!("{name} is stopped, and stays so; litefs-py app start {name} starts it"));
-            return Ok(());
-        }
-        File::create(&mark).map_err(|error| file_failure("make", &mark, &error))?;
-        self.applications.push(Application { name: name.clone(), mark, is_inherited });
-        tell(&format!("stopping {name} for the restore"));
-        match self.control(&name, "stop")?.state {
-            ApplicationState::Stopped => Ok(()),
-            _ => Err(Failure::new(Exit::TryAgain, format!("{name} has not stopped in time"))),
-        }
+    /// Brings the backup up to date while the applications still run.
+    pub fn back_up(&self) -> Result<(), Failure> {
+        self.operations
+            .iter()
+            .try_for_each(|(_, directory)| back_up_now(self.node, directory).map(drop))
     }
 
-    fn control(&self, name: &str, verb: &str) -> Result<ApplicationStatus, Failure> {
-        block_on(request_with_progress(self.node, name, verb, None))
-    }
-
-    fn start(&self, Application { name, mark, .. }: &Application) -> Result<(), Failure> {
-        tell(&format!("{name} is {}", self.control(name, "start")?.state.word()));
-        // Best effort: the next grant makes it void.
-        let _ = fs::remove_file(mark);
+    /// Stops the applications, for a restore to the time `from_ms`. `way_back` is the outcome of [`Self::back_up`].
+    pub fn pause(&self, from_ms: i64, way_back: &Result<(), Failure>) -> Result<(), Failure> {
+        for (operation, _) in &self.operations {
+            tell(&format!("stopping {} for the restore", operation.name()));
+            operation.pause()?;
+        }
+        for (operation, directory) in &self.operations {
+            // Without a backup, the restore itself decides whether it may go on.
+            if way_back.is_ok()
+                && let Ok(at_ms) = back_up_now(self.node, directory)
+            {
+                operation.act(Action::Save(Before::Backup { at_ms }))?;
+            }
+            operation.act(Action::Change { from_ms: Some(from_ms) })?;
+        }
         Ok(())
     }
 
-    /// Tries each application, and returns the first failure.
+    /// Runs `work` under the leases of all operations.
+    pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Failure> {
+        fn under<T>(
+            operations: &[(Operation, String)],
+            work: Box<dyn FnOnce() -> T + '_>,
+        ) -> Result<T, Failure> {
+            match operations {
+                [] => Ok(work()),
+                [(first, _), rest @ ..] => first.while_writing(|| under(rest, work))?,
+            }
+        }
+        under(&self.operations, Box::new(work))
+    }
+
+    /// Starts each application on the restored data, and returns the first failure.
     pub fn start_all(&self) -> Result<(), Failure> {
+        let tried: Vec<_> = self.operations.iter().map(|(it, _)| it.act(Action::Try)).collect();
         let mut outcome = Ok(());
-        for application in &self.applications {
-            outcome = outcome.and(self.start(application));
+        for ((operation, _), tried) in self.operations.iter().zip(tried) {
+            outcome = outcome.and(tried.and_then(|_| report_start(operation)));
         }
         outcome
     }
 
     /// After a restore that has changed nothing, starts the applications that ran before it.
-    pub fn take_back(&self) {
-        for application in &self.applications {
-            if application.is_inherited || self.start(application).is_err() {
-                tell_stopped(application);
-            }
-        }
+    pub fn cancel(&self, why: &str) {
+        self.operations
+            .iter()
+            .for_each(|(it, _)| it.give_up(Action::Cancel { why: one_line(why) }));
     }
 
-    /// After a restore that stopped halfway, the applications must not run on a mixture of two states.
-    pub fn leave_stopped(&self) {
-        self.applications.iter().for_each(tell_stopped);
+    /// After a restore that has stopped halfway, brings the applications' earlier data back.
+    pub fn take_back(&self, why: &str) {
+        self.operations.iter().for_each(|(it, _)| it.give_up(Action::Fail { why: one_line(why) }));
     }
 }
 
-fn tell_stopped(Application { name, .. }: &Application) {
-    tell(&format!(
-        "{name} stays stopped until you repeat the restore, or run litefs-py app start {name}"
-    ));
+fn report_start(operation: &Operation) -> Result<(), Failure> {
+    let name = operation.name();
+    let why = match operation.await_start(&mut |_| Ok(None))? {
+        Start::Untested => return Ok(()),
+        Start::Passed => {
+            tell(&format!("{name} is {}", operation.await_settled()?.word()));
+            return Ok(());
+        }
+        Start::Failed { why } => format!(
+            "{name} has the restored data, but does not work: {why}; see litefs-py app logs {name}"
+        ),
+        Start::TakenBack { why } => format!(
+            "the restore of {name} was taken back, because it does not work with those data: {why}; to keep them, stop {name} first"
+        ),
+    };
+    Err(Failure::new(Exit::Unavailable, why))
 }

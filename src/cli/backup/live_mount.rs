@@ -10,7 +10,6 @@ use super::now::back_up;
 use super::source::SourceArgs;
 use crate::client::CHANGE_TIMEOUT;
 use crate::dev::mounts::at_or_below;
-use crate::output::utc;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_backup::Moment;
@@ -94,10 +93,10 @@ impl<'a> LiveMount<'a> {
     }
 }
 
-/// Backs up a directory of the mount, and returns the value of `--at` that restores it as it is now.
-pub fn back_up_now(node: &Target, directory: &str) -> Result<String, Failure> {
+/// Backs up a directory of the mount, and returns the time that restores it as it is now.
+pub fn back_up_now(node: &Target, directory: &str) -> Result<i64, Failure> {
     let source = SourceArgs::of(node.clone());
-    Ok(utc(LiveMount::open(&source)?.wait_for_moment(directory.as_ref())?))
+    LiveMount::open(&source)?.wait_for_moment(directory.as_ref())
 }
 
 impl Undo for LiveMount<'_> {

@@ -9,8 +9,11 @@ pub mod new_cluster;
 mod now;
 mod progress;
 pub mod restore;
+mod rewind;
 pub mod source;
 mod time;
 mod zone;
 
 pub use live_mount::back_up_now;
+pub use rewind::{Discarded, Rewind, restore_copy, revert};
+pub use time::read_time;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use serde::Serialize;
 
-use super::applications::Stopped;
-use super::failure::with_advice;
+use super::applications::Affected;
+use super::failure::{node_error, with_advice};
 use super::live_mount::LiveMount;
 use super::progress::damage_lines;
 use super::source::SourceArgs;
@@ -208,7 +208,22 @@ fn with_applications_stopped(
     args: &Args,
 ) -> Result<Outcome, Error> {
     let root = &contents.root;
-    let stopped = Stopped::stop_for(&args.source.node, &mount.path, root)?;
+    let affected = Affected::begin(&args.source.node, root)?;
+    let way_back = affected.back_up();
+    // Other restores find that out themselves, with nothing stopped.
+    let replaces_data = args.new_name.is_none() && mount.found(root).is_some();
+    if let Err(failure) = &way_back
+        && replaces_data
+        && !args.force
+    {
+        return Err(RestoreError::NoUndo {
+            path: mount.place(root),
+            source: node_error(failure.clone()),
+        }
+        .into());
+    }
+    let paused = affected.pause(contents.joint.time_ms, &way_back);
+    paused.inspect_err(|failure| affected.cancel(&failure.message))?;
     let restore = || {
         let mut live = LiveMount::open(&args.source)?;
         if args.in_place && matches!(contents.items.get(root), Some(Item::Database(..))) {
@@ -218,11 +233,14 @@ fn with_applications_stopped(
             Options { force: args.force, removes: !args.all, is_new: args.new_name.is_some() };
         Ok(prepared.run(&live.mount, &live, options)?)
     };
-    let restored: Result<_, Error> = restore();
+    let restored: Result<_, Error> =
+        affected.while_writing(restore).unwrap_or_else(|it| Err(it.into()));
     match &restored {
-        Ok(_) => stopped.start_all()?,
-        Err(Error::Restore(RestoreError::Incomplete { .. })) => stopped.leave_stopped(),
-        Err(_) => stopped.take_back(),
+        Ok(_) => affected.start_all()?,
+        Err(error @ Error::Restore(RestoreError::Incomplete { .. })) => {
+            affected.take_back(&error.to_string())
+        }
+        Err(error) => affected.cancel(&error.to_string()),
     }
     restored
 }

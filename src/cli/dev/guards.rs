@@ -1,6 +1,6 @@
 //! Runs the guards of the added applications for one node, as litefs-py-apps.service does on a real machine.
 //!
-//! Each guard installs its definition itself, because this process never looks into a mount.
+//! This process never looks into a mount. Each guard installs its definitions itself.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -17,8 +17,9 @@ use super::layout::{Layout, Node};
 use super::messages::say;
 use crate::supervision::NOT_INHERITED;
 use litefs_py_base::applications::is_valid_name;
-use litefs_py_base::approvals::{self, Approval, Approvals};
+use litefs_py_base::approvals::{self, Approvals};
 use litefs_py_base::procfs::own_program;
+use litefs_py_guard::definition::{Installation, UndoCopy};
 use litefs_py_node::LogFile;
 
 /// The shortest time between two starts of a guard.
@@ -34,7 +35,6 @@ pub fn newest_approvals(layout: &Layout) -> Approvals {
 }
 
 struct Guard {
-    approval: Approval,
     process: Child,
     /// It ends when the guard and all processes of its instance have closed their output.
     recorder: JoinHandle<()>,
@@ -43,7 +43,7 @@ struct Guard {
 
 impl Guard {
     /// This must be the main thread, because the guard dies with the thread that has started it.
-    fn start(node: &Node, application: &str, approval: &Approval) -> io::Result<Self> {
+    fn start(node: &Node, application: &str) -> io::Result<Self> {
         let directory = node.applications().join(application);
         DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         let program = own_program()?;
@@ -59,7 +59,7 @@ impl Guard {
             command.env_remove(variable);
         }
         let process = command.spawn()?;
-        Ok(Self { approval: approval.clone(), process, recorder, is_stopping: false })
+        Ok(Self { process, recorder, is_stopping: false })
     }
 
     fn runs(&mut self) -> bool {
@@ -82,11 +82,11 @@ pub struct Guards {
 }
 
 impl Guards {
-    /// Stops the guards that are out of date, and starts those that are missing if the node is up. It never waits.
+    /// Stops the guards of removed applications, and starts those that are missing if the node is up. It never waits.
     pub fn follow(&mut self, node: &Node, is_up: bool, approvals: &Approvals) {
         for (name, approval) in approvals {
             if let Some(guard) = self.by_name.get_mut(name) {
-                if guard.approval != *approval {
+                if approval.definition.is_none() {
                     guard.stop();
                 }
                 if guard.runs() {
@@ -98,9 +98,12 @@ impl Guards {
                 self.by_name.remove(name);
                 // It fails if the directory is gone already. `app remove` reports one that stays.
                 let _ = std::fs::remove_dir_all(node.applications().join(name));
+                UndoCopy::remove(
+                    &Installation::without_service(&node.applications(), name).undo_directory(),
+                );
             } else if is_up && is_due {
                 self.started.insert(name.clone(), Instant::now());
-                match Guard::start(node, name, approval) {
+                match Guard::start(node, name) {
                     Ok(guard) => drop(self.by_name.insert(name.clone(), guard)),
                     Err(error) => {
                         say(&format!("cannot start the guard of {name} on {}: {error}", node.name));

@@ -19,16 +19,20 @@ pub struct Machine {
     pub mounts: Vec<PathBuf>,
 }
 
+/// Where the machine of this node has an application.
+pub fn installation(config: &Config, application: &str) -> Installation {
+    match Machine::of(config) {
+        Some(dev) => Installation::without_service(&dev.node.applications(), application),
+        None => Installation::new(application),
+    }
+}
+
 impl Machine {
     /// Returns `None` unless this is the configuration of a node of a `dev` cluster.
     pub fn of(config: &Config) -> Option<Self> {
         let layout = Layout::open(config.data_dir.ancestors().nth(2)?).ok()?;
         let node = layout.nodes().iter().find(|node| node.data() == config.data_dir)?.clone();
         Some(Self { node, mounts: layout.mounts() })
-    }
-
-    pub fn installation(&self, application: &str) -> Installation {
-        Installation::without_service(&self.node.applications(), application)
     }
 
     /// Rule 80: only the owner approves a definition, so that nobody else runs code as that user. Root is refused too,

@@ -13,8 +13,9 @@ use super::client::READ_TIMEOUT;
 use super::target::Target;
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::check_name;
-use litefs_py_base::config::Config;
-use litefs_py_guard::{self as guard, GuardError, Options, Payload, Running, Settings};
+use litefs_py_guard::{
+    self as guard, Departure, GuardError, Options, Payload, Running, Settings, Station,
+};
 use node::ApiNode;
 
 #[derive(Debug, clap::Args)]
@@ -106,30 +107,24 @@ impl From<GuardError> for Failure {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let config = args.target.running_config()?;
     let settings = args.options.settings(&args.name, &args.command, &config)?;
-    run_guard(settings, &args.target, &config, || false)
+    logging::init(&config.log)?;
+    block_on(async {
+        serve(settings, &mut open_station(&args.target, &args.name).await?)
+            .await
+            .map(drop)
+            .map_err(Failure::from)
+    })
 }
 
-/// Runs until a signal stops it.
-pub fn run_guard(
-    settings: Settings,
-    target: &Target,
-    config: &Config,
-    is_outdated: impl Fn() -> bool + Send + Sync + 'static,
-) -> Result<(), Failure> {
-    if settings.shares_machine {
-        logging::init_plain(config.log.level)?;
-    } else {
-        logging::init(&config.log)?;
-    }
-    let name = settings.name.clone();
-    let node = &config.node.name;
-    block_on(async {
-        let path = format!("/applications/{name}");
-        let is_outdated = Box::new(is_outdated);
-        let api = ApiNode { client: target.client().await?, path, is_outdated };
-        let on_start = || tracing::info!("{node} is ready to run {name}");
-        Ok(Box::pin(guard::run(settings, Arc::new(api), on_start)).await?)
-    })
+pub async fn open_station(target: &Target, name: &str) -> Result<Station, Failure> {
+    let api = ApiNode { client: target.client().await?, path: format!("/applications/{name}") };
+    Ok(Station::new(Arc::new(api))?)
+}
+
+/// Runs a guard until a signal stops it, or its definition is replaced.
+pub async fn serve(settings: Settings, station: &mut Station) -> Result<Departure, GuardError> {
+    let ready = format!("{} is ready to run {}", settings.node, settings.name);
+    Box::pin(guard::run(settings, station, || tracing::info!("{ready}"))).await
 }
 
 pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {

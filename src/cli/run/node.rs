@@ -18,8 +18,6 @@ use litefs_py_mesh::relay::Side;
 pub struct ApiNode {
     pub client: Client,
     pub path: String,
-    /// Whether the guard's definition has been replaced. Such a guard must get no new grant.
-    pub is_outdated: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl ApiNode {
@@ -44,8 +42,7 @@ impl Node for ApiNode {
         report: &'a GuardReport,
     ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>> {
         Box::pin(async move {
-            let is_leaving = report.is_leaving || (self.is_outdated)();
-            let body = serde_json::to_string(&GuardReport { is_leaving, ..report.clone() }).ok();
+            let body = serde_json::to_string(report).ok();
             let path = format!("{}/reports", self.path);
             self.read(self.client.ask(Method::POST, &path, body, READ_TIMEOUT).await)
         })

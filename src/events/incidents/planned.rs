@@ -60,6 +60,7 @@ fn is_being_changed(
             application.machines.values().any(|one| one.is_fetching)
                 || application.guards.iter().any(|node| drained.contains(node))
         }
+        (ProblemKind::ApplicationDown, _) if application.operation.is_some() => true,
         (ProblemKind::ApplicationDown, ApplicationState::Stopping) => true,
         // An instance that has been ready before is in this state too, when its check fails.
         (ProblemKind::ApplicationDown, ApplicationState::Starting) => {

@@ -9,7 +9,7 @@ use super::containers::Container;
 use super::project::Project;
 use super::started::Started;
 use crate::clock::since_boot;
-use crate::health::{Condition, Inquiry, STEADY_TIME, Stage, first_in_use};
+use crate::health::{Condition, Inquiry, STEADY_TIME, first_in_use};
 use crate::observation::{Observed, Port};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::procfs::Stat;
@@ -49,7 +49,8 @@ async fn of_unobserved(container: &Container, inquiry: Inquiry) -> Condition {
         && if ports.is_empty() {
             awaits_verdict(container)
         } else {
-            first_in_use(&ports).await.is_none()
+            (inquiry.stage.awaits_verdicts() && awaits_verdict(container))
+                || first_in_use(&ports).await.is_none()
         };
     if inquiry.is_probed {
         Condition::Up
@@ -90,7 +91,7 @@ async fn of_observed(
         Condition::Degraded(format!("the health check of {service} fails"))
     } else if has_just_restarted(container) && !inquiry.stage.awaits_readiness() {
         Condition::Degraded(crashed())
-    } else if is_checked && inquiry.stage == Stage::Proving && awaits_verdict(container) {
+    } else if is_checked && inquiry.stage.awaits_verdicts() && awaits_verdict(container) {
         Condition::Unknown(format!("the health check of {service} has no verdict yet"))
     } else {
         Condition::Up

@@ -14,12 +14,13 @@ use super::mirror::{Progress, copy_all};
 use super::observer::Observation;
 use super::original::Original;
 use super::transfer::{self, Transfer, begun_on, check_complete, check_unwritten};
-use super::{Capture, Definition, Installation, Store};
+use super::{Capture, Definition, Installation, Store, WayBack};
 use crate::accounts::Accounts;
 use crate::compose::shows;
 use crate::error::{GuardError, failed};
 use crate::gaps::is_database;
 use crate::health::first_in_use;
+use crate::holding::holds_clients;
 use crate::mode::Mode;
 use crate::needs::{self, Need};
 use crate::observation::FileId;
@@ -479,13 +480,28 @@ impl Adoption {
         self.original.stop().map_err(GuardError::system("stop the application"))
     }
 
-    /// After a failure, starts the application as it ran before. Returns whether it did. With `was_replaced`, it had been
-    /// approved, and has been removed again.
-    pub fn resume_original(&self, was_replaced: bool) -> Result<bool, GuardError> {
-        self.original
-            .resume(&self.settings.name, was_replaced)
-            .map_err(GuardError::system("start the application again"))?;
-        Ok(self.original.was_running())
+    /// For the addition that makes this release, on an approval of this revision. Call it before the transfer begins.
+    pub fn way_back(&self, release: u64, revision: u64) -> WayBack {
+        let data = self.settings.data();
+        WayBack {
+            release,
+            revision,
+            revival: self.original.revival(),
+            is_new_directory: !data.exists(),
+            copies: self.copies().iter().map(|place| data.join(&place.directory)).collect(),
+            data,
+        }
+    }
+
+    /// Whether data of this machine will join the application's directory.
+    pub fn has_copies(&self) -> bool {
+        !self.copies().is_empty()
+    }
+
+    /// Whether clients can be made to wait until a new release has passed its first check, as far as this application
+    /// alone tells.
+    pub fn holds_clients(&self) -> bool {
+        holds_clients(&self.settings, &self.payload)
     }
 
     /// How the instance that runs on this machine now differs from the original.

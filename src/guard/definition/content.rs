@@ -8,8 +8,11 @@ use super::claims::Claims;
 use super::project_copy::{PinnedImage, ProjectCopy};
 use crate::compose::config::Config;
 use crate::mode::Mode;
-use crate::observation::Observed;
+use crate::observation::{Observed, list};
 use crate::options::Options;
+
+/// As many as Docker shows.
+const SHORT_HASH_DIGITS: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Definition {
@@ -61,7 +64,23 @@ impl Definition {
     pub fn has_other_software_than(&self, earlier: &Self) -> bool {
         let images =
             |it: &Self| it.images().map(|image| image.reference.clone()).collect::<Vec<_>>();
-        self.command.first() != earlier.command.first() || images(self) != images(earlier)
+        self.command != earlier.command || images(self) != images(earlier)
+    }
+
+    /// Its images, its units or its command, for people.
+    pub fn software(&self) -> String {
+        let Some(project) = &self.project else {
+            let units = self.options.unit.iter().map(|unit| unit.0.as_str());
+            return units
+                .chain(self.command.iter().map(String::as_str))
+                .collect::<Vec<_>>()
+                .join(" ");
+        };
+        // A name such as `latest` does not tell two releases apart.
+        list(project.images.iter().map(|image| {
+            let hash = image.reference.rsplit(':').next().unwrap_or_default();
+            format!("{} ({})", image.name, hash.get(..SHORT_HASH_DIGITS).unwrap_or(hash))
+        }))
     }
 
     pub(super) fn images(&self) -> impl Iterator<Item = &PinnedImage> {

@@ -67,7 +67,12 @@ impl Installation {
         self.directory.parent().unwrap_or(&self.directory)
     }
 
-    /// Where an update keeps a copy of the data while it runs.
+    /// Where the data from before this release are, if it was made here without a backup, and has not proven to work.
+    pub fn undo_copy(&self, release: u64) -> PathBuf {
+        self.undo_directory().join(release.to_string())
+    }
+
+    /// It has one such copy at most.
     pub fn undo_directory(&self) -> PathBuf {
         self.directory.with_file_name(".undo").join(&self.name)
     }
@@ -187,7 +192,8 @@ impl Installation {
         fs::read(&path).and_then(|bytes| format::decode(&bytes)).map_err(failed("read", &path))
     }
 
-    /// Makes this machine have the approved definition, or none. A guard of another one is stopped.
+    /// Makes this machine have the approved definition, or none. Only the guard itself may replace a definition, between
+    /// two runs. A removal stops the guard.
     pub fn update(&self, approval: &Approval, store: &Store) -> Result<(), GuardError> {
         let is_absent = approval.definition.is_none() && !self.directory.exists();
         if is_absent || self.approval().as_ref() == Some(approval) {
@@ -197,7 +203,7 @@ impl Installation {
             approval.definition.as_ref().map(|id| store.read_with_bytes(id)).transpose()?;
         let (new, bytes) = stored.unzip();
         let unit_file = Path::new(UNITS).join(self.unit());
-        if self.has_service && unit_file.exists() {
+        if new.is_none() && self.has_service && unit_file.exists() {
             systemctl(&["stop", "--", &self.unit()])
                 .map_err(GuardError::system("stop the guard"))?;
         }
@@ -222,6 +228,7 @@ impl Installation {
             }
             // It is missing unless a version was stated.
             let _ = fs::remove_file(self.version_file());
+            remove_tree(&self.undo_directory())?;
             return remove_tree(&self.directory);
         };
         let write = |name: &str, bytes: serde_json::Result<Vec<u8>>| {
@@ -278,6 +285,15 @@ impl Installation {
             systemctl(&["start", "--no-block", "--", &self.unit()]).map(drop)
         };
         start().map_err(GuardError::system("start the guard"))
+    }
+
+    /// Fetches the images of a definition that is not installed yet.
+    pub fn fetch_images_of(
+        &self,
+        definition: &Definition,
+        store: &Store,
+    ) -> Result<(), GuardError> {
+        local_images::fetch(definition, store, &self.directory)
     }
 
     /// Fetches the images that this machine lacks, and removes those that no release in the store has any more.

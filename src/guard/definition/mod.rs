@@ -5,7 +5,7 @@
 //! [`format`](mod@format), and each machine makes an [`installation`] of the one that root has approved, with an [`editable`]
 //! project. No two have the same [`claims`].
 //!
-//! The [`adoption`] of an application stops the [`original`] for the end of the [`transfer`] of its data, and the
+//! The [`adoption`] of an application stops the [`original`] for the end of the [`transfer`] of its data, with a [`way_back`], and the
 //! [`handback`] copies that out again. Both use a [`mirror`], and so does the copy from which to [`undo`] an update. All calls
 //! block, except those that are async.
 
@@ -27,6 +27,7 @@ mod readdress;
 mod store;
 pub(crate) mod transfer;
 mod undo;
+mod way_back;
 
 pub use crate::tool::shell_word;
 pub use adoption::{Adoption, Content, Wishes};
@@ -36,7 +37,9 @@ pub use content::Definition;
 pub use handback::Handback;
 pub use installation::{Installation, SERVICE};
 pub use mirror::Progress;
+pub use original::Successor;
 pub use project_copy::ProjectCopy;
 pub use store::Store;
 pub use transfer::{Transfer, check_complete};
-pub use undo::{UndoCopy, has_room_to_undo, keep_failed};
+pub use undo::{UndoCopy, has_room_to_undo};
+pub use way_back::{StoredWayBack, WayBack};

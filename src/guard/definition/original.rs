@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use serde::{Deserialize, Serialize};
+
 use crate::accounts::Accounts;
 use crate::compose::images::Image;
 use crate::compose::{Docker, Invocation, Started};
@@ -31,6 +33,57 @@ pub(super) enum Original {
         /// A Compose file that makes the same containers again.
         override_file: Vec<u8>,
     },
+}
+
+/// How an original is started again.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Revival {
+    Nothing,
+    Units { active: Vec<String>, starters: BTreeSet<String>, was_running: bool },
+    Project { invocation: Invocation, services: BTreeSet<String>, override_file: Vec<u8> },
+}
+
+/// What has been in the place of the original since it stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Successor {
+    None,
+    /// A definition was approved, and has been removed again.
+    Removed,
+}
+
+impl Revival {
+    /// Returns whether the application itself was running.
+    pub fn run(&self, application: &str, successor: Successor) -> io::Result<bool> {
+        match self {
+            Self::Nothing => Ok(false),
+            Self::Units { active, starters, was_running } => {
+                for starter in starters.iter().filter(|_| successor == Successor::Removed) {
+                    systemctl(&["enable", "--", starter])?;
+                }
+                // A socket has to start before its service, which is listed first.
+                active
+                    .iter()
+                    .rev()
+                    .try_for_each(|unit| systemctl(&["start", "--", unit]).map(drop))?;
+                Ok(*was_running)
+            }
+            Self::Project { invocation, services, .. } if successor == Successor::None => {
+                tool::output(invocation.command().arg("start").args(services)).map(|_| true)
+            }
+            Self::Project { invocation, services, override_file } => {
+                let directory = guard_directory(application);
+                std::fs::create_dir_all(&directory)?;
+                let file = "original.json";
+                durable::write_with_mode(&directory, file, 0o600, override_file)?;
+                let mut again = invocation.clone();
+                again.files.push(directory.join(file));
+                let up = ["up", "--detach", "--pull=never", "--no-build", "--force-recreate"];
+                let outcome = tool::output(again.command().args(up).args(services));
+                std::fs::remove_dir_all(directory)?;
+                outcome.map(|_| true)
+            }
+        }
+    }
 }
 
 fn main_uid(units: &Units) -> Option<u32> {
@@ -92,36 +145,21 @@ impl Original {
         }
     }
 
-    /// With `was_replaced`, a guard has run in its place meanwhile.
-    pub fn resume(&self, application: &str, was_replaced: bool) -> io::Result<()> {
+    pub fn revival(&self) -> Revival {
         match self {
-            Self::Command => Ok(()),
-            Self::Units { active, starters, .. } => {
-                for starter in starters.iter().filter(|_| was_replaced) {
-                    systemctl(&["enable", "--", starter])?;
+            Self::Units { active, starters, .. } => Revival::Units {
+                active: active.clone(),
+                starters: starters.clone(),
+                was_running: self.was_running(),
+            },
+            Self::Project { invocation, started, override_file, .. } if self.was_running() => {
+                Revival::Project {
+                    invocation: invocation.clone(),
+                    services: started.running().map(|one| one.service().to_owned()).collect(),
+                    override_file: override_file.clone(),
                 }
-                // A socket has to start before its service, which is listed first.
-                active.iter().rev().try_for_each(|unit| systemctl(&["start", "--", unit]).map(drop))
             }
-            Self::Project { started, .. } if started.running().next().is_none() => Ok(()),
-            Self::Project { invocation, started, override_file, .. } => {
-                let services: BTreeSet<_> =
-                    started.running().map(crate::compose::Container::service).collect();
-                if !was_replaced {
-                    return tool::output(invocation.command().arg("start").args(services))
-                        .map(drop);
-                }
-                let directory = guard_directory(application);
-                std::fs::create_dir_all(&directory)?;
-                let file = "original.json";
-                durable::write_with_mode(&directory, file, 0o600, override_file)?;
-                let mut again = invocation.clone();
-                again.files.push(directory.join(file));
-                let up = ["up", "--detach", "--pull=never", "--no-build", "--force-recreate"];
-                let outcome = tool::output(again.command().args(up).args(services));
-                std::fs::remove_dir_all(directory)?;
-                outcome.map(drop)
-            }
+            Self::Command | Self::Project { .. } => Revival::Nothing,
         }
     }
 

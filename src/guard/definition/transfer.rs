@@ -133,11 +133,10 @@ impl Transfer {
         let partial = self.data.join(PARTIAL_DIRECTORY);
         remove_all(&partial).map_err(failed("remove", &partial))
     }
+}
 
-    /// Removes the copies.
-    pub fn discard(&self) -> Result<(), GuardError> {
-        let copies = self.mirrors.iter().map(|(_, target)| target.clone());
-        let mut all = copies.chain([PARTIAL_DIRECTORY, MARKER].map(|name| self.data.join(name)));
-        all.try_for_each(|path| remove_all(&path).map_err(failed("remove", &path)))
-    }
+/// Removes these copies from an application's directory, with all that a transfer leaves there.
+pub(super) fn discard(data: &Path, copies: &[PathBuf]) -> Result<(), GuardError> {
+    let own = [PARTIAL_DIRECTORY, MARKER].map(|name| data.join(name));
+    copies.iter().chain(&own).try_for_each(|path| remove_all(path).map_err(failed("remove", path)))
 }

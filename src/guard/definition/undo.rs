@@ -13,11 +13,8 @@ use crate::tree::{Extent, remove_all};
 /// The copy is made only if this much stays free beside it, because the node needs the disk too.
 const RESERVE_BYTES: u64 = 1 << 30;
 
-/// It is removed when this is dropped.
-pub struct UndoCopy {
-    data: PathBuf,
-    mirror: Mirror,
-}
+/// It stays until it is removed, because another process may have to restore it.
+pub struct UndoCopy(Mirror);
 
 /// Whether the disk of `beside` has room for a copy of `data`.
 pub fn has_room_to_undo(data: &Path, beside: &Path) -> bool {
@@ -29,7 +26,7 @@ pub fn has_room_to_undo(data: &Path, beside: &Path) -> bool {
 }
 
 /// Keeps the data of a start that has failed under another name, because clients may have written to it. Returns that.
-pub fn keep_failed(data: &Path) -> Result<PathBuf, GuardError> {
+pub(super) fn keep_failed(data: &Path) -> Result<PathBuf, GuardError> {
     let mut names =
         (1..u32::MAX).map(|number| data.with_added_extension(format!("failed-{number}")));
     let kept = names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default();
@@ -41,37 +38,34 @@ impl UndoCopy {
     /// Copies most of it while the application still runs.
     pub fn begin(data: &Path, copy: &Path, progress: Progress<'_>) -> Result<Self, GuardError> {
         let cannot_create = failed("create", copy);
-        remove_all(copy).map_err(&cannot_create)?;
         if let Some(parent) = copy.parent() {
+            remove_all(parent).map_err(&cannot_create)?;
             DirBuilder::new().recursive(true).mode(0o700).create(parent).map_err(cannot_create)?;
         }
-        let mut undo = Self {
-            data: data.to_owned(),
-            mirror: Mirror::new("a copy for undoing the update", data, copy),
-        };
-        catch_up([&mut undo.mirror], progress)?;
-        Ok(undo)
+        let mut mirror = Mirror::new("a copy for undoing the update", data, copy);
+        catch_up([&mut mirror], progress).inspect_err(|_| Self::remove(copy))?;
+        Ok(Self(mirror))
     }
 
     /// The application has to be stopped.
     pub fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
-        self.mirror.pass(progress).map(drop)
+        self.0.pass(progress).map(drop)
     }
 
-    /// Returns where the data of the failed update is now.
-    pub fn restore(&self, progress: Progress<'_>) -> Result<PathBuf, GuardError> {
-        let restored = self.data.with_added_extension("restored");
+    /// Replaces `data` by a complete copy. It can be repeated after an interruption. Returns where the data of the failed
+    /// update are now.
+    pub fn restore(copy: &Path, data: &Path) -> Result<Option<PathBuf>, GuardError> {
+        let restored = data.with_added_extension("restored");
         remove_all(&restored).map_err(failed("remove", &restored))?;
-        copy_all("the data from before the update", self.mirror.copy(), &restored, progress)?;
-        let kept = keep_failed(&self.data)?;
-        fs::rename(&restored, &self.data).map_err(failed("rename", &restored))?;
+        copy_all("the data from before the update", copy, &restored, &|_, _, _| ())?;
+        let kept = data.exists().then(|| keep_failed(data)).transpose()?;
+        fs::rename(&restored, data).map_err(failed("rename", &restored))?;
         Ok(kept)
     }
-}
 
-impl Drop for UndoCopy {
-    fn drop(&mut self) {
+    /// Removes a copy, or the directory of the copies.
+    pub fn remove(copy: &Path) {
         // The next update removes what is left.
-        let _ = remove_all(self.mirror.copy());
+        let _ = remove_all(copy);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::applications::Applications;
+use super::applications::{ApplicationChange, Applications, with_histories};
 use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
 use super::{
@@ -86,6 +86,7 @@ pub struct State {
     pub(super) applied: EntryId,
     pub(super) registry: Registry,
     pub(super) lease: Lease,
+    #[serde(with = "with_histories")]
     pub(super) applications: Arc<Applications>,
     pub(super) witness: Option<Registration>,
     pub(super) batches: Batches,
@@ -201,9 +202,7 @@ impl State {
         match change {
             Change::Lease(change) => self.lease.change(change),
             Change::Resize(resize) => self.resize(resize),
-            Change::Application(change) => {
-                Arc::make_mut(&mut self.applications).change(entry.index, change)
-            }
+            Change::Application(change) => self.change_application(entry.index, change),
             Change::Witness(witness) => {
                 self.witness.clone_from(witness);
                 Ok(())
@@ -233,6 +232,21 @@ impl State {
             Change::Approve { name, approval } => self.approve(name, approval),
             change => self.registry.change(change),
         }
+    }
+
+    /// A step of an operation may replace the application's approval.
+    fn change_application(
+        &mut self,
+        index: u64,
+        change: &ApplicationChange,
+    ) -> Result<(), Refused> {
+        let present = change.name().and_then(|name| self.approvals.get(name));
+        let mut approval = present.cloned();
+        Arc::make_mut(&mut self.applications).change(index, change, &mut approval)?;
+        if approval.as_ref() != present {
+            Arc::make_mut(&mut self.approvals).extend(change.name().cloned().zip(approval));
+        }
+        Ok(())
     }
 
     fn approve(&mut self, name: &str, approval: &Approval) -> Result<(), Refused> {

@@ -302,6 +302,8 @@ impl Guards {
             disk_steady_ms: u64::try_from(steady_for.as_millis()).unwrap_or(u64::MAX),
             fenced: None,
             with: report.findings.iter().flat_map(|findings| findings.with.clone()).collect(),
+            revision: report.findings.as_ref().and_then(|findings| findings.revision),
+            holds_clients: report.findings.as_ref().is_some_and(|findings| findings.holds_clients),
         })
     }
 

@@ -11,18 +11,21 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{
     APPLICATIONS_METHOD, Act, ActCall, Drain, DrainCall, GuardCall, Heard, IsSupportedCall, Logged,
-    keeps_changing, unavailable,
+    Operate, OperateCall, keeps_changing, unavailable,
 };
 use crate::health::HealthView;
 use crate::parts::Parts;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_commit::AllDatabases;
-use litefs_py_logic::cluster::Change;
 use litefs_py_logic::cluster::applications::{
-    Application, ApplicationChange, Applications, Conflict, Decision, Goal, Report, Scheduler, Step,
+    Application, ApplicationChange, Applications, Conflict, Decision, Goal, OperationConflict,
+    OperationStep, Report, Scheduler, Step,
 };
-use litefs_py_members::{Membership, NodeGroup, Peers};
+use litefs_py_logic::cluster::{Change, Refused};
+use litefs_py_members::{ChangeFailure, Membership, NodeGroup, Peers};
 use litefs_py_mesh::{Call, HandlerError, Json};
 use litefs_py_raft::RaftNode;
 
@@ -123,6 +126,10 @@ impl Leader {
     pub async fn ask_to_drain(&self, drain: &Drain) -> Result<Logged> {
         let here = || self.logged(self.drain(drain.node, drain.is_drained));
         self.ask::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, here).await
+    }
+
+    pub async fn ask_to_operate(&self, request: &Operate) -> Result<Logged> {
+        self.ask::<OperateCall, _, _>(request, REQUEST_TIMEOUT, || self.operate(request)).await
     }
 
     /// Has the leader answer a request, or `here` if this node leads. A frozen leader is not waited for once it is replaced.
@@ -243,12 +250,16 @@ impl Leader {
 
     /// Returns when the application has changed, by this entry or by another one that came first.
     async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
+        let change = change.at(signed_unix_ms());
         let is_settled = |all: &Applications| match &change {
             ApplicationChange::Step { name, base, .. } => {
                 all.get(name).map_or(0, |application| application.index) != *base
             }
             ApplicationChange::Drain { node, is_drained } => {
                 all.drained().contains(node) == *is_drained
+            }
+            ApplicationChange::Operation { name, base, .. } => {
+                all.history(name).map_or(0, |history| history.index) != *base
             }
         };
         // Rule 58: a later term may follow one in which another leader renewed the grant, which must not be given away
@@ -284,8 +295,45 @@ impl Leader {
                 epoch,
                 is_ending,
                 index,
+                is_on_trial: all.withholds_clients(&report.name, report.revision),
+                revision: self.approval(&report.name).map(|approval| approval.revision),
                 ..GuardAnswer::default()
             }));
+        }
+        Err(keeps_changing())
+    }
+
+    fn approval(&self, name: &str) -> Option<Approval> {
+        self.raft.state().approvals().get(name).cloned()
+    }
+
+    /// Takes a step of an operation, as the leader.
+    pub async fn operate(&self, Operate { name, worker, action }: &Operate) -> Result<Logged> {
+        let refuse = |conflict| match conflict {
+            OperationConflict::Unknown => ApplicationError::Unknown(name.clone()),
+            conflict => ApplicationError::Refused(format!("cannot change {name}: {conflict}")),
+        };
+        let machine = self.peers.name_of(worker.node);
+        let step = OperationStep::Request { worker: *worker, machine, action: action.clone() };
+        for _ in 0..ROUNDS_MAX {
+            let (term, all, has_lease) =
+                self.decide(|scheduler, now, _| scheduler.hear_worker(now, name, *worker))?;
+            if !has_lease {
+                return Err(refuse(OperationConflict::NotWorker));
+            }
+            if !all.check_step(name, &step, self.approval(name)).map_err(refuse)? {
+                // Rule 160: a renewal counts only if no other leader can have ended the lease.
+                return self.logged(self.confirm(term)).await;
+            }
+            let change = all.operation_change(name, step.clone()).at(signed_unix_ms());
+            match self
+                .peers
+                .propose(Change::Application(change), "this operation", COMMIT_TIMEOUT)
+                .await
+            {
+                Err(ChangeFailure::Refused(Refused::ApplicationChanged)) => {}
+                proposed => return Ok(Logged::Done { index: proposed? }),
+            }
         }
         Err(keeps_changing())
     }
@@ -314,6 +362,9 @@ impl Leader {
     async fn act(&self, name: &str, action: &ApplicationAction) -> Result<()> {
         if let ApplicationAction::Move { to } = action {
             self.wait_for_standby(name, to.as_deref()).await?;
+        }
+        if matches!(action, ApplicationAction::Start { .. }) {
+            self.abandon(name).await?;
         }
         for _ in 0..ROUNDS_MAX {
             let (term, all, step) =
@@ -354,6 +405,15 @@ impl Leader {
         Err(keeps_changing())
     }
 
+    /// A start ends an operation that cannot be taken back, and accepts the data as they are.
+    async fn abandon(&self, name: &str) -> Result<()> {
+        let (term, all, ()) = self.decide(|_, _, _| ())?;
+        if all.check_step(name, &OperationStep::Abandon, self.approval(name)).is_ok() {
+            self.commit(term, all.operation_change(name, OperationStep::Abandon)).await?;
+        }
+        Ok(())
+    }
+
     /// The step that carries out what an operator asks for. `None`: there is nothing to do.
     fn plan(
         &self,
@@ -365,6 +425,14 @@ impl Leader {
     ) -> Result<Option<Step>> {
         let application =
             all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
+        if let Some(operation) =
+            all.operation(name).filter(|_| !matches!(action, ApplicationAction::Move { .. }))
+        {
+            return Err(refused(
+                &format!("change {name}"),
+                &Conflict::Operation(operation.release.kind),
+            ));
+        }
         Ok(match action {
             ApplicationAction::Move { to } => {
                 let node = to.as_deref().map(|to| self.member(to)).transpose()?;

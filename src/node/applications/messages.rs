@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError, GuardAnswer};
-use litefs_py_logic::cluster::applications::Report;
+use litefs_py_base::releases::OperationAction;
+use litefs_py_logic::cluster::applications::{Report, Worker};
 use litefs_py_mesh::{Call, calls};
 
 /// The number that the calls to the leader about applications share.
@@ -19,6 +20,15 @@ calls! {
     pub ActCall = 87: Json<Act> as "Act" => Json<Result<Logged, ApplicationError>>;
     /// Move all applications away from a node, or let them return.
     pub DrainCall = 87: Json<Drain> as "Drain" => Json<Result<Logged, ApplicationError>>;
+    /// A process on my machine takes this step of an operation.
+    pub OperateCall = 105: Json<Operate> => Json<Result<Logged, ApplicationError>>;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Operate {
+    pub name: String,
+    pub worker: Worker,
+    pub action: OperationAction,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,6 +78,8 @@ mod tests {
         ActCall::assert_wire(87, br#"{"Act":{"name":"web","action":"Stop"}}"#, done);
         let drain = br#"{"Drain":{"node":2,"is_drained":true}}"#;
         DrainCall::assert_wire(87, drain, br#"{"Err":{"Unknown":"web"}}"#);
+        let operate = br#"{"name":"web","worker":{"node":2,"number":7},"action":"pause"}"#;
+        OperateCall::assert_wire(105, operate, done);
         assert_eq!((GuardCall::NUMBER, GuardCall::TAG), (87, Some("Report")));
         let fence = GuardCall::write_answer(&Ok(Heard::Fence { index: 9 }));
         assert_eq!(fence.unwrap(), r#"{"Ok":{"Fence":{"index":9}}}"#);

@@ -3,7 +3,8 @@
 //! A guard reports to the node on its machine ([`guards`]), which passes the report to the leader ([`leader`]).
 //! Operators' requests take the same way ([`service`]). [`tunnels`] carry the connections of clients to the machine
 //! that runs the application, and [`leadership`] moves Raft's leader there. [`machines`] asks the members for
-//! their logs. An [`exec`] and a [`restart`] go to the active machine.
+//! their logs. An [`exec`] and a [`restart`] go to the active machine. [`reverting`] ends the operations whose commands
+//! have died.
 
 mod exec;
 mod guards;
@@ -15,6 +16,7 @@ mod log_limits;
 mod machines;
 mod messages;
 mod restart;
+mod reverting;
 mod service;
 mod spare_connections;
 mod status;
@@ -22,6 +24,6 @@ mod tunnels;
 
 pub use log_file::{DEV_APPLICATIONS_VARIABLE, LogFile};
 pub use machines::LogCall;
-pub use messages::APPLICATIONS_METHOD;
+pub use messages::{APPLICATIONS_METHOD, OperateCall};
 pub use restart::RestartCall;
 pub use service::ApplicationService;

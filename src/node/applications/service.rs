@@ -13,8 +13,9 @@ use super::guards::Guards;
 use super::leader::Leader;
 use super::leadership::follow_writes;
 use super::machines::{NamedLogRequest, read_log};
-use super::messages::{Act, Drain, Logged, unavailable};
+use super::messages::{Act, Drain, Logged, Operate, unavailable};
 use super::restart::RestartRequest;
+use super::reverting::revert_abandoned;
 use super::spare_connections::SpareConnections;
 use super::{exec, status, tunnels};
 use crate::approvals::ApprovalDesk;
@@ -28,10 +29,13 @@ use litefs_py_base::applications::{
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
 use litefs_py_base::exec_ticket::ExecTicket;
+use litefs_py_base::releases::{
+    OperationAction, OperationRequest, OperationStatus, ReleaseHistory,
+};
 use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::applications::{Application, Applications, Goal};
+use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Worker};
 use litefs_py_members::{Membership, Peers};
 use litefs_py_mesh::{Connection, HandlerError, StreamHandler};
 
@@ -86,6 +90,9 @@ impl ApplicationService {
     /// daemon.
     pub fn admit_guards(&self, parts: &Parts, files: Arc<Files>, is_new_mount: bool) {
         self.guards.get_or_init(|| Guards::new(parts, &self.leader, files, is_new_mount));
+        parts
+            .tasks
+            .spawn(revert_abandoned(Arc::clone(&self.leader), parts.config.api.socket.clone()));
     }
 
     /// Has the instances on this machine stop and release their grants, because the mount is about to end.
@@ -131,6 +138,11 @@ impl ApplicationService {
         request.carry_out(&self.leader, self.guards()?).await
     }
 
+    /// Answers another node.
+    pub async fn operate_as_leader(&self, request: &Operate) -> Result<Logged> {
+        self.leader.operate(request).await
+    }
+
     fn port_of(&self, name: &str) -> Option<u16> {
         self.guards.get()?.port_of(name)
     }
@@ -171,6 +183,46 @@ impl ApplicationService {
             self.guards()?.close_epoch(&stopped.options.directory).await?;
         }
         Ok(self.describe(&all, name).ok())
+    }
+
+    /// Whether root has issued this ticket.
+    async fn redeem(&self, ticket: String) -> bool {
+        let data_dir = self.data_dir.clone();
+        tokio::task::spawn_blocking(move || ExecTicket::redeem(&data_dir, &ticket))
+            .await
+            .unwrap_or(false)
+    }
+
+    async fn take_step(
+        &self,
+        name: &str,
+        request: OperationRequest,
+        time: Duration,
+    ) -> Result<ReleaseHistory> {
+        let OperationRequest { worker, action, ticket } = request;
+        self.peers.require(ClusterVersion::V5, &format!("a change of {name}")).await?;
+        // Rule 80: access to the API is not enough to run code as root.
+        if matches!(action, OperationAction::Offer(_))
+            && !self.redeem(ticket.unwrap_or_default()).await
+        {
+            let why = "only root on the machine of a node can offer a definition; use litefs-py app there";
+            return Err(ApplicationError::Refused(why.to_owned()));
+        }
+        let deadline = Instant::now() + time;
+        let is_pause = action == OperationAction::Pause;
+        let worker = Worker { node: self.peers.me(), number: worker };
+        let logged =
+            self.leader.ask_to_operate(&Operate { name: name.to_owned(), worker, action }).await?;
+        self.catch_up(logged, deadline).await?;
+        let has_stopped = |all: &Applications| all.get(name).is_none_or(|one| one.grant.is_none());
+        // After a timeout, the worker asks again.
+        if is_pause
+            && let Ok(all) = timeout_at(deadline, self.leader.until(has_stopped)).await
+            && let Some(stopped) = all.get(name)
+        {
+            self.guards()?.close_epoch(&stopped.options.directory).await?;
+        }
+        Ok(api::Applications::history(self, name))
     }
 
     async fn set_drained(
@@ -234,6 +286,26 @@ impl api::Applications for ApplicationService {
         time: Duration,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>>> {
         Box::pin(self.steer(name, action, time))
+    }
+
+    fn history(&self, name: &str) -> ReleaseHistory {
+        status::describe_history(&self.leader.applications(), name, &self.peers.known())
+    }
+
+    fn operations(&self) -> BTreeMap<String, OperationStatus> {
+        let (all, known) = (self.leader.applications(), self.peers.known());
+        all.operations()
+            .map(|(name, one)| (name.clone(), status::describe_operation(one, &known)))
+            .collect()
+    }
+
+    fn operate<'a>(
+        &'a self,
+        name: &'a str,
+        request: OperationRequest,
+        time: Duration,
+    ) -> BoxedFuture<'a, Result<ReleaseHistory>> {
+        Box::pin(self.take_step(name, request, time))
     }
 
     fn drain<'a>(
@@ -303,10 +375,9 @@ impl api::Applications for ApplicationService {
         epoch: u64,
         ticket: &'a str,
     ) -> BoxedFuture<'a, Result<Box<dyn ByteStream>>> {
-        let (data_dir, ticket) = (self.data_dir.clone(), ticket.to_owned());
+        let ticket = ticket.to_owned();
         Box::pin(async move {
-            let redeem = move || ExecTicket::redeem(&data_dir, &ticket);
-            if !tokio::task::spawn_blocking(redeem).await.unwrap_or(false) {
+            if !self.redeem(ticket).await {
                 let why = "only root on the machine of a node can run a command; use litefs-py app exec there";
                 return Err(ApplicationError::Refused(why.to_owned()));
             }

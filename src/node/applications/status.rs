@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationStatus;
-use litefs_py_logic::cluster::applications::{Application, Applications};
+use litefs_py_base::releases::{OperationStatus, Release, ReleaseHistory};
+use litefs_py_logic::cluster::applications::{Application, Applications, Operation};
 use litefs_py_members::Known;
 
 pub fn describe(
@@ -15,6 +16,7 @@ pub fn describe(
 ) -> ApplicationStatus {
     let name_of = |node: &NodeId| members.name_of(*node);
     let failure = application.last_failure.as_ref();
+    let newest = all.history(name).and_then(|history| history.all_releases().next_back());
     ApplicationStatus {
         name: name.to_owned(),
         state: application.state(),
@@ -30,5 +32,28 @@ pub fn describe(
         index: application.index,
         proven_on: Vec::new(),
         machines: BTreeMap::new(),
+        release: newest.map(|release| Release { software: String::new(), ..release.clone() }),
+        operation: all.operation(name).map(|operation| describe_operation(operation, members)),
+    }
+}
+
+pub fn describe_operation(operation: &Operation, members: &Known) -> OperationStatus {
+    OperationStatus {
+        release: operation.release.number,
+        kind: operation.release.kind,
+        phase: operation.phase,
+        node: operation.release.node.clone(),
+        worker: operation.worker.map(|worker| members.name_of(worker.node)),
+        definition: operation.offer.as_ref().map(|offer| offer.definition.clone()),
+        fetched: operation.fetched.iter().map(|node| members.name_of(*node)).collect(),
+        before: operation.before,
+        trouble: operation.obstacle(),
+    }
+}
+
+pub fn describe_history(all: &Applications, name: &str, members: &Known) -> ReleaseHistory {
+    ReleaseHistory {
+        releases: all.history(name).iter().flat_map(|it| it.all_releases()).cloned().collect(),
+        operation: all.operation(name).map(|operation| describe_operation(operation, members)),
     }
 }

@@ -11,6 +11,7 @@ use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DataDifference, DiskCondition, MemberRole, ProblemKind as Kind,
     Safety, SafetyProblem as Problem, Status,
 };
+use litefs_py_base::releases::{OperationPhase, ReleaseKind};
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 
@@ -153,6 +154,38 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Proble
     })
 }
 
+/// Rule 159: an application that an operation keeps from its clients is never safe.
+fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
+    let operation = operation.as_ref().filter(|it| it.phase != OperationPhase::Preparing)?;
+    let kind = operation.kind.word();
+    Some(match &operation.trouble {
+        Some(why) => {
+            let text = format!(
+                "{name} is down, because its unfinished {kind} cannot be taken back: {why}"
+            );
+            Problem::new(Kind::ApplicationFailed, name, text).with_next_step(format!(
+                "repair that, or restore its directory; litefs-py app start {name} starts it on the data as they are"
+            ))
+        }
+        None => Problem::new(
+            Kind::ApplicationDown,
+            name,
+            format!("{name} serves no clients during its {kind}"),
+        )
+        .with_next_step(format!(
+            "the cluster finishes that or takes it back; litefs-py app history {name} shows how"
+        )),
+    })
+}
+
+/// Whether a release that has replaced another one is in effect.
+fn is_after_deploy(application: &ApplicationStatus) -> bool {
+    application.release.as_ref().is_some_and(|release| {
+        release.has_taken_effect()
+            && matches!(release.kind, ReleaseKind::Update | ReleaseKind::Rollback)
+    })
+}
+
 fn application(
     application: &ApplicationStatus,
     status: &Status,
@@ -161,8 +194,17 @@ fn application(
     let ApplicationStatus { name, state, standbys, .. } = application;
     let drained = status.drained.iter().find(|node| application.guards.contains(node));
     let problem = |kind, what: &str| Problem::new(kind, name, format!("{name} {what}"));
+    if let Some(problem) = operation(application) {
+        return Some(problem);
+    }
     Some(match state {
         ApplicationState::Stopped => return None,
+        ApplicationState::Failed if is_after_deploy(application) => {
+            problem(Kind::ApplicationFailed, "keeps failing").with_next_step(format!(
+                "litefs-py app logs {name} may say why; litefs-py app rollback {name} goes back with the earlier data, \
+                 and with --keep-data without them"
+            ))
+        }
         ApplicationState::Failed => match drained {
             Some(node) => problem(Kind::ApplicationFailed, "keeps failing")
                 .with_next_step(format!("litefs-py app undrain {node} lets that machine try")),

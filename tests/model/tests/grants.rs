@@ -102,6 +102,8 @@ impl World {
                 keep_running: false,
             },
             guard: Guard { version: None, is_preferred: node == 0 },
+            revision: None,
+            holds_clients: false,
             instance: match instance {
                 Some((epoch, _)) => InstanceReport::Running { epoch, is_ready: false },
                 None => InstanceReport::Idle { last_epoch, failure: None },

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::operation::{Exposure, Operation, OperationStep, Worker};
 use super::table::{
     Application, ApplicationChange, Applications, Conflict, FAILURES_MAX, Goal, Grant, Guard, Move,
     Step,
 };
 use super::ties::{Partners, Ties};
+use super::trials::{self, Trials};
 use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
+use litefs_py_base::releases::OperationPhase;
 use litefs_py_base::{NodeId, TransactionId};
 
 /// Rule 58: a grant expires this long after its holder has stopped trusting it, so that two instances never run at
@@ -35,6 +38,9 @@ const FAULT_DELAY: Duration = Duration::from_secs(4);
 
 /// A group leaves a machine on which one of its applications has been unable to start for this long.
 const STRANDED_DELAY: Duration = Duration::from_secs(10);
+
+/// After a change of its definition, an application waits this long for its last machine, if another one is ready sooner.
+const HOME_DELAY: Duration = Duration::from_millis(700);
 
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 
@@ -76,6 +82,12 @@ pub struct Report {
     /// The applications that have to run on the same machine.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with: BTreeSet<String>,
+    /// The revision of the guard's definition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// The guard can keep all clients from an instance that is on trial.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_clients: bool,
 }
 
 impl Report {
@@ -124,6 +136,7 @@ pub struct Scheduler {
     /// The epochs whose expiry has been proposed. They are never renewed again.
     expired: BTreeSet<u64>,
     ties: Ties,
+    trials: Trials,
 }
 
 fn change(name: &str, application: &Application, step: Step) -> ApplicationChange {
@@ -147,12 +160,18 @@ impl Scheduler {
             phases: BTreeMap::new(),
             expired: BTreeSet::new(),
             ties: Ties::default(),
+            trials: Trials::default(),
         }
     }
 
     /// Call this while the leader has no quorum, because the silence of the guards means nothing then.
     pub fn restart_timers(&mut self, now: Duration) {
         self.began = now;
+    }
+
+    /// Returns whether this worker of an operation keeps its lease, provided that a quorum confirms this leader afterwards.
+    pub fn hear_worker(&mut self, now: Duration, name: &str, worker: Worker) -> bool {
+        self.trials.renew(now, name, worker)
     }
 
     /// Decides what follows from a guard's report.
@@ -194,6 +213,10 @@ impl Scheduler {
             let failure = failure.clone().filter(|_| *last_epoch == grant.epoch);
             return take(Step::Release { failure });
         }
+        if grant.is_none() && all.is_outdated(name, report.revision) {
+            self.note(now, report, false);
+            return Ok(Decision::Wait);
+        }
         if let Some(flag) = application.options.first_difference(options) {
             if application.guards.keys().any(|node| *node != report.node) {
                 return Err(Conflict::Options(flag));
@@ -207,7 +230,7 @@ impl Scheduler {
             };
         }
         Ok(match grant {
-            Some(grant) => self.hear_holder(now, application, grant, report),
+            Some(grant) => self.hear_holder(now, all, application, grant, report),
             None => self.hear_standby(now, all, application, report),
         })
     }
@@ -215,6 +238,7 @@ impl Scheduler {
     fn hear_holder(
         &mut self,
         now: Duration,
+        all: &Applications,
         application: &Application,
         grant: Grant,
         report: &Report,
@@ -226,10 +250,19 @@ impl Scheduler {
             InstanceReport::Running { .. } | InstanceReport::Unknown => return Decision::Wait,
         };
         self.note(now, report, true);
-        if is_ready == grant.is_ready || application.is_ending() {
+        let name = &report.name;
+        let is_replaced = all.is_outdated(name, report.revision);
+        if is_ready == grant.is_ready || application.is_ending() || is_replaced {
             return Decision::Renew(grant.epoch);
         }
-        Decision::Change(change(&report.name, application, Step::Ready(is_ready)))
+        // Rule 157: clients follow `Ready`, so it comes only after the operation has ended.
+        match all.operation(name).map(|operation| operation.phase) {
+            Some(OperationPhase::Trial) => {
+                Decision::Change(all.operation_change(name, OperationStep::Pass))
+            }
+            Some(OperationPhase::Verifying) => Decision::Renew(grant.epoch),
+            _ => Decision::Change(change(name, application, Step::Ready(is_ready))),
+        }
     }
 
     fn hear_standby(
@@ -272,7 +305,51 @@ impl Scheduler {
         if has_failed && self.phase_age(now, name, application) < backoff(application) {
             return Decision::Wait;
         }
-        first.map_or(Decision::Fence, |first| take(Step::Grant(first)))
+        if report.revision.is_some() && self.awaits_home(now, (name, application), node) {
+            return Decision::Wait;
+        }
+        let trial = all.operation(name).filter(|operation| operation.is_on_trial());
+        trial
+            .and_then(|operation| self.before_trial(all, application, operation, report))
+            .unwrap_or_else(|| first.map_or(Decision::Fence, |first| take(Step::Grant(first))))
+    }
+
+    /// Whether the guard of the machine on which the application ran is alive, and may be about to be listed again.
+    fn awaits_home(
+        &self,
+        now: Duration,
+        (name, application): (&str, &Application),
+        asking: NodeId,
+    ) -> bool {
+        let heard = |node| self.heard.get(&(name.to_owned(), node));
+        let is_returning = |home: NodeId| {
+            !application.guards.contains_key(&home)
+                && heard(home).is_some_and(|it| now.saturating_sub(it.at) <= REPORT_AGE_MAX)
+        };
+        let since = heard(asking).and_then(|it| it.available_since).unwrap_or(now);
+        application.planned_move.is_some_and(|planned| is_returning(planned.to))
+            && now.saturating_sub(since) < HOME_DELAY
+    }
+
+    /// Rule 158: the log says whether clients can reach a new release before that gets a grant. Returns `None` if it may
+    /// get one now.
+    fn before_trial(
+        &self,
+        all: &Applications,
+        application: &Application,
+        operation: &Operation,
+        report: &Report,
+    ) -> Option<Decision> {
+        let name = &report.name;
+        // A partner, such as a proxy, may reach it directly.
+        let is_held = report.holds_clients && self.ties.partners(all, name).0.is_empty();
+        let exposure = if is_held { Exposure::Held } else { Exposure::Exposed };
+        let step = match trials::failure(operation, application) {
+            Some(why) => OperationStep::Fail { why },
+            None if exposure > operation.exposure => OperationStep::Start(exposure),
+            None => return None,
+        };
+        Some(Decision::Change(all.operation_change(name, step)))
     }
 
     /// The changes that are due because time has passed. There is at most one for each application.
@@ -283,7 +360,12 @@ impl Scheduler {
             all.all().filter_map(|(_, one)| Some(one.grant?.epoch)).collect();
         self.expired.retain(|epoch| epochs.contains(epoch));
         self.ties.forget_removed(all);
+        self.trials.forget_ended(all);
         let mut changes = Vec::new();
+        for (name, operation) in all.operations() {
+            let step = self.trials.due_step((self.began, now), (name, operation), all.get(name));
+            changes.extend(step.map(|step| all.operation_change(name, step)));
+        }
         let mut followers = Vec::new();
         for (name, application) in all.all() {
             let Some(step) = self.due_step(now, all, name, application) else { continue };
@@ -294,10 +376,7 @@ impl Scheduler {
         }
         let mut changed = BTreeSet::new();
         changes.append(&mut followers);
-        changes.retain(|change| match change {
-            ApplicationChange::Step { name, .. } => changed.insert(name.clone()),
-            ApplicationChange::Drain { .. } => true,
-        });
+        changes.retain(|change| change.name().is_none_or(|name| changed.insert(name.clone())));
         changes
     }
 
@@ -426,6 +505,9 @@ impl Scheduler {
         (name, application): (&str, &Application),
         to: Option<NodeId>,
     ) -> Result<Option<Move>, Conflict> {
+        if let Some(operation) = all.operation(name).filter(|_| application.goal == Goal::Pause) {
+            return Err(Conflict::Operation(operation.release.kind));
+        }
         if application.goal != Goal::Run {
             return Err(Conflict::Stopped);
         }

@@ -6,11 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::history::{History, OperationConflict, Turn};
+use super::operation::{Operation, OperationStep};
 use crate::cluster::Refused;
 use litefs_py_base::app_version::is_older;
 use litefs_py_base::applications::{
     APPLICATIONS_MAX, ApplicationOptions, ApplicationState, is_within,
 };
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind};
 use litefs_py_base::{NodeId, TransactionId};
 
 /// Rule 61: an application counts as failed after this many failures for each machine that has tried it, so that it
@@ -24,6 +28,8 @@ pub enum Goal {
     Stop,
     /// A leader of version 0.2 has given it up. A later one starts it again.
     GiveUp,
+    /// An operation has stopped it, and will start it again.
+    Pause,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -105,6 +111,27 @@ pub enum ApplicationChange {
     Step { name: String, base: u64, step: Step },
     /// A drained node gets a grant only as the last resort.
     Drain { node: NodeId, is_drained: bool },
+    /// It is refused unless the application's history was last changed by the entry `base`.
+    Operation { name: String, base: u64, time_ms: i64, step: OperationStep },
+}
+
+impl ApplicationChange {
+    /// The application that it is about.
+    pub fn name(&self) -> Option<&String> {
+        match self {
+            Self::Step { name, .. } | Self::Operation { name, .. } => Some(name),
+            Self::Drain { .. } => None,
+        }
+    }
+
+    /// Gives a step of an operation its time.
+    #[must_use]
+    pub fn at(mut self, unix_ms: i64) -> Self {
+        if let Self::Operation { time_ms, .. } = &mut self {
+            *time_ms = unix_ms;
+        }
+        self
+    }
 }
 
 /// Why a guard or an operator is refused. The caller adds what was requested.
@@ -140,12 +167,35 @@ pub enum Conflict {
     InUse,
     #[error("this guard has run under another history of the cluster; start it again")]
     History,
+    #[error("its {} is under way; wait for the end, which litefs-py app history shows", .0.word())]
+    Operation(ReleaseKind),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Applications {
     by_name: BTreeMap<String, Application>,
     drained: BTreeSet<NodeId>,
+    /// Only [`with_histories`] stores them, because the earlier formats of the state have none.
+    #[serde(skip)]
+    histories: BTreeMap<String, History>,
+}
+
+/// The applications in the present format of the state.
+pub(in crate::cluster) mod with_histories {
+    use std::sync::Arc;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::Applications;
+
+    pub fn serialize<S: Serializer>(all: &Applications, to: S) -> Result<S::Ok, S::Error> {
+        (all, &all.histories).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<Applications>, D::Error> {
+        let (all, histories) = <(Applications, _)>::deserialize(from)?;
+        Ok(Arc::new(Applications { histories, ..all }))
+    }
 }
 
 impl Application {
@@ -171,14 +221,14 @@ impl Application {
             (Some(grant), _) if grant.is_ready => ApplicationState::Running,
             (_, Goal::Run) if self.keeps_failing() => ApplicationState::Failed,
             (Some(_), _) => ApplicationState::Starting,
-            (None, Goal::Run) => ApplicationState::Waiting,
+            (None, Goal::Run | Goal::Pause) => ApplicationState::Waiting,
             (None, Goal::Stop) => ApplicationState::Stopped,
             (None, Goal::GiveUp) => ApplicationState::Failed,
         }
     }
 
     /// It stays true during further attempts, unless they are on a machine where it has not failed.
-    fn keeps_failing(&self) -> bool {
+    pub(super) fn keeps_failing(&self) -> bool {
         let next = self.holder().or(self.planned_move.map(|planned| planned.to));
         self.failure_count() >= FAILURES_MAX * self.failures.len().max(1) as u32
             && next.is_none_or(|node| self.failures_on(node) > 0)
@@ -244,6 +294,19 @@ impl Application {
         }
     }
 
+    /// It starts again where it was, if it can.
+    pub(super) fn halt(&mut self, goal: Goal) {
+        let back = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
+        self.planned_move = self.planned_move.or(self.grant.map(back));
+        self.goal = goal;
+    }
+
+    pub(super) fn start(&mut self) {
+        self.goal = Goal::Run;
+        self.failures = BTreeMap::new();
+        self.last_failure = None;
+    }
+
     fn take(&mut self, step: &Step, index: u64) {
         match step {
             Step::Configure(options) => self.options = options.clone(),
@@ -275,16 +338,9 @@ impl Application {
                 self.failures.clear();
                 self.last_failure = None;
             }
-            Step::Stop => {
-                // It starts again where it was, if it can.
-                let back = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
-                self.planned_move = self.planned_move.or(self.grant.map(back));
-                self.goal = Goal::Stop;
-            }
+            Step::Stop => self.halt(Goal::Stop),
             Step::Start { reset_version } => {
-                self.goal = Goal::Run;
-                self.failures = BTreeMap::new();
-                self.last_failure = None;
+                self.start();
                 self.version.take_if(|_| *reset_version);
             }
             Step::GiveUp => self.goal = Goal::GiveUp,
@@ -305,7 +361,90 @@ impl Applications {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
+        self.by_name.is_empty() && self.operations().next().is_none()
+    }
+
+    pub fn history(&self, name: &str) -> Option<&History> {
+        self.histories.get(name)
+    }
+
+    pub fn operation(&self, name: &str) -> Option<&Operation> {
+        self.history(name)?.operation.as_ref()
+    }
+
+    /// The operations that are under way, with the names of their applications.
+    pub fn operations(&self) -> impl Iterator<Item = (&String, &Operation)> {
+        self.histories.iter().filter_map(|(name, it)| Some((name, it.operation.as_ref()?)))
+    }
+
+    /// Whether an operation has replaced the definition of a guard that has this revision.
+    pub(super) fn is_outdated(&self, name: &str, revision: Option<u64>) -> bool {
+        self.history(name).is_some_and(|history| revision.unwrap_or(0) < history.revision)
+    }
+
+    /// Rule 157: whether a guard of this revision has to keep clients from its instance, which has not passed.
+    pub fn withholds_clients(&self, name: &str, revision: Option<u64>) -> bool {
+        let is_open =
+            |it: &Operation| matches!(it.phase, OperationPhase::Preparing | OperationPhase::Paused);
+        self.is_outdated(name, revision) || !self.operation(name).is_none_or(is_open)
+    }
+
+    /// The change that takes this step in the present state.
+    pub fn operation_change(&self, name: &str, step: OperationStep) -> ApplicationChange {
+        let base = self.history(name).map_or(0, |history| history.index);
+        ApplicationChange::Operation { name: name.to_owned(), base, time_ms: 0, step }
+    }
+
+    /// Returns whether this step would change anything. One that repeats the last one does not.
+    pub fn check_step(
+        &self,
+        name: &str,
+        step: &OperationStep,
+        mut approval: Option<Approval>,
+    ) -> Result<bool, OperationConflict> {
+        let mut after = self.clone();
+        after.operate(
+            (self.history(name).map_or(0, |it| it.index), 0),
+            name,
+            step,
+            &mut approval,
+        )?;
+        Ok(after.history(name) != self.history(name))
+    }
+
+    /// Takes a step of an operation as the entry `index`. `approval` is the application's. A refused step changes nothing.
+    fn operate(
+        &mut self,
+        (index, time_ms): (u64, i64),
+        name: &str,
+        step: &OperationStep,
+        approval: &mut Option<Approval>,
+    ) -> Result<(), OperationConflict> {
+        let mut history = self.history(name).cloned().unwrap_or_default();
+        let mut application = self.get(name).cloned();
+        let mut approved = approval.clone();
+        Turn {
+            history: &mut history,
+            application: application.as_mut(),
+            approval: &mut approved,
+            time_ms,
+        }
+        .take(step)?;
+        *approval = approved;
+        self.histories.insert(name.to_owned(), History { index, ..history });
+        self.by_name.extend(application.map(|it| (name.to_owned(), Application { index, ..it })));
+        Ok(())
+    }
+
+    /// What is left is the record of an addition that was taken back, whose machine may have to start the original yet.
+    fn forget_history(&mut self, name: &str) {
+        let Some(history) = self.histories.get_mut(name).filter(|it| it.operation.is_none()) else {
+            return;
+        };
+        history.revision = 0;
+        if history.releases.iter().any(Release::has_taken_effect) {
+            self.histories.remove(name);
+        }
     }
 
     pub fn drained(&self) -> &BTreeSet<NodeId> {
@@ -375,6 +514,7 @@ impl Applications {
         &mut self,
         index: u64,
         change: &ApplicationChange,
+        approval: &mut Option<Approval>,
     ) -> Result<(), Refused> {
         let (name, base, step) = match change {
             ApplicationChange::Step { name, base, step } => (name, *base, step),
@@ -386,15 +526,28 @@ impl Applications {
                 }
                 return Ok(());
             }
+            ApplicationChange::Operation { name, base, time_ms, step } => {
+                if self.history(name).map_or(0, |history| history.index) != *base {
+                    return Err(Refused::ApplicationChanged);
+                }
+                let taken = self.operate((index, *time_ms), name, step, approval);
+                return taken.map_err(|_| Refused::ApplicationChanged);
+            }
         };
         if self.get(name).map_or(0, |application| application.index) != base {
             return Err(Refused::ApplicationChanged);
         }
         match step {
-            Step::Forget => _ = self.by_name.remove(name),
+            Step::Forget => {
+                self.by_name.remove(name);
+                self.forget_history(name);
+            }
             Step::Configure(options) => {
                 // Another application may have been created since the leader checked this.
                 self.check_options(name, options).map_err(|_| Refused::ApplicationChanged)?;
+                if base == 0 && approval.as_ref().is_none_or(|it| it.definition.is_none()) {
+                    self.forget_history(name);
+                }
                 let new = || Application::new(options.clone());
                 self.by_name.entry(name.clone()).or_insert_with(new).take(step, index);
             }

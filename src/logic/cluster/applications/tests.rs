@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+mod operations;
 mod ties;
 
 use super::*;
@@ -42,6 +43,8 @@ fn idle(node: u64) -> Report {
         disk_steady_ms: 0,
         fenced: None,
         with: [].into(),
+        revision: None,
+        holds_clients: false,
     }
 }
 

@@ -1,0 +1,261 @@
+//! The releases of an application, and the operation that makes the next one.
+//!
+//! The log stores most of these types, so the order of their fields and variants is part of its format.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::applications::TEXT_BYTES_MAX;
+
+/// An application keeps at most this many releases.
+pub const RELEASES_MAX: usize = 100;
+
+/// A worker that has been silent for this long no longer carries out its operation.
+pub const WORKER_LEASE_MS: u64 = 10_000;
+
+/// What has made a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReleaseKind {
+    /// The application was running already when its history began.
+    Found,
+    Add,
+    Update,
+    Rollback,
+    Restore,
+}
+
+impl ReleaseKind {
+    /// Its name, as in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Found => "found",
+            Self::Add => "add",
+            Self::Update => "update",
+            Self::Rollback => "rollback",
+            Self::Restore => "restore",
+        }
+    }
+}
+
+/// What has become of a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReleaseOutcome {
+    UnderWay,
+    /// It has passed its first check, and clients were let in.
+    Passed,
+    /// It is in effect, but its operation has not started it.
+    Untested,
+    /// It has not passed its first check, and is in effect all the same.
+    Failed,
+    /// The release before it came back.
+    TakenBack,
+}
+
+impl ReleaseOutcome {
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::UnderWay => "under way",
+            Self::Passed => "passed",
+            Self::Untested => "untested",
+            Self::Failed => "failed",
+            Self::TakenBack => "taken back",
+        }
+    }
+}
+
+/// One change of an application's definition or data. All times are milliseconds since 1970.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+pub struct Release {
+    /// The first one has the number 1.
+    pub number: u64,
+    pub kind: ReleaseKind,
+    /// The id of its definition. An application of `litefs-py run` has none.
+    pub definition: Option<String>,
+    /// Its images, its units or its command. A command may hold secrets, so only the history has this.
+    pub software: String,
+    /// The node on whose machine it was made.
+    pub node: String,
+    /// When the release before it was told to stop. It is 0 for one that was found.
+    pub began_ms: i64,
+    pub ended_ms: Option<i64>,
+    /// The time at which the backup has the data as the release before it has left them.
+    pub data_before_ms: Option<i64>,
+    /// The time to which it has set the data back.
+    pub data_from_ms: Option<i64>,
+    pub outcome: ReleaseOutcome,
+    /// Why it has failed, or was taken back.
+    pub failure: Option<String>,
+}
+
+impl Release {
+    /// Whether it has replaced the release before it.
+    pub fn has_taken_effect(&self) -> bool {
+        !matches!(self.outcome, ReleaseOutcome::UnderWay | ReleaseOutcome::TakenBack)
+    }
+}
+
+/// How far an operation is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationPhase {
+    /// The application still runs as before.
+    Preparing,
+    /// It has to stop, and nothing has been changed.
+    Paused,
+    /// Its data are being changed.
+    Changing,
+    /// The new release starts, and clients wait for its first passed check.
+    Trial,
+    /// It has passed that check, and the worker compares it with the original.
+    Verifying,
+    /// Its data are being brought back.
+    Reverting,
+}
+
+/// An operation that is under way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OperationStatus {
+    /// The number of the release that it makes.
+    pub release: u64,
+    pub kind: ReleaseKind,
+    pub phase: OperationPhase,
+    /// The node on whose machine it began.
+    pub node: String,
+    /// The node on whose machine a process carries it out. Without one, the cluster does.
+    pub worker: Option<String>,
+    /// The new definition, if it brings one.
+    pub definition: Option<String>,
+    /// The nodes whose machines have fetched the images of that definition, or have tried to.
+    pub fetched: Vec<String>,
+    pub before: Option<Before>,
+    /// Why it cannot be taken back at present. The application stays down meanwhile.
+    pub trouble: Option<String>,
+}
+
+/// Where the data from before an operation are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Before {
+    Backup {
+        at_ms: i64,
+    },
+    /// In a copy on the machine where the operation began.
+    Copy,
+    /// At their usual paths, because the application is being added.
+    Original,
+}
+
+/// The releases of an application that can still come back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReleaseHistory {
+    /// The oldest one comes first.
+    pub releases: Vec<Release>,
+    pub operation: Option<OperationStatus>,
+}
+
+impl ReleaseHistory {
+    pub fn numbered(&self, number: u64) -> Option<&Release> {
+        self.releases.iter().find(|release| release.number == number)
+    }
+
+    /// The releases that have taken effect. The last one is the present one.
+    pub fn effective(&self) -> impl DoubleEndedIterator<Item = &Release> {
+        self.releases.iter().filter(|release| release.has_taken_effect())
+    }
+
+    /// The release that served clients at this time, or had served them last.
+    pub fn release_at(&self, unix_ms: i64) -> Option<&Release> {
+        self.effective().rfind(|release| release.ended_ms.is_some_and(|ms| ms <= unix_ms))
+    }
+}
+
+/// The definition that an operation brings.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+pub struct Offer {
+    pub definition: String,
+    /// See [`Release::software`].
+    pub software: String,
+    /// It runs other programs than the present definition, and those may change the format of the data.
+    pub changes_software: bool,
+}
+
+/// What a process tells the cluster about an operation. All but `begin`, `fetched` and `claim` are for its worker alone.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationAction {
+    Begin {
+        kind: ReleaseKind,
+        /// The revision of the approval on which the plan rests. A restore rests on none.
+        revision: Option<u64>,
+        /// What the application runs now, in case it has no history yet.
+        software: String,
+    },
+    /// Renews the worker's lease.
+    Renew,
+    /// The releases with lower numbers leave the history.
+    Expire {
+        kept_from: u64,
+    },
+    /// This needs a ticket.
+    Offer(Offer),
+    /// This machine has fetched the images of the offered definition, or has tried to.
+    Fetched,
+    /// Stops the application. The answer waits for that.
+    Pause,
+    Save(Before),
+    /// The worker begins to change the data, perhaps by setting them back to a time.
+    Change {
+        from_ms: Option<i64>,
+    },
+    /// Puts the new release into effect, and starts it.
+    Try,
+    /// Lets the clients in, after the worker's own comparison.
+    Confirm,
+    /// The worker gives up, and has not changed the data.
+    Cancel {
+        why: String,
+    },
+    Fail {
+        why: String,
+    },
+    /// Makes this process the worker of an operation whose data have to be brought back.
+    Claim,
+    Reverted,
+    /// The worker cannot bring the data back.
+    GiveUp {
+        why: String,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OperationRequest {
+    /// A random number that tells this process from others.
+    pub worker: u32,
+    pub action: OperationAction,
+    /// The secret of a ticket that root has put into the node's data directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<String>,
+}
+
+impl OperationAction {
+    /// Checks what is about to go into the log. The error says what is allowed.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let texts = match self {
+            Self::Begin { kind: ReleaseKind::Found, .. } => {
+                return Err("no operation has this kind");
+            }
+            Self::Offer(offer) => vec![&offer.definition, &offer.software],
+            Self::Begin { software: text, .. }
+            | Self::Cancel { why: text }
+            | Self::Fail { why: text }
+            | Self::GiveUp { why: text } => vec![text],
+            _ => Vec::new(),
+        };
+        if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control)) {
+            return Err("a text is one line of at most 256 bytes");
+        }
+        Ok(())
+    }
+}

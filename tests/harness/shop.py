@@ -1,0 +1,133 @@
+"""A shop that is deployed on a `dev` cluster, and a customer who orders all the time.
+
+Run as a program, this is the shop: `shop.py PORT VERSION [FLAW [FILE]]`. Each start records its version in the database, as a
+migration would. The flaws are:
+
+- `broken`: it destroys its orders, and exits;
+- `unhealthy`: it takes orders, but fails its health check;
+- `slow`: like `unhealthy`, until FILE exists;
+- `late`: it works until FILE exists, and exits from then on.
+"""
+
+import os
+import signal
+import socket
+import sqlite3
+import sys
+import threading
+import time
+from contextlib import closing
+from pathlib import Path
+
+
+def serve(port, version, flaw="", file=""):
+    database = sqlite3.connect(Path(os.environ["LITEFS_PY_APP_DATA"]) / "shop.db", timeout=20)
+    with database:
+        database.execute("create table if not exists orders(id)")
+        database.execute("create table if not exists starts(version)")
+        database.execute("insert into starts values (?)", (version,))
+        if flaw == "broken":
+            database.execute("delete from orders")
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    if flaw == "broken":
+        sys.exit("the migration has failed")
+    with socket.create_server(("127.0.0.1", int(port))) as server:
+        server.settimeout(0.02)
+        while not stopping.is_set() and not (flaw == "late" and Path(file).exists()):
+            try:
+                connection, _ = server.accept()
+            except TimeoutError:
+                continue
+            with connection:
+                request = connection.recv(1000).decode()
+                if request.startswith("GET"):
+                    is_ill = flaw == "unhealthy" or (flaw == "slow" and not Path(file).exists())
+                    status = "500 No" if is_ill else "200 OK"
+                    connection.sendall(f"HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n".encode())
+                elif request:
+                    with database:
+                        database.execute("insert into orders values (?)", (int(request),))
+                    connection.sendall(version.encode())
+
+
+class Customer:
+    """Places one order after the other, for as long as its `with` block lasts."""
+
+    def __init__(self, port):
+        self.port = port
+        # The version that has acknowledged each order, and when.
+        self.acknowledged, self.times = {}, []
+        self.refusals = 0
+        self.is_done = threading.Event()
+        self.thread = threading.Thread(target=self.order, daemon=True)
+
+    def __enter__(self):
+        self.thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self.is_done.set()
+        self.thread.join(5)
+
+    def order(self):
+        while not self.is_done.wait(0.03):
+            number = time.time_ns()
+            try:
+                with socket.create_connection(("127.0.0.1", self.port)) as connection:
+                    connection.sendall(str(number).encode())
+                    if version := connection.recv(100).decode():
+                        self.times.append(time.monotonic())
+                        self.acknowledged[number] = version
+            except ConnectionRefusedError:
+                self.refusals += 1
+            except OSError:
+                # An instance that ends closes its connections, and the order may or may not be there.
+                pass
+
+    def versions(self):
+        return set(self.acknowledged.copy().values())
+
+    def longest_pause(self, since):
+        times = [since, *(one for one in self.times.copy() if one > since)]
+        return max(later - earlier for earlier, later in zip(times, times[1:], strict=False))
+
+
+class Shop:
+    """The shop as an added application of a `dev` cluster. Each needs a `number` of its own."""
+
+    def __init__(self, cluster, number=0):
+        self.cluster, self.name = cluster, f"shop{number}"
+        self.port, self.own_port = 8000 + 2 * number, 8001 + 2 * number
+
+    def words(self, verb, *arguments):
+        return ["app", verb, self.name, "--dir", self.cluster.directory, *arguments]
+
+    def ask(self, verb, *arguments, check=True):
+        return self.cluster.command(*self.words(verb, *arguments), check=check, deadline=120)
+
+    def version(self, *arguments):
+        """The end of a command line that deploys this version."""
+        return ["--yes", "--", sys.executable, "-I", __file__, self.own_port, *arguments]
+
+    def add(self, *, is_forwarded=True):
+        health = ["--health", f"http://127.0.0.1:{self.own_port}/", "--health-interval", "1s"]
+        ports = ["--listen", f"127.0.0.1:{self.port}", "--to", f"127.0.0.1:{self.own_port}"]
+        self.ask("add", *health, *ports * is_forwarded, *self.version("v1"))
+        return self
+
+    def column(self, table):
+        node = next(node for node in self.cluster.nodes if not node.killed)
+        self.cluster.command("barrier", "--dir", self.cluster.directory, "--node", node.name)
+        path = node.directory / "mount" / self.name / "shop.db"
+        with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=20)) as database:
+            return {value for (value,) in database.execute(f"select * from {table}")}
+
+    def lost(self, customer):
+        """The acknowledged orders that the database lacks."""
+        acknowledged = set(customer.acknowledged.copy())
+        return acknowledged - self.column("orders")
+
+
+if __name__ == "__main__":
+    serve(*sys.argv[1:])
