@@ -235,13 +235,11 @@ def going_on(changed, *nodes):
     return [node for node in nodes if node is not changed or keeps_its_mount(changed)]
 
 
-def one_after_the_other(change, acked, *nodes, ends_the_mount=False):
-    """Replaces the program on each node in turn, under load on the nodes whose applications need not reconnect. No
-    statement may fail, and no row may be lost. Adds the acknowledged rows to `acked`."""
-    for node in nodes:
+def one_after_the_other(change, acked, *nodes, changed=None):
+    """Replaces the program on each node in turn, or on those in `changed`, under load on the nodes whose applications need
+    not reconnect. No statement may fail, and no row may be lost. Adds the acknowledged rows to `acked`."""
+    for node in changed or nodes:
         others = going_on(node, *nodes)
-        if ends_the_mount:
-            others = [other for other in others if other is not node]
         load(*others)
         runs = node.get_unit_property("litefs-py", "MainPID")
         change(node)

@@ -20,9 +20,7 @@ pub enum LeaseError {
     LogNotApplied,
     #[error("the change of the lease timed out after {0:?}")]
     Timeout(Duration),
-    #[error(
-        "{member} does not run `engine: litefs`, or has an older version: all members must use the same engine"
-    )]
+    #[error("{member} does not run `engine: litefs`: all members must use the same engine")]
     Unsupported { member: String },
     #[error(transparent)]
     Call(#[from] CallError),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::group::NodeGroup;
-use litefs_py_commit::peers::{Group, GroupError, knows_resize};
+use litefs_py_commit::peers::GroupError;
 use litefs_py_logic::cluster::{Change, Commit, Resize};
 use litefs_py_raft::RaftNode;
 
@@ -38,12 +38,6 @@ impl NodeGroup {
             return Ok(());
         }
         let Some(incarnation) = commit.incarnation else { return Ok(()) };
-        for node in self.others().into_iter().filter(|node| self.reaches(*node)) {
-            if let Err(why) = knows_resize(self, node).await {
-                tracing::warn!(database = %commit.database, why = why.to_string(), "a change of the page size is refused");
-                return Ok(());
-            }
-        }
         let database = commit.database.clone();
         let base = commit.base;
         let page_size = commit.page_size;

@@ -99,7 +99,7 @@ pub enum CallError {
     /// The call may or may not have been carried out, or may still be.
     #[error("node {node}: no answer within {waited:?}")]
     Timeout { node: NodeId, waited: Duration },
-    /// The node runs an earlier version, or another engine.
+    /// The node runs the release before, or another engine.
     #[error(
         "node {node} does not know method {method}: it runs an earlier version or another engine"
     )]

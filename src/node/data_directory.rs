@@ -19,6 +19,8 @@ use litefs_py_base::procfs::Stat;
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
+/// The same layout, in a cluster whose version is raised. Release 0.4.0 refuses it before it touches anything.
+const RAISED_FORMAT: u32 = 2;
 
 /// The parts of the directory that belong to one history.
 const HISTORY: [&str; 14] = [
@@ -64,7 +66,9 @@ pub enum DataDirectoryError {
     Removed { why: String, kept: String },
     #[error("litefs-py convert did not finish {0}; run the same command again")]
     Converting(PathBuf),
-    #[error("{path} has format {found}; this version knows format {FORMAT}: upgrade the node")]
+    #[error(
+        "{path} has format {found}; this version knows format {RAISED_FORMAT}: upgrade the node"
+    )]
     Newer { path: PathBuf, found: u32 },
 }
 
@@ -221,6 +225,15 @@ impl DataDirectory {
         remove(path, REMOVED).map_err(failed("prepare"))
     }
 
+    /// Rule 152: keeps the release before from starting on this directory.
+    pub(crate) fn mark_as_raised(path: &Path) -> Result<(), DataDirectoryError> {
+        let found = read_json::<Identity>(path, "identity")?;
+        let Some(found) = found.filter(|found| found.format == FORMAT) else { return Ok(()) };
+        write_identity(path, &Identity { format: RAISED_FORMAT, ..found }).map_err(|source| {
+            DataDirectoryError::Io { what: "write the identity of", path: path.into(), source }
+        })
+    }
+
     /// Whether this is the first start of a node that has just got its number.
     pub fn is_newcomer(&self) -> bool {
         self.newcomer
@@ -280,7 +293,11 @@ fn remove(path: &Path, name: &str) -> io::Result<()> {
 }
 
 fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirectoryError> {
-    read_json(path, "identity")
+    let found: Option<Identity> = read_json(path, "identity")?;
+    Ok(found.map(|found| match found.format {
+        RAISED_FORMAT => Identity { format: FORMAT, ..found },
+        _ => found,
+    }))
 }
 
 fn read_json<T: DeserializeOwned>(

@@ -74,10 +74,13 @@ def lead_and_back_up(node):
 
 
 def wait_until_raised(nodes):
+    def has_finished(node):
+        is_marked = json.loads((node.data / "identity").read_text())["format"] == 2
+        return is_marked and not (node.data / "backup-claims").exists()
+
+    wait_for(lambda: all(map(has_finished, nodes)), LONG, "the new version")
     for node in nodes:
-        wait_for(lambda node=node: status(node)["cluster_version"] == 5, LONG, "the new version")
-        assert status(node)["unfinished_upgrade"] == []
-        wait_for(lambda node=node: not (node.data / "backup-claims").exists(), LONG, "the import")
+        assert (status(node)["cluster_version"], status(node)["unfinished_upgrade"]) == (5, [])
 
 
 def store_the_state(node):
@@ -187,7 +190,7 @@ def test_the_release_before_is_refused_once_the_version_is_raised(nodes, tmp_pat
 
     assert n3.stop() == 0
     n3.spawn(EARLIER)
-    assert n3.ends() != 0
+    assert n3.ends() != 0 and "upgrade the node" in n3.log()
     assert n3.start().sql("app.db", "SELECT count(*) FROM log") == [[0]]
 
     assert n3.stop() == 0

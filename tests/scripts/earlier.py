@@ -28,8 +28,7 @@ def package(source: Path) -> Path:
     """Its revision makes the package older than the current one, whatever its version is."""
     environment = {name: value for name, value in os.environ.items() if "LITEFS_PY" not in name}
     environment["LITEFS_PY_STATIC"] = str(program(source, "--target", STATIC))
-    # Older commits have packaging/ at the top.
-    (script,) = source.glob("**/packaging/deb.py")
+    script = source / "images/packaging/deb.py"
     subprocess.run(
         [sys.executable, script, "--revision=0"], cwd=source, check=True, env=environment
     )

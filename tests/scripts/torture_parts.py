@@ -20,8 +20,7 @@ from steps import (
 )
 
 SHIPPED = str(ROOT / f"target/{os.uname().machine}-unknown-linux-musl/dist/litefs-py")
-# The releases that run in one cluster with this version.
-FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "af7d2a4", "105d7ca", "a5a12653"
+# The release that runs in one cluster with this one.
 PREVIOUS_RELEASE = "9a6b12a0"
 # The simulation's seeds with a witness begin here.
 WITNESS_SEED = 1_000_000
@@ -151,8 +150,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "nemesis-litefs": nemesis(12, *series, "--litefs"),
         "nemesis-io-uring": over_io_uring(nemesis(12, *series)),
         "nemesis-write-behind": nemesis(6, "run", chosen, "--write-behind", "--seconds=300"),
-        "nemesis-versions": beside(FIRST_RELEASE, nemesis(12, *series)),
-        "nemesis-previous": beside(PREVIOUS_RELEASE, nemesis(12, *series)),
+        "nemesis-upgrade": beside(PREVIOUS_RELEASE, nemesis(12, *series)),
         "operator": nemesis(6, *operator),
         "operator-witness": nemesis(6, *operator, "--witness"),
         "half-faults": nemesis(10, *half_faults),
@@ -170,10 +168,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "drivers": suite(20, "tests/drivers"),
         "posix": suite(10, "tests/posix").after([SETUP, "posix"]),
         "applications": suite(15, "tests/applications").after([SETUP, "applications"]),
-        "upgrade": beside(FIRST_RELEASE, upgrade),
-        "upgrade-0.2.0": beside(SECOND_RELEASE, upgrade),
-        "upgrade-0.3.0": beside(THIRD_RELEASE, upgrade),
-        "upgrade-previous": beside(PREVIOUS_RELEASE, upgrade),
+        "upgrade": beside(PREVIOUS_RELEASE, upgrade),
         "power": cargo(30, "power_loss", "--show-output", "--ignored"),
         "power-cuts": cargo(15, "power_loss", "--skip=nodes::").after(POWER_LOSS_THOROUGH="1"),
         "model": Part(
@@ -197,7 +192,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "machines-debian13": machines(15, "--debian=13"),
         "machines-litefs": machines(15, "--engine=litefs"),
         "upgrade-package": beside(
-            FIRST_RELEASE,
+            PREVIOUS_RELEASE,
             machines(5, "rolling_upgrade"),
             "litefs-py.deb",
             "LITEFS_PY_EARLIER_PACKAGE",

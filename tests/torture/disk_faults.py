@@ -25,9 +25,8 @@ STILL_TABLES = (
 # Corrupt pages must be found and repaired within this many seconds. A scrub runs every two seconds.
 MENDED = 30 * TIMEOUT_FACTOR
 PAGE, CHANGED = 4096, 8
-# What a node logs after a repair. Versions 0.1.0 and 0.2.0 have other words for it.
-REPAIRED = ("a damaged page was repaired",)
-REPAIRED_EARLIER = (*REPAIRED, "a rotten page was mended", "a corrupt page was repaired")
+# What a node logs after a repair.
+REPAIRED = "a damaged page was repaired"
 
 
 @fault("disk-full", 1)
@@ -120,7 +119,7 @@ def database_file(node, name):
     return None
 
 
-@fault("rot-while-stopped", 1, newer=True)
+@fault("rot-while-stopped", 1)
 def rot_while_stopped(world, rng):
     """Corrupts a database while its node is down. The start finds what the log does not overwrite, sets it aside,
     reports it, and fetches the database from the other nodes (Rule 13)."""
@@ -149,7 +148,7 @@ def rot_while_stopped(world, rng):
         shutil.rmtree(aside)
 
 
-@fault("rot-while-running", 1, newer=True)
+@fault("rot-while-running", 1)
 def rot_while_running(world, rng):
     """Corrupts an unused database on a running node. The scrub finds it, names the pages, and repairs them from
     another node."""
@@ -166,9 +165,8 @@ def rot_while_running(world, rng):
         other = next(each for each in world.daemons.nodes if each is not node)
         world.daemons.kill(other)
     wait_mended(world, rot)
-    repaired = REPAIRED if node.program == world.daemons.program else REPAIRED_EARLIER
     log = node.log()
-    is_told = "pages are not what was written" in log and any(words in log for words in repaired)
+    is_told = "pages are not what was written" in log and REPAIRED in log
     if rot.spots and not is_told:
         raise Failed(f"{node} does not say that pages {rot.pages()} of {STILL} were rotten")
 

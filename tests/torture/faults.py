@@ -20,17 +20,15 @@ FAULTS = {}
 
 @dataclass(frozen=True)
 class Fault:
-    """`weight`: how often it is picked, relative to the others. `newer`: it needs what an earlier version
-    may not know (version_faults.py)."""
+    """`weight`: how often it is picked, relative to the others."""
 
     do: Callable
     weight: float
-    newer: bool = False
 
 
-def fault(name, weight, newer=False):
+def fault(name, weight):
     def add(function):
-        FAULTS[name] = Fault(function, weight, newer)
+        FAULTS[name] = Fault(function, weight)
         return function
 
     return add

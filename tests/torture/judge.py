@@ -12,7 +12,6 @@ import final
 from checker import lists, logs
 from checker.models import MODELS
 from checker.operations import Anomaly, Lives, read_history
-from version_faults import unclosed_lives
 
 # The errors that a client may get during faults. Any other error is reported.
 EXPECTED = (
@@ -30,7 +29,7 @@ EXPECTED = (
     "ended",
     "no such table",  # the bare directory beneath the mount, by a shell that was too early
 )
-# Earlier versions have timeouts by default. Their errors are true only within this many seconds.
+# The release before has timeouts by default. Its errors are true only within this many seconds.
 HAS_TIMEOUTS = "LITEFS_PY_EARLIER" in os.environ
 COMMIT_TIMEOUT = 12
 UNLINK_TIMEOUT = 1.8
@@ -125,7 +124,7 @@ def load(directory, name, tally, lives):
 def judge(directory, daemons, databases, events):
     """(tally, {database: anomalies})."""
     tally, found = Tally(events.of("long-pause")), {}
-    lives = Lives(events.times("start"), events.times("down"), unclosed_lives(events))
+    lives = Lives(events.times("start"), events.times("down"))
     node = daemons.nodes[0]
     for name in databases:
         operations, workload = load(Path(directory), name, tally, lives)

@@ -46,7 +46,7 @@ def settings(seed):
         "retention_monitor_interval": "2s",
     }
     told = {"disk": "400m", "level": "info", "passthrough": "auto", "raft": {}}
-    return {**told, "newer": True, "backup": False, "litefs": litefs}
+    return {**told, "backup": False, "litefs": litefs}
 
 
 class LitefsReport(Report):

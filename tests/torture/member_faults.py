@@ -9,8 +9,6 @@ from disk_faults import wipe
 from faults import fault, some_node
 from operators import Operator
 
-from harness.processes import wait_until
-
 
 def bother(world, rng, node):
     """Kills the leader, the node itself, or nobody, while a node catches up."""
@@ -23,28 +21,17 @@ def bother(world, rng, node):
         world.daemons.kill(node)
 
 
-def until_blocks_are_fetched(daemons):
-    """The last wiped node may still lack large files, and `member can-stop` cannot vouch for an earlier version."""
-
-    def has_all(node):
-        code, status = node.ask("/cluster")
-        # The earlier version has no blocks, and a node has no format until it has looked at the tree.
-        blocks = status.get("blocks", {"format": 1, "missing_bytes": 0}) if code == 200 else {}
-        return blocks.get("format") and not blocks["missing_bytes"]
-
-    for node in daemons.running():
-        wait_until(lambda node=node: has_all(node), 10)
-
-
 def come_back(world, rng, operator, node):
-    """A node that is no member any more joins, under its old name and with a new number."""
+    """A node that is no member any more joins, under its old name and with a new number. The cluster's
+    version may have been raised without it."""
+    node.program = world.daemons.program
     operator.join(node)
     world.daemons.is_back(node)
     bother(world, rng, node)
     operator.wait_role(node, "voter", "leader")
 
 
-@fault("guest", 1, newer=True)
+@fault("guest", 1)
 def guest(world, rng):
     """A node joins as a voter or a learner, and gets applications. It may change its role, and is then removed,
     alive or dead."""
@@ -68,7 +55,7 @@ def guest(world, rng):
     wipe(node)
 
 
-@fault("demoted", 0.7, newer=True)
+@fault("demoted", 0.7)
 def demoted(world, rng):
     """Demotes a voter for a while, so that its mount becomes read-only while its applications write."""
     node, seconds = some_node(world, rng), rng.choice([0, 0.5, 2.0])
@@ -79,7 +66,7 @@ def demoted(world, rng):
     operator.wait_role(node, "voter", "leader")
 
 
-@fault("removed", 1, newer=True)
+@fault("removed", 1)
 def removed(world, rng):
     """A member is removed, alive or dead, and comes back by a token."""
     node, dead, seconds = some_node(world, rng), rng.random() < 0.4, rng.choice([0, 0.5, 2.0])
@@ -110,15 +97,9 @@ def wiped(world, rng):
     and joins as a new one. It has to rejoin if its configuration is older than the membership."""
     node, seconds, anew = some_node(world, rng), rng.choice([0, 0.5, 2.0]), rng.random() < 0.5
     operator = Operator(world.daemons)
-    if world.daemons.settings["newer"]:
-        anew = anew or not operator.knows_the_others(node)
-    else:
-        anew = False
+    anew = anew or not operator.knows_the_others(node)
     world.note(anew=anew)
-    if all(daemon.program == world.daemons.program for daemon in world.daemons.nodes):
-        operator.ask("member", "can-stop", node.name, "--wipe", but=node)
-    else:
-        until_blocks_are_fetched(world.daemons)
+    operator.ask("member", "can-stop", node.name, "--wipe", but=node)
     world.daemons.kill(node, hold=True)
     world.daemons.wait_dead(node)
     wipe(node)

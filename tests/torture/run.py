@@ -8,7 +8,6 @@ the histories of the rounds in which something was wrong. The exit code is 1 if 
 """
 
 import argparse
-import contextlib
 import os
 import random
 import shutil
@@ -34,14 +33,7 @@ from events import Events
 from faults import FAULTS
 from report import Report, fault_windows, table
 from supervised import SupervisedCluster
-from version_faults import (
-    EARLIER,
-    can_leave_wal,
-    is_known_exit,
-    knows_members,
-    left_out,
-    limits,
-)
+from version_faults import EARLIER, left_out
 from workloads import WORKLOADS
 from write_behind import WriteBehind
 
@@ -66,13 +58,12 @@ def settings(seed, nodes):
         "staged_above": rng.choice(["64KiB", "1MiB"]),
     }
     told = {"raft": raft, "disk": "1500m", "level": "info", "passthrough": "auto"}
-    # Whether the nodes may get settings that an earlier version does not know.
-    return {**told, "newer": not EARLIER or knows_members(), "backup": not EARLIER}
+    return {**told, "backup": True}
 
 
 class Run:
     # Whether all nodes have events with ids.
-    has_events = not EARLIER
+    has_events = True
     subscribers = ()
 
     def __init__(self, options, directory):
@@ -87,6 +78,8 @@ class Run:
         self.daemons = SupervisedCluster(
             nodes, options.nodes, newest_build(), self.events, self.settings
         )
+        if EARLIER:
+            self.daemons.nodes[0].program = Path(EARLIER)
         self.applications = Applications(self.events)
         told = {"seed": options.seed, "nodes": options.nodes, "settings": self.settings["raft"]}
         self.report = Report({**told, "left_out": options.left_out})
@@ -265,7 +258,7 @@ class Run:
 
     def look_at_events(self, begin):
         for event in self.events.of("end", since=begin):
-            if event["wanted"] and not event["allowed"] and not is_known_exit(event):
+            if event["wanted"] and not event["allowed"]:
                 log = "\n".join([*event["errors"], "The end of its log:", *event["log"]])
                 self.problem("a node ended", f"{event['node']} with {event['code']}:\n{log}")
         for event in self.events.of("not-ready", since=begin):
@@ -299,7 +292,7 @@ class Run:
         """Some databases have a rollback journal on one of the nodes."""
         for name in names:
             node, mode = chance.choice(self.daemons.nodes), chance.choice(JOURNAL_MODES)
-            if mode != "wal" and can_leave_wal(node.program):
+            if mode != "wal":
                 self.set_journal_mode(node, name, mode)
 
     def set_journal_mode(self, node, name, mode):
@@ -375,7 +368,6 @@ def parse():
     options.left_out = {name: why for name, why in impossible.items() if name in picked + first}
     options.first = [name for name in first if name not in impossible]
     options.faults = [name for name in picked if name not in [*without, *options.left_out]]
-    options.left_out |= limits()
     if options.seed is None:
         options.seed = random.SystemRandom().randrange(10**6)
     return options

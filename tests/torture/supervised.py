@@ -125,7 +125,7 @@ class SupervisedCluster(Cluster):
         ]
         tls = {"ca": "ca.crt", "cert": "node.crt", "key": "node.key"}
         tls = {key: str(node.directory / "tls" / name) for key, name in tls.items()}
-        if self.settings["newer"] and node is not self.guest:
+        if node is not self.guest:
             tls["ca_key"] = str(authority.directory / "ca.key")
         if self.settings["backup"]:
             target = {"url": f"file://{self.backup}"}
@@ -148,10 +148,9 @@ class SupervisedCluster(Cluster):
             "mesh": {"listen": "0.0.0.0:4321", "tls": tls},
             "api": {"socket": str(node.socket)},
             "raft": self.settings["raft"],
+            "scrub_interval": "2s",
             "log": {"level": self.settings["level"], "format": "text"},
         }
-        if self.settings["newer"]:
-            config["scrub_interval"] = "2s"
         return config
 
     # The supervisor
@@ -162,9 +161,6 @@ class SupervisedCluster(Cluster):
         self.supervisor.start()
 
     def spawn(self, node):
-        if node.program != self.program:
-            # A downgrade removes the settings that the older version may not know (docs/reference/older-versions.md).
-            node.config.write_text(re.sub(r' *"?files"?: false,?\n', "", node.config.read_text()))
         # The kernel ends the daemon with the namespaces. A signal at the end of the starting thread would come too
         # early.
         node.store = node.store or Systemd(node.directory / "notify.sock")
@@ -203,7 +199,7 @@ class SupervisedCluster(Cluster):
         if not node.killed:
             self.events.add("down", node=node.name)
             facts["allowed"] = node.is_exit_allowed()
-            facts |= {"program": str(node.program), "errors": node.errors(), "log": node.log_end()}
+            facts |= {"errors": node.errors(), "log": node.log_end()}
         self.events.add("end", **facts)
 
     def stop(self):
@@ -257,14 +253,6 @@ class SupervisedCluster(Cluster):
     def wait_dead(self, node):
         """Waits for the end of a node after `kill` with `hold`."""
         node.process.wait(30)
-
-    def end_kept_mount(self, node):
-        """Ends the mount that the fd store keeps for the next daemon of a dead node, if there is one."""
-        with self.lock:
-            node.store.read()
-            if node.store.kept:
-                isolation.end_mount(node.mount)
-                node.store.forget()
 
     def has_ended(self, node, seconds):
         """Returns whether the node ends within this many seconds, and stays down."""

@@ -8,14 +8,8 @@ def version_of(package):
     return n1.succeed(f"dpkg-deb --field {package} Version").strip()
 
 
-def ends_the_mount(package):
-    """The first build of 0.1.0 cannot take a mount over, so its unit keeps none."""
-    unit = f"dpkg-deb --fsys-tarfile {package} | tar -xO --wildcards '*/litefs-py.service'"
-    return "FileDescriptorStoreMax" not in n1.succeed(unit)
-
-
 def install(node, package):
-    """Installs the package with the options that docs/reference/older-versions.md gives for a script."""
+    """Installs the package as a script would, keeping edited files."""
     node.succeed(
         "DEBIAN_FRONTEND=noninteractive apt-get install --yes --quiet --allow-downgrades "
         f"-o Dpkg::Options::=--force-confold -o Dpkg::Use-Pty=0 {package} >&2",
@@ -34,13 +28,11 @@ n1.succeed("echo '#mine' >> /etc/default/litefs-py")
 before = n1.succeed("cat /etc/litefs-py/config.yml")
 
 acked = {}
-for to in ("newer", "earlier"):
-    with subtest(f"to the {to} version, one after the other"):
+# The way back ends with the upgrade of the last machine.
+for to, nodes in (("newer", (n1, n2)), ("earlier", (n1, n2)), ("newer", machines)):
+    with subtest(f"{len(nodes)} to the {to} version, one after the other"):
         one_after_the_other(
-            lambda node: install(node, PACKAGES[to]),
-            acked,
-            *machines,
-            ends_the_mount=ends_the_mount(PACKAGES[to]),
+            lambda node: install(node, PACKAGES[to]), acked, *machines, changed=nodes
         )
 
 with subtest("what the administrator wrote stays"):

@@ -10,11 +10,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::rpc::KnowsResizeCall;
-use crate::settings::CALL_TIMEOUT;
 use litefs_py_base::{DatabaseName, Incarnation, NodeId, QuorumSet};
 use litefs_py_logic::cluster::Command;
-use litefs_py_mesh::{Call, CodecError, Transport};
+use litefs_py_mesh::{CodecError, Transport};
 use litefs_py_raft::{IncomingDatabase, ProposeError, RaftError};
 
 /// Why a proposal, a call or a transfer failed.
@@ -33,8 +31,6 @@ pub enum GroupError {
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Raft(Arc<RaftError>),
-    #[error("node {node} does not know that a page size can change; upgrade it: {source}")]
-    ResizeUnsupported { node: NodeId, source: Box<GroupError> },
 }
 
 impl GroupError {
@@ -164,15 +160,6 @@ impl Transport for dyn Group + '_ {
     fn codec_error(_: NodeId, error: CodecError) -> GroupError {
         GroupError::Encoding(Arc::new(error))
     }
-}
-
-/// Checks that a member supports changes of a database's page size.
-///
-/// # Errors
-/// It runs an earlier version, or does not answer.
-pub async fn knows_resize(group: &impl Group, node: NodeId) -> Result<(), GroupError> {
-    let answer = KnowsResizeCall::call(group as &dyn Group, node, &(), CALL_TIMEOUT).await;
-    answer.map_err(|error| GroupError::ResizeUnsupported { node, source: error.into() })
 }
 
 /// Waits for a call to the leader, and cancels it if the leadership changes.

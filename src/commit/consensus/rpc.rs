@@ -30,7 +30,7 @@ calls! {
     /// To the leader of this new term: I was waiting for this database's lock when this previous leader died. A node
     /// that does not lead yet answers `Waiting`.
     pub WaitedForCall = 64: Versioned<(u64, DatabaseName, NodeId)> as 7 => Versioned<Progress>;
-    /// Do you know that a page size can change?
+    /// Do you know that a page size can change? Only release 0.4.0 asks this and the other two questions of this kind.
     pub KnowsResizeCall = 64: Versioned<()> as 8 => Versioned<()> as 0;
     /// What do programs on your node do with this path?
     pub UsageCall = 64: Versioned<DatabaseName> as 9 => Versioned<Usage> as 6;

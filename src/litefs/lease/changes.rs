@@ -84,8 +84,7 @@ impl Litefs {
         Ok(self.raft.change_registry(Change::Lease(change)).await?)
     }
 
-    /// Checks that all reachable members support leases. An older version could not read a log with
-    /// a lease in it, and a node with the other engine has no use for one.
+    /// Checks that all reachable members run this engine. A node with the other one has no use for a lease.
     async fn check_members(&self) -> Result<(), LeaseError> {
         let members = self.raft.membership().borrow().members.clone();
         let up = |node: &NodeId| self.mesh.peer_state(*node) == Some(PeerEventKind::Up);

@@ -17,10 +17,11 @@ use exchange::{FileExchange, Needed};
 pub use files::{Files, StoredCursor};
 
 use crate::cluster_settings::ClusterSettings;
+use crate::data_directory::DataDirectory;
 use crate::parts::Parts;
 use litefs_py_base::ClusterVersion;
 use litefs_py_logic::cluster::Change;
-use litefs_py_members::Peers;
+use litefs_py_members::{Membership, Peers, tell_mesh};
 use litefs_py_raft::{Leadership, RaftNode};
 
 /// The leader also looks at the members this often. That ends when the version is raised.
@@ -54,7 +55,7 @@ impl Upgrade {
             importing: tokio::sync::RwLock::default(),
             failure: Mutex::default(),
         });
-        parts.tasks.spawn(Arc::clone(&upgrade).run());
+        parts.tasks.spawn(Arc::clone(&upgrade).run(Arc::clone(&parts.membership)));
         upgrade
     }
 
@@ -101,7 +102,7 @@ impl Upgrade {
         exchanged.await.unwrap_or(Err(ExchangeError::TooFew))
     }
 
-    async fn run(self: Arc<Self>) {
+    async fn run(self: Arc<Self>, membership: Arc<Membership>) {
         let mut leadership = self.raft.leadership();
         let mut connections = self.peers.events();
         while !self.is_finished() {
@@ -116,12 +117,19 @@ impl Upgrade {
             tokio::select! {
                 Ok(()) = leadership.changed() => {}
                 Ok(_) = connections.recv() => {}
+                () = self.until_finished() => {}
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
+        tell_mesh(&membership);
         self.until_finished().await;
         let data_dir = self.files.data_dir.clone();
-        drop(tokio::task::spawn_blocking(move || Files::remove(&data_dir)));
+        drop(tokio::task::spawn_blocking(move || {
+            if let Err(error) = DataDirectory::mark_as_raised(&data_dir) {
+                tracing::warn!(%error, "the release before will call this node's data damaged, instead of newer");
+            }
+            Files::remove(&data_dir);
+        }));
     }
 
     /// Rule 153: it imports the files of all members, because during a witness's loan a single one is a quorum. The entry

@@ -106,8 +106,6 @@ class LogCheck:
                 self.after("stale after a barrier", writers.before(op.barrier), seq, op)
             if op.op["f"] in READS and seq in asked and asked[seq].begin > op.end:
                 self.add("read from the future", f"row {seq} was not written yet", op, asked[seq])
-            if op.op["f"] in READS and self.lives.may_be_stale(op):
-                continue
             if op.status == "ok" and (life := self.lives.of(op)):
                 self.after("back in time on a node", nodes[life].before(op.begin), seq, op)
 

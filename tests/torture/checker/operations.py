@@ -76,10 +76,8 @@ def read_history(path, wid, node):
 class Lives:
     """Maps a time to a life of a node's daemon, from a start to its end. A node's memory is lost with each life."""
 
-    def __init__(self, starts, downs=None, unclosed=()):
-        """For each node, the times at which its daemon was started, and killed or told to stop. `unclosed` has the
-        lives, as (node, number), of a version that does not close its wal-indexes when its mount ends (Rule 16)."""
-        self.unclosed = set(unclosed)
+    def __init__(self, starts, downs=None):
+        """For each node, the times at which its daemon was started, and killed or told to stop."""
         self.starts = {node: sorted(times) for node, times in starts.items()}
         self.downs = {node: sorted(times) for node, times in (downs or {}).items()}
 
@@ -91,10 +89,6 @@ class Lives:
         starts = self.starts.get(op.node, [])
         life = bisect_right(starts, op.opened[0])
         return (op.node, life) if bisect_right(starts, op.opened[1]) == life else None
-
-    def may_be_stale(self, op):
-        """Whether the operation used the dead mount of such a version."""
-        return self.of(op) in self.unclosed and self.outlived(op)
 
     def outlived(self, op, margin=0):
         """Whether the daemon ended between the opening of the connection and the operation's end:

@@ -58,7 +58,7 @@ pub struct Fenced {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "they are independent, and 0.2.0 reads them by name"
+    reason = "they are independent, and other nodes read them by name"
 )]
 pub struct Report {
     pub name: String,
@@ -75,7 +75,7 @@ pub struct Report {
     /// The node's disk is slow, fails, or lacks room.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_disk_fault: bool,
-    /// How long `has_disk_fault` has had its present value. A new leader cannot know that, and 0.2.0 does not report it.
+    /// How long `has_disk_fault` has had its present value. A new leader cannot know that.
     #[serde(default)]
     pub disk_steady_ms: u64,
     pub fenced: Option<Fenced>,
