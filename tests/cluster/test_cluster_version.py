@@ -32,6 +32,7 @@ def test_the_version_waits_for_every_member_and_its_files(tmp_path):
             "config", "set", "backup.keep", "9d", "--config", n1.config, check=False
         )
         assert refused.returncode and "finish the upgrade" in refused.stderr
+        assert (n1.data / "mount-files").read_text() == "true", "the release before needs it"
 
         cluster.kill(n3)
         wait_until_it_waits_for("n3 does not answer")

@@ -14,6 +14,7 @@ use litefs_py_logic::cluster::{Claims, Imported, Setting};
 
 const CLAIMS_FILE: &str = "backup-claims";
 const CURSORS_FILE: &str = "webhook-cursors";
+const MOUNT_MODE_FILE: &str = "mount-files";
 
 /// The cursor of the later term wins, even with a lower id, because `litefs-py recover` may have shortened the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,9 +54,15 @@ impl Files {
         update(data_dir, CLAIMS_FILE, Claims::abandon_all).map(drop)
     }
 
+    /// Release 0.4.0 takes a data directory without this file for that of a flat mount, and would hide all directories.
+    pub(super) fn note_full_mount(data_dir: &Path) -> io::Result<()> {
+        let path = data_dir.join(MOUNT_MODE_FILE);
+        if path.exists() { Ok(()) } else { durable::write(&path, b"true") }
+    }
+
     /// Removes the files that nothing reads once the version is raised.
     pub(super) fn remove(data_dir: &Path) {
-        for name in [CLAIMS_FILE, CURSORS_FILE, "approvals.lock"] {
+        for name in [CLAIMS_FILE, CURSORS_FILE, MOUNT_MODE_FILE, "approvals.lock"] {
             // A file that stays does no harm.
             let _ = std::fs::remove_file(data_dir.join(name));
         }

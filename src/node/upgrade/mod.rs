@@ -55,6 +55,11 @@ impl Upgrade {
             importing: tokio::sync::RwLock::default(),
             failure: Mutex::default(),
         });
+        if !upgrade.is_finished()
+            && let Err(error) = Files::note_full_mount(&parts.config.data_dir)
+        {
+            tracing::warn!(%error, "set mount.files to true before this machine goes back to 0.4.0");
+        }
         parts.tasks.spawn(Arc::clone(&upgrade).run(Arc::clone(&parts.membership)));
         upgrade
     }
