@@ -15,7 +15,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// By command. `tests/cluster/test_command_line.py` runs them. A line has at most 78 characters, so that a terminal breaks none.
-pub const EXAMPLES: [(&str, &str); 25] = [
+pub const EXAMPLES: [(&str, &str); 26] = [
     (
         "status",
         "# See the members, the applications and whether the cluster is safe
@@ -56,6 +56,11 @@ litefs-py app logs web --follow",
     ),
     ("app test", "# Prove that each standby can run the application\nlitefs-py app test web"),
     ("app move", "# Make n2 the active machine\nlitefs-py app move web --to n2"),
+    (
+        "app clone",
+        "# Run a copy with the present data, at port 8002 of every machine
+litefs-py app clone web rehearsal --listen :8002",
+    ),
     (
         "app exec",
         "# List its files, whichever machine runs it

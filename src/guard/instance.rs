@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use super::app_version;
 use super::confinement::{LastRefusal, Writable};
 use super::definition::transfer;
+use super::isolation::{self, Isolation};
 use super::paths::is_mounted;
 use super::payload::{Kind, Payload};
 use super::processes::{MARKER_VARIABLE, kill_marked};
@@ -75,6 +76,7 @@ pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> 
         transfer::finish(&settings.data())?;
     }
     payload.prepare(&settings.data())?;
+    isolation::prepare(settings)?;
     app_version::record(settings).map_err(io::Error::other)
 }
 
@@ -102,6 +104,9 @@ impl Instance {
         command.args(settings.user.iter().map(|user| format!("--user={user}")));
         for path in payload.confinement.writable().into_iter().flat_map(Writable::all) {
             command.arg("--writable").arg(path);
+        }
+        if let Some(isolation) = Isolation::of(settings) {
+            command.arg("--isolation").arg(serde_json::to_string(&isolation)?);
         }
         match &payload.kind {
             Kind::Command(words) if payload.is_plain() => command.arg("--").args(words),

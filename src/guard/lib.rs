@@ -13,6 +13,8 @@
 //! which [`needs`] the machine does not meet, and what a failover would lose. A [`definition`] describes an application for
 //! all machines, with its [`options`] and an [`observation`] of how it ran. The [`mode`] says whether a guard has one.
 //!
+//! A clone runs beside its original, in [`isolation`].
+//!
 //! The guard decides nothing about data. The log refuses the writes of an instance that has lost its grant, whatever
 //! the guard does (one-instance).
 //!
@@ -36,6 +38,7 @@ mod heartbeat;
 mod holding;
 mod inspector;
 mod instance;
+mod isolation;
 mod mode;
 mod monitor;
 mod needs;
@@ -69,6 +72,7 @@ pub use error::GuardError;
 pub use health::STEADY_TIME;
 pub use heartbeat::one_line;
 pub use instance::clean_up;
+pub use isolation::{Isolation, Outbound};
 pub use mode::Mode;
 pub use needs::Need;
 pub use node::Node;

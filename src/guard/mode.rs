@@ -1,5 +1,6 @@
 //! How an application has come to its guard, and all that the guard does differently for that.
 
+use super::isolation::Origin;
 use super::observation::Observed;
 use super::systemd::DropIn;
 
@@ -12,6 +13,8 @@ pub enum Mode {
     Defined,
     /// `app add` or `app update` has looked at the application, and every instance is held to what it has seen.
     Adopted(Box<Observed>),
+    /// `app clone` has made the definition, with the observation of the original.
+    Cloned(Box<Observed>, Box<Origin>),
 }
 
 /// What follows from a [`Mode`].
@@ -58,6 +61,7 @@ impl Mode {
                 ..defined
             },
             Self::Defined => defined,
+            Self::Cloned(..) => Policy { may_lack_data: true, ..defined },
             Self::Adopted(_) => Policy {
                 records_images: true,
                 replaces_original: true,
@@ -68,6 +72,13 @@ impl Mode {
     }
 
     pub fn observation(&self) -> Option<&Observed> {
-        if let Self::Adopted(observed) = self { Some(observed) } else { None }
+        match self {
+            Self::Adopted(observed) | Self::Cloned(observed, _) => Some(observed),
+            Self::ByHand | Self::Defined => None,
+        }
+    }
+
+    pub fn origin(&self) -> Option<&Origin> {
+        if let Self::Cloned(_, origin) = self { Some(origin) } else { None }
     }
 }

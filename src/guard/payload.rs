@@ -58,6 +58,9 @@ pub struct Payload {
     /// The installation that has the usual paths of an observed application.
     #[serde(default)]
     pub installation: Option<PathBuf>,
+    /// It is a clone, so the places appear only in its own view. The machine's paths are the original's.
+    #[serde(default)]
+    is_isolated: bool,
     /// The application's directory.
     #[serde(default)]
     data: PathBuf,
@@ -122,6 +125,7 @@ impl Payload {
             user: None,
             confinement: Confinement::Unwanted,
             installation: None,
+            is_isolated: false,
             data: PathBuf::new(),
             plan: None,
         }
@@ -145,6 +149,7 @@ impl Payload {
             accepted: settings.choices.local.clone(),
             mode: settings.mode.clone(),
             installation: installed.map(|it| it.directory.clone()),
+            is_isolated: settings.mode.origin().is_some(),
             data: settings.data(),
             plan: None,
         }
@@ -341,6 +346,7 @@ impl Payload {
             .try_for_each(|it| it.create_missing(self.user.as_ref()))?;
         match &self.kind {
             Kind::Command(_) => {}
+            Kind::Units(_) if self.is_isolated => {}
             Kind::Units(_) => self
                 .places
                 .iter()
@@ -364,7 +370,7 @@ impl Payload {
 
     /// The places that are bound for an application that was not observed. Docker mounts those of a project itself.
     fn bound(&self) -> &[Place] {
-        if self.project().is_some() { &[] } else { &self.places }
+        if self.project().is_some() || self.is_isolated { &[] } else { &self.places }
     }
 
     /// Returns when no process of the instance is left, whether it ran below this process or not. Blocks.

@@ -4,6 +4,7 @@ use super::address::FloatingAddress;
 use super::definition::check_complete;
 use super::error::GuardError;
 use super::health::first_in_use;
+use super::isolation;
 use super::node::Node;
 use super::payload::{Payload, own_service};
 use super::settings::Settings;
@@ -14,6 +15,7 @@ async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
 
 /// Also fails if the application would lose data that it has on this machine. `app add` has copied that of a defined one.
 pub async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
+    isolation::units::install(settings)?;
     let payload = Payload::resolve(settings).await?;
     if settings.mode.policy().has_copied_data {
         return Ok(payload);

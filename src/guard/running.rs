@@ -1,5 +1,8 @@
 //! Finds the processes of an instance that runs on this machine.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 
 use super::blocking;
@@ -11,8 +14,11 @@ use super::systemd::Unit;
 /// An instance, as its watchdog knows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Running {
-    /// The main process of a command.
-    Process(u32),
+    /// The main process of a command, and where that can write if it is confined.
+    Process {
+        pid: u32,
+        writable: Vec<PathBuf>,
+    },
     /// The main unit.
     Service(Unit),
     Project(Box<Project>),
@@ -25,7 +31,7 @@ pub async fn container_of(
 ) -> Result<Container, GuardError> {
     let started = project.started().await?;
     let running = || started.running().filter(|one| one.is_guarded());
-    let services: std::collections::BTreeSet<_> = running().map(Container::service).collect();
+    let services: BTreeSet<_> = running().map(Container::service).collect();
     let only = services.first().copied().filter(|_| services.len() == 1);
     let wanted = service.or(only);
     let found = running().find(|one| Some(one.service()) == wanted).cloned();
@@ -42,7 +48,7 @@ impl Running {
             _ if service.is_some() => {
                 Err(GuardError::Usage("--service is only for a Compose project".into()))
             }
-            Self::Process(pid) => Ok(*pid),
+            Self::Process { pid, .. } => Ok(*pid),
             Self::Service(unit) => {
                 let unit = unit.clone();
                 let find = move || {

@@ -30,6 +30,7 @@ use super::confinement::launch::Launch;
 use super::exec;
 use super::health::Condition;
 use super::heartbeat::one_line;
+use super::isolation::Isolation;
 use super::payload::{Kind, Payload};
 use super::processes::terminate_descendants;
 use super::running::Running;
@@ -70,7 +71,15 @@ impl News {
 }
 
 /// `launch` is for a command. With `exec_socket`, it takes the commands of `litefs-py app exec`.
-pub async fn run(payload: &Payload, launch: &Launch, exec_socket: Option<&Path>) -> io::Result<()> {
+pub async fn run(
+    payload: &Payload,
+    launch: &Launch,
+    exec_socket: Option<&Path>,
+    isolation: &Isolation,
+) -> io::Result<()> {
+    let bridges = isolation
+        .enter()
+        .map_err(|error| io::Error::other(format!("the clone cannot be isolated: {error}")))?;
     // The application can run without it, for example on a full disk, and `app exec` says that it is missing.
     let commands = exec_socket.and_then(|path| exec::listen(path).ok());
     set_child_subreaper(Some(getpid()))?;
@@ -86,7 +95,9 @@ pub async fn run(payload: &Payload, launch: &Launch, exec_socket: Option<&Path>)
     let (pass_on, orders) = mpsc::unbounded_channel();
     let main_pid = Cell::new(0);
     let running = || match &payload.kind {
-        Kind::Command(_) => Running::Process(main_pid.get()),
+        Kind::Command(_) => {
+            Running::Process { pid: main_pid.get(), writable: launch.writable.clone() }
+        }
         Kind::Units(units) => Running::Service(units.main.clone()),
         Kind::Compose(project) => Running::Project(project.clone()),
     };
@@ -103,6 +114,7 @@ pub async fn run(payload: &Payload, launch: &Launch, exec_socket: Option<&Path>)
         how = instance => how.unwrap_or_else(|error| error.to_string()),
         () = obey(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
         never = exec::serve(commands, running) => match never {},
+        never = bridges.serve(running) => match never {},
     };
     News::Ended(how).tell(&answers);
     payload.kill_with_descendants();

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use litefs_py_base::applications::ClientSources;
 
 /// These stand for a client that has no address of the instance's family (RFC 7600, 4.8, and RFC 6666).
-const DUMMY_IPV4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-const DUMMY_IPV6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
+pub const DUMMY_IPV4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+pub const DUMMY_IPV6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 
 /// If a firewall drops foreign addresses on the loopback interface, the next source is tried after this time.
 const FOREIGN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -75,6 +75,14 @@ def test_a_command_that_cannot_run_or_is_killed_has_the_exit_code_of_a_shell(web
     assert outcome("--service", "db", "--", "true")[0] == 126
 
 
+def test_a_command_can_write_only_where_the_application_can(web):
+    outside = Path(__file__).with_name("written-by-app-exec")
+    done = run(*web("exec", "n2", "--", "touch", outside), check=False)
+    outside.unlink(missing_ok=True)
+    assert "Permission denied" in done.stderr
+    run(*web("exec", "n2", "--", "touch", "inside"))
+
+
 def test_the_same_line_on_every_machine_runs_once(cluster, web):
     nodes = ["n1", "n2", "n3"]
     said = [run(*web("exec", node, "--if-active", "--", "echo", "ran")).stdout for node in nodes]

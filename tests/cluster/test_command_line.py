@@ -19,17 +19,8 @@ USAGE = 64
 # The examples build on each other in this order. The others follow.
 ORDER = [
     *("app add", "app list", "app logs", "app test", "app move", "app stop", "app start"),
-    *(
-        "app exec",
-        "app restart",
-        "app update",
-        "app",
-        "app remove",
-        "backup",
-        "restore",
-        "export",
-        "import",
-    ),
+    *("app exec", "app restart", "app update", "app", "backup", "app clone", "app remove"),
+    *("restore", "export", "import"),
 ]
 # These run until they are interrupted.
 ENDLESS = re.compile(r"--watch|--follow")
@@ -67,6 +58,7 @@ def test_each_example_of_the_help_runs(examples, tmp_path):
         "/mnt/backup": f"{tmp_path}/backup",
         "8000": str(free_port()),
         "8001": str(free_port()),
+        "8002": str(free_port()),
     }
 
     def type_in(line):

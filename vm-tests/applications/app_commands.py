@@ -157,8 +157,9 @@ with subtest("a definition comes back from the backup, and runs only when root a
     refused(n2, "litefs-py app add shop", "--definition")
     refused(n1, f"env --chdir '{HOME}' {ADD} --local /srv/media", "may be newer")
     t.assertEqual(application(n1, "shop"), {})
-    t.assertIn(REGISTRY, n2.fail(f"litefs-py app add shop --definition {approved} 2>&1"))
-    said(n2, f"litefs-py app add shop --definition {approved} --yes", timeout=240)
+    again = f"litefs-py app add shop --definition {approved} --address {ADDRESS}"
+    t.assertIn(REGISTRY, n2.fail(f"{again} 2>&1"))
+    said(n2, f"{again} --yes", timeout=240)
     t.assertEqual(count(n3)[::3], (5, "1"))
 
 with subtest("a database outside the directory and an empty directory are reported"):

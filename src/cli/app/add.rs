@@ -50,6 +50,10 @@ pub struct Args {
 }
 
 impl Args {
+    pub fn choice(&self) -> stored::Choice<'_> {
+        stored::Choice { given: &self.given.0, no_address: self.no_address, yes: self.yes }
+    }
+
     pub fn has_workload(&self) -> bool {
         let Options { compose, unit, .. } = &self.given.0;
         !(self.command.is_empty() && compose.is_empty() && unit.is_empty())
@@ -149,9 +153,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let definition = Definition::new(&cluster.config.node.name, given, args.command.clone());
     if let Some(Approval { definition: Some(id), .. }) = &last {
         let known = cluster.store().read(id)?;
-        let is_repeated =
-            args.definition.as_ref().is_some_and(|id| stored::leads_to(&cluster, args, id, &known))
-                || (known.given == definition.given && known.command == definition.command);
+        let is_repeated = args
+            .definition
+            .as_ref()
+            .is_some_and(|id| stored::leads_to(&cluster, &args.choice(), id, &known))
+            || (known.given == definition.given && known.command == definition.command);
         if !is_repeated {
             let why =
                 format!("{name} has been added already; litefs-py app update {name} changes it");
@@ -171,7 +177,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         return Err(Failure::new(Exit::CannotCreate, why));
     }
     if let Some(id) = &args.definition {
-        let (id, definition) = stored::choose(&cluster, args, id, None)?;
+        let (id, definition) = stored::choose(&cluster, &args.choice(), id, None)?;
         let settings = settings::of_definition(name, &definition, &cluster.config)?;
         check_complete(&settings.data())?;
         return launch(&cluster, &id, last.as_ref());

@@ -3,6 +3,7 @@
 mod active;
 mod add;
 mod arguments;
+mod clone;
 mod cluster;
 mod deployment;
 mod exec;
@@ -62,6 +63,8 @@ enum Action {
     History(Named),
     /// Go back to an earlier release of an added application, with the data that it had.
     Rollback(rollback::Args),
+    /// Run a copy of an added application with its own data, for example to rehearse a migration.
+    Clone(clone::Args),
     /// Remove an added application from all machines, or turn it back into a plain installation.
     Remove(remove::Args),
     /// Print the log of an application and its guards, from all machines.
@@ -132,6 +135,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         Action::History(named) => history::run(named),
         Action::Rollback(args) => rollback::run(args),
         Action::Revert(args) => serve::revert(args),
+        Action::Clone(args) => clone::run(args),
         Action::Remove(args) => remove::run(args),
         Action::Logs(args) => logs::run(args),
         Action::Exec(args) => exec::run(args),

@@ -79,6 +79,20 @@ pub fn fit(
     Ok(ties)
 }
 
+/// Fails if a definition that is complete collides with another.
+pub fn check_claims(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Failure> {
+    let claims = definition.claims();
+    for (other, its) in others(cluster)? {
+        if let Some(claim) = claims.collision(&its.claims(), &Claims::default()) {
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("cannot run {}: {other} has {claim}", cluster.name),
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// A new application starts where its data is, so its partners have to come here.
 pub fn fetch(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Failure> {
     let here = &cluster.config.node.name;

@@ -16,7 +16,7 @@ use litefs_py_guard::{Extent, Need, Workload};
 const BAR_COLUMNS: u64 = 24;
 const BAR_INTERVAL: Duration = Duration::from_millis(50);
 
-fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
+pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     // A name may contain control characters, which a terminal would interpret.
     let indent = |line: String| format!("  {}\n", line.replace(char::is_control, "?"));
     let lines: String = lines.into_iter().map(indent).collect();

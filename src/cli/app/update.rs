@@ -240,7 +240,7 @@ fn deploy_stored(
     id: &str,
     (approval, present): (&Approval, &Definition),
 ) -> Result<(), Failure> {
-    let (id, definition) = stored::choose(cluster, &args.common, id, Some(present))?;
+    let (id, definition) = stored::choose(cluster, &args.common.choice(), id, Some(present))?;
     let settings = settings::of_definition(cluster.name, &definition, &cluster.config)?;
     if definition.is_same_as(present) {
         return print(&format!("{} has this definition already\n", cluster.name));

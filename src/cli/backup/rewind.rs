@@ -68,6 +68,15 @@ impl Rewind {
         prepared.run(&live.mount, &live, Options { force: true, removes: true, is_new: false })?;
         Ok(())
     }
+
+    /// Restores it to a new directory of the mount instead, and returns as of when that is.
+    pub fn copy_to(mut self, directory: &str) -> Result<String, Failure> {
+        self.contents.move_to(directory.into());
+        let live = LiveMount::open(&self.args)?;
+        let options = Options { force: false, removes: false, is_new: true };
+        self.prepare()?.run(&live.mount, &live, options)?;
+        Ok(self.contents.as_of())
+    }
 }
 
 /// Replaces an application's directory by the copy that an update has made on this machine.

@@ -14,7 +14,7 @@ use super::target::Target;
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::check_name;
 use litefs_py_guard::{
-    self as guard, Departure, GuardError, Options, Payload, Running, Settings, Station,
+    self as guard, Departure, GuardError, Isolation, Options, Payload, Running, Settings, Station,
 };
 use node::ApiNode;
 
@@ -43,6 +43,8 @@ pub struct WatchdogArgs {
     exec_socket: Option<PathBuf>,
     #[command(flatten)]
     launch: guard::Launch,
+    #[arg(long, value_parser = from_json::<Isolation>)]
+    isolation: Option<Isolation>,
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -138,7 +140,8 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
             Some(name) => Payload::installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
             None => Payload::of_command(args.command.clone()),
         };
-        guard::run_watchdog(&payload, &args.launch, args.exec_socket.as_deref()).await
+        let isolation = args.isolation.clone().unwrap_or_default();
+        guard::run_watchdog(&payload, &args.launch, args.exec_socket.as_deref(), &isolation).await
     };
     block_on(async {
         watch().await.map_err(|error| {

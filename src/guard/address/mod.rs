@@ -8,5 +8,6 @@ mod sources;
 mod vacancy;
 
 pub use floating::{AddressSpec, FloatingAddress, address_bits};
+pub use netlink::{add_to_loopback, raise_loopback};
 pub use sources::Sources;
 pub use vacancy::Vacancy;

@@ -172,6 +172,21 @@ pub fn link(name: &str) -> io::Result<Link> {
     answers.iter().find_map(parse).ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
 }
 
+/// In each network namespace, this is the index of the loopback interface (`LOOPBACK_IFINDEX`, `include/net/flow.h`).
+const LOOPBACK: u32 = 1;
+
+/// It is down in a new network namespace.
+pub fn raise_loopback() -> io::Result<()> {
+    let up = libc::IFF_UP.to_ne_bytes();
+    request(libc::RTM_NEWLINK, 0, &[[0; 4], LOOPBACK.to_ne_bytes(), up, up].concat()).map(drop)
+}
+
+/// The address stays for as long as the network namespace.
+pub fn add_to_loopback(ip: IpAddr) -> io::Result<()> {
+    let prefix_len = if ip.is_ipv4() { 32 } else { 128 };
+    Address { interface: LOOPBACK, ip, prefix_len }.put(u32::MAX, false)
+}
+
 /// These error numbers mean that there was nothing to do.
 fn done_despite<T>(numbers: &[i32], outcome: io::Result<T>) -> io::Result<()> {
     match outcome {

@@ -262,6 +262,19 @@ impl Project {
         Ok(())
     }
 
+    /// Removes the networks and the volumes of a project that has no containers any more. Blocks.
+    pub fn remove_resources(name: &str) -> io::Result<()> {
+        let project = format!("--filter=label=com.docker.compose.project={name}");
+        for kind in ["network", "volume"] {
+            let listed = match docker(&[kind, "ls", "--quiet", &project]) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                listed => listed?,
+            };
+            listed.lines().try_for_each(|one| docker(&[kind, "rm", one]).map(drop))?;
+        }
+        Ok(())
+    }
+
     /// Lets containers start. Blocks.
     pub fn open(&self) -> io::Result<()> {
         self.cgroup.open()?;

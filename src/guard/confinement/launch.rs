@@ -64,6 +64,16 @@ impl Launched {
     }
 }
 
+/// Confines the calling thread and all that it starts for good.
+pub fn confine_thread(writable: &[PathBuf]) -> io::Result<()> {
+    // With the capability, set-user-ID programs keep working.
+    if !capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN) {
+        set_no_new_privs(true)?;
+    }
+    landlock::restrict_thread(&[writable, &OUTPUTS.map(PathBuf::from)].concat())
+        .map_err(|error| io::Error::other(format!("it cannot be confined: {error}")))
+}
+
 impl Launch {
     pub async fn start(
         &self,
@@ -99,12 +109,7 @@ impl Launch {
         }
         let mut attempts = None;
         if !self.writable.is_empty() {
-            // With the capability, set-user-ID programs keep working.
-            if !capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN) {
-                set_no_new_privs(true)?;
-            }
-            landlock::restrict_thread(&[&self.writable[..], &OUTPUTS.map(PathBuf::from)].concat())
-                .map_err(|error| io::Error::other(format!("it cannot be confined: {error}")))?;
+            confine_thread(&self.writable)?;
             // Without this, its writes are still refused, but only its own errors name them.
             attempts = Attempts::of_thread().ok();
         }

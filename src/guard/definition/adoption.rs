@@ -106,6 +106,12 @@ impl Adoption {
         last: Option<&Definition>,
         wishes: Wishes,
     ) -> Result<Self, GuardError> {
+        if let Some(origin) = last.and_then(|last| last.origin.as_ref()) {
+            return Err(GuardError::Usage(format!(
+                "a clone cannot be updated; remove it, and clone {} again, with --image or another command",
+                origin.name
+            )));
+        }
         let is_new = last.is_none();
         let earlier = last.and_then(|last| last.observed.as_ref());
         settings.choices.files.extend(earlier.iter().flat_map(|it| it.files.clone()));

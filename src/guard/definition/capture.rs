@@ -8,9 +8,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::image_archive::ImageArchive;
 use super::installation::Installation;
-use super::project_copy::{PinnedImage, ProjectCopy};
+use super::project_copy::{ImageArchive, PinnedImage, ProjectCopy};
 use super::{Definition, Store};
 use crate::compose::config::{Config, Text};
 use crate::compose::images::{self, Image, Images};

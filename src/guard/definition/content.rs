@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::claims::Claims;
 use super::project_copy::{PinnedImage, ProjectCopy};
 use crate::compose::config::Config;
+use crate::isolation::Origin;
 use crate::mode::Mode;
 use crate::observation::{Observed, list};
 use crate::options::Options;
@@ -29,6 +30,9 @@ pub struct Definition {
     /// What was seen of the application when the definition was made. See [`Self::mode`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed: Option<Observed>,
+    /// Only a clone has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }
 
 impl Definition {
@@ -42,12 +46,19 @@ impl Definition {
             places: Vec::new(),
             project: None,
             observed: None,
+            origin: None,
         }
     }
 
     /// The mode of its guards.
     pub fn mode(&self) -> Mode {
-        self.observed.clone().map_or(Mode::Defined, |observed| Mode::Adopted(Box::new(observed)))
+        match (self.observed.clone().map(Box::new), self.origin.clone()) {
+            (observed, Some(origin)) => {
+                Mode::Cloned(observed.unwrap_or_default(), Box::new(origin))
+            }
+            (Some(observed), None) => Mode::Adopted(observed),
+            (None, None) => Mode::Defined,
+        }
     }
 
     /// Whether it is a command without directories of its own.
@@ -97,6 +108,10 @@ impl Definition {
 
     /// `project` is the definition's own, or the one that it is about to get, with the user's directory.
     pub(super) fn claims_with(&self, project: Option<(&Config, &Path)>) -> Claims {
+        // A clone has its own network, and its own view of the paths.
+        if self.origin.is_some() {
+            return Claims::of(&self.options, None, &[], project);
+        }
         Claims::of(&self.options, self.observed.as_ref(), &self.places, project)
     }
 }

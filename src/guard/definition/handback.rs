@@ -53,6 +53,13 @@ impl Handback {
         };
         let payload = Payload::resolve(&settings).await?;
         let mut replaced = payload.places.iter().filter_map(|place| place.original.as_ref());
+        if settings.mode.origin().is_some() {
+            let why = format!(
+                "a clone cannot be handed back; copy {} instead",
+                settings.data().display()
+            );
+            return Err(GuardError::Usage(why));
+        }
         let why = if directory.starts_with(&settings.mount) {
             "it is on the mount"
         } else if replaced.any(|original| directory.starts_with(original)) {

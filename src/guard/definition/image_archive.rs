@@ -7,10 +7,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Store;
+use super::project_copy::ImageArchive;
 use super::store::nameless_file;
 use crate::error::{GuardError, failed};
 use crate::tool;
@@ -22,15 +22,6 @@ const SIZE_FIELD: Range<usize> = 124..136;
 
 /// A smaller member stays with the headers around it.
 const LAYER_BYTES_MIN: u64 = 64 << 10;
-
-/// The ids of the files in the store.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub(super) enum ImageArchive {
-    Whole(String),
-    /// One after the other, they are the archive.
-    Pieces(Vec<String>),
-}
 
 /// The size of the member that this header announces. GNU tar and Go write a size from 8 GiB on in base 256.
 fn member_bytes(header: &[u8]) -> Option<u64> {
@@ -103,13 +94,6 @@ impl ImageArchive {
         let pieces = pieces_of(archive).map_err(GuardError::system("read the exported image"))?;
         let ids = pieces.iter().map(|piece| store.put_part(archive, piece));
         ids.collect::<Result<_, _>>().map(Self::Pieces)
-    }
-
-    pub fn ids(&self) -> &[String] {
-        match self {
-            Self::Whole(id) => std::slice::from_ref(id),
-            Self::Pieces(ids) => ids,
-        }
     }
 }
 

@@ -10,6 +10,7 @@ use super::{Definition, Store, editable, format, local_images};
 use crate::app_version;
 use crate::compose::{PROJECT_DIRECTORY, Project};
 use crate::error::{GuardError, failed};
+use crate::isolation;
 use crate::paths::guard_directory;
 use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use crate::tree::{remove_tree, walk};
@@ -248,6 +249,9 @@ impl Installation {
 
     /// Removes what the guards of `old` have left, and `new` has no use for.
     fn uninstall(old: &Definition, new: Option<&Definition>) -> io::Result<()> {
+        if old.origin.is_some() {
+            isolation::units::uninstall(&old.options.unit);
+        }
         let kept = new.map_or(&[][..], |new| &new.options.unit);
         Units::uninstall(
             &old.options.unit.iter().filter(|unit| !kept.contains(unit)).collect::<Vec<_>>(),
@@ -259,6 +263,9 @@ impl Installation {
                 project.name(),
                 project.files.first().map_or(Path::new(""), |it| it),
             )?;
+            if old.origin.is_some() {
+                Project::remove_resources(project.name())?;
+            }
         }
         new.iter().for_each(|new| local_images::pass_on_names(old, new));
         Ok(())

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::image_archive::ImageArchive;
 use crate::compose::Invocation;
 use crate::compose::config::Config;
 
@@ -31,6 +30,24 @@ pub(super) struct PinnedImage {
     pub reference: String,
     /// It has one if no registry has the image.
     pub archive: Option<ImageArchive>,
+}
+
+/// The ids of the files in the store.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum ImageArchive {
+    Whole(String),
+    /// One after the other, they are the archive.
+    Pieces(Vec<String>),
+}
+
+impl ImageArchive {
+    pub fn ids(&self) -> &[String] {
+        match self {
+            Self::Whole(id) => std::slice::from_ref(id),
+            Self::Pieces(ids) => ids,
+        }
+    }
 }
 
 impl ProjectCopy {

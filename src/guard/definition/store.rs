@@ -86,18 +86,32 @@ impl Store {
         self.directory.join(id)
     }
 
+    fn create(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        for directory in self.directory.ancestors().take(2) {
+            let found = directory.symlink_metadata()?;
+            if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0 {
+                let why = format!("other users have access to {}; remove it", directory.display());
+                return Err(io::Error::other(why));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives this store a file of another one. It takes no room, and stays when the other one removes it.
+    pub(super) fn share(&self, other: &Self, id: &str) -> Result<(), GuardError> {
+        let path = self.directory.join(id);
+        let link = || fs::hard_link(other.directory.join(id), &path);
+        match self.create().and_then(|()| link()) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            linked => linked.map_err(failed("create", &path)),
+        }
+    }
+
     /// Returns the id.
     pub(super) fn put(&self, content: &mut impl Read) -> Result<String, GuardError> {
         let put = |content| {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            for directory in self.directory.ancestors().take(2) {
-                let found = directory.symlink_metadata()?;
-                if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0 {
-                    let why =
-                        format!("other users have access to {}; remove it", directory.display());
-                    return Err(io::Error::other(why));
-                }
-            }
+            self.create()?;
             let partial = self.directory.join(PARTIAL);
             let mut file = create_private(&partial)?;
             let id = copy(content, &mut file)?;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::frame::{ExecRequest, Frame, PIECE_BYTES};
 use super::likeness::Likeness;
 use crate::clock::CHECK_INTERVAL;
+use crate::confinement::launch::confine_thread;
 use crate::error::GuardError;
 use crate::processes::signal_marked;
 use crate::running::{Running, container_of};
@@ -89,8 +90,15 @@ async fn prepare(
     let likeness = Likeness::of(running.main_process(service).await?).map_err(&cannot_look)?;
     let mut command = tool::command(program);
     command.args(arguments);
-    if let Running::Service(unit) = running {
-        command.env_clear().envs(unit.environment().map_err(&cannot_look)?);
+    match running {
+        Running::Service(unit) => {
+            command.env_clear().envs(unit.environment().map_err(&cannot_look)?);
+        }
+        // This is the only thread of the runtime, so it is the one that starts the command.
+        Running::Process { writable, .. } if !writable.is_empty() => {
+            confine_thread(writable).map_err(GuardError::system("run the command"))?;
+        }
+        _ => {}
     }
     likeness.apply(&mut command);
     command.env(MARKER_VARIABLE, marker);

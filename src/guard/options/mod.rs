@@ -4,6 +4,7 @@ mod to_settings;
 mod values;
 
 pub use to_settings::OptionsError;
+pub(crate) use values::Endpoint;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::address::AddressSpec;
 use super::error::GuardError;
 use super::systemd::Unit;
-use values::{Endpoint, Value, many, one, switch};
+use values::{Value, many, one, switch};
 
 /// The stored form of [`Options`]: the texts of each option that was given, by its long name. A switch has none.
 pub type OptionTexts = BTreeMap<String, Vec<String>>;

@@ -28,6 +28,14 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    pub fn of_port(port: u16) -> Self {
+        Self { host: String::new(), port }
+    }
+
+    pub fn of_text(text: &str) -> Result<Self, String> {
+        Self::parse(text)
+    }
+
     /// Returns `None` unless it is one particular address.
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.trim_matches(['[', ']']).parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())

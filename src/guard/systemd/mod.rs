@@ -17,5 +17,6 @@ mod units;
 
 pub use directories::{create_tmpfiles, derive_places};
 pub use evidence::Evidence;
-pub use unit::{DropIn, Unit, is_permitted, quoted, systemctl, word, write_unit_file};
+pub use properties::words;
+pub use unit::{DropIn, PERMITS, Unit, is_permitted, quoted, systemctl, word, write_unit_file};
 pub use units::Units;

@@ -28,7 +28,7 @@ impl Properties {
 }
 
 /// Splits a list as `systemctl show` prints it. It quotes a word that has spaces.
-pub(super) fn words(list: &str) -> Vec<String> {
+pub fn words(list: &str) -> Vec<String> {
     let mut all = vec![String::new()];
     let mut is_quoted = false;
     let mut rest = list.chars();

@@ -17,7 +17,7 @@ use crate::tool;
 use litefs_py_base::procfs::own_program;
 
 /// The first two are emptied at a reboot.
-const PERMITS: &str = "/run/litefs-py-permits";
+pub const PERMITS: &str = "/run/litefs-py-permits";
 const DROP_INS: &str = "/run/systemd/system";
 const LASTING_DROP_INS: &str = "/etc/systemd/system";
 pub const DROP_IN: &str = "litefs-py.conf";

@@ -13,6 +13,7 @@ use super::leader::Leader;
 use super::messages::unavailable;
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationError, ApplicationState};
+use litefs_py_logic::cluster::applications::Conflict;
 use litefs_py_mesh::{Call, calls};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,6 +38,10 @@ impl RestartRequest {
     pub fn new(leader: &Leader, name: &str, time: Duration) -> Result<(Self, NodeId)> {
         let all = leader.applications();
         let application = all.get(name).ok_or_else(|| ApplicationError::Unknown(name.into()))?;
+        if let Some(operation) = all.operation(name) {
+            let conflict = Conflict::Operation(operation.release.kind);
+            return Err(ApplicationError::Refused(format!("cannot restart {name}: {conflict}")));
+        }
         let state = application.state();
         let Some(grant) = application.grant.filter(|_| !application.is_ending()) else {
             let advice = if state == ApplicationState::Stopped {

@@ -1,0 +1,205 @@
+//! The services of a clone: each has the section `[Service]` of one of the original's on this machine, in a sandbox
+//! (`systemd.exec(5)`). Timers and sockets are not cloned. All calls block.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::chown;
+use std::path::{Path, PathBuf};
+
+use super::view::View;
+use crate::accounts::User;
+use crate::error::GuardError;
+use crate::settings::{Settings, Workload};
+use crate::systemd::{Unit, systemctl, word, words, write_unit_file};
+
+const UNITS: &str = "/run/systemd/system";
+
+/// These reach the machine's own files or names. systemd would also remove the original's runtime directory at a stop.
+const DROPPED: [&str; 10] = [
+    "PIDFile",
+    "Sockets",
+    "ReadWritePaths",
+    "ReadWriteDirectories",
+    "PermissionsStartOnly",
+    "NetworkNamespacePath",
+    "IPCNamespacePath",
+    "StandardOutput",
+    "StandardError",
+    "PrivateTmp",
+];
+
+/// The settings for directories that systemd makes, which are dropped too, with their parents and their variables.
+const DIRECTORIES: [(&str, &str, &str); 4] = [
+    ("StateDirectory", "/var/lib", "STATE_DIRECTORY"),
+    ("RuntimeDirectory", "/run", "RUNTIME_DIRECTORY"),
+    ("LogsDirectory", "/var/log", "LOGS_DIRECTORY"),
+    ("CacheDirectory", "/var/cache", "CACHE_DIRECTORY"),
+];
+
+/// It keeps the instance of a template, which the unit's specifiers stand for.
+pub fn name_of_clone(application: &str, original: &Unit) -> Unit {
+    Unit(format!("litefs-py-clone-{application}-{}", original.0))
+}
+
+/// Fails for a service that cannot be cloned.
+pub fn check(original: &Unit) -> Result<(), GuardError> {
+    let shown = original.show("LoadState,DynamicUser,RootDirectory,RootImage");
+    let shown = shown.map_err(|error| original.failure(error.to_string()))?;
+    let why = if shown.get("LoadState") != "loaded" {
+        "it is missing or masked; install it on this machine"
+    } else if shown.get("DynamicUser") == "yes" {
+        "a service with DynamicUser cannot be cloned; give it a fixed user"
+    } else if !shown.get("RootDirectory").is_empty() || !shown.get("RootImage").is_empty() {
+        "a service with a root directory of its own cannot be cloned"
+    } else {
+        return Ok(());
+    };
+    Err(original.failure(why.to_owned()))
+}
+
+/// The settings in the output of `systemctl cat` that a clone keeps. That begins each file with its path in a comment.
+fn kept_settings(printed: &str) -> String {
+    let mut kept = String::new();
+    let (mut is_of_guard, mut is_service) = (false, false);
+    for line in printed.replace("\\\n", " ").lines().map(str::trim) {
+        if let Some(file) = line.strip_prefix("# /") {
+            is_of_guard = file.contains(".d/litefs-py");
+        } else if line.starts_with('[') {
+            is_service = line == "[Service]";
+        }
+        let Some((key, value)) = line.split_once('=').filter(|_| !line.starts_with(['#', ';']))
+        else {
+            continue;
+        };
+        let (key, value) = (key.trim(), value.trim());
+        let is_dropped = DROPPED.contains(&key) || DIRECTORIES.iter().any(|it| it.0 == key);
+        if is_of_guard || !is_service || is_dropped {
+            continue;
+        }
+        let (prefixes, rest) =
+            value.split_at(value.len() - value.trim_start_matches(['-', '@', ':', '+']).len());
+        kept += &match key {
+            "BindPaths" => format!("BindReadOnlyPaths={value}\n"),
+            // Both prefixes mean root, but the first one also lifts the sandbox.
+            _ if key.starts_with("Exec") => format!("{key}={}{rest}\n", prefixes.replace('+', "!")),
+            _ => format!("{key}={value}\n"),
+        };
+    }
+    kept
+}
+
+/// Each variable with the directories that it names.
+fn directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>> {
+    let shown = original.show(&DIRECTORIES.map(|(setting, ..)| setting).join(","))?;
+    let paths = |(setting, parent, variable): (&str, &str, &'static str)| {
+        let path =
+            |entry: &String| Path::new(parent).join(entry.split(':').next().unwrap_or_default());
+        (variable, words(shown.get(setting)).iter().map(path).collect::<Vec<_>>())
+    };
+    Ok(DIRECTORIES.map(paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
+}
+
+fn text_of(original: &Unit, main: &Unit, view: &View) -> io::Result<String> {
+    let mut lines = vec![
+        format!("[Unit]\nDescription=A clone of {}\nJoinsNamespaceOf={}\n", original.0, main.0),
+        format!("[Service]\n{}", kept_settings(&systemctl(&["cat", "--", &original.0])?)),
+        "PrivateNetwork=yes\nPrivateIPC=yes\nProtectSystem=strict\nProtectHome=read-only"
+            .to_owned(),
+    ];
+    for (variable, paths) in directories(original)? {
+        let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+        lines.push(format!(
+            "Environment={}",
+            word(format!("{variable}={}", paths.join(":")).as_ref())
+        ));
+    }
+    lines.extend(view.binds().map(|(source, path, may_be_missing)| {
+        format!(
+            "BindPaths={}{}:{}",
+            if may_be_missing { "-" } else { "" },
+            word(source),
+            word(path)
+        )
+    }));
+    Ok(lines.join("\n") + "\n")
+}
+
+/// Writes the units of a cloned service. It does nothing for any other application.
+pub fn install(settings: &Settings) -> Result<(), GuardError> {
+    let (Some(origin), Workload::Units { units, .. }, Some(view)) =
+        (settings.mode.origin(), &settings.workload, View::of(settings))
+    else {
+        return Ok(());
+    };
+    for (original, unit) in origin.units.iter().zip(units.all()) {
+        check(original)?;
+        let write = || {
+            write_unit_file(
+                &Path::new(UNITS).join(&unit.0),
+                &text_of(original, &units.main, &view)?,
+            )?;
+            unit.load(&unit.0)
+        };
+        write().map_err(|error| unit.failure(error.to_string()))?;
+    }
+    Ok(())
+}
+
+pub fn uninstall(units: &[Unit]) {
+    for unit in units {
+        // It is missing if no guard has run since the boot.
+        let _ = fs::remove_file(Path::new(UNITS).join(&unit.0));
+    }
+}
+
+/// Makes the directories that systemd would make for the original, among the clone's own.
+pub(super) fn make_directories(original: &Unit, view: &View) -> io::Result<()> {
+    let shown = original.show("User")?;
+    let owner =
+        Some(shown.get("User")).filter(|user| !user.is_empty()).map(User::named).transpose()?;
+    let (uid, gid) = owner.map(|user| (user.uid, user.gid)).unzip();
+    for path in directories(original)?.into_iter().flat_map(|(_, paths)| paths) {
+        fs::create_dir_all(view.own(&path))?;
+        chown(view.own(&path), uid, gid)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clone_keeps_how_the_service_runs_but_nothing_that_leaves_its_sandbox() {
+        let printed = "# /usr/lib/systemd/system/web.service
+[Unit]
+Requires=mail.service
+[Service]
+# User=root
+User = web
+ExecStartPre=-+/bin/fix a+b
+ExecStart=/bin/web \\
+--port=80
+RuntimeDirectory=web
+ReadWritePaths=/srv/media
+BindPaths=/srv/a:/a
+[Install]
+WantedBy=multi-user.target
+
+# /etc/systemd/system/web.service.d/litefs-py.conf
+[Service]
+ExecCondition=+/usr/bin/litefs-py run-permit
+
+# /etc/systemd/system/web.service.d/override.conf
+[Service]
+Environment=A=b
+";
+        let wanted = "User=web
+ExecStartPre=-!/bin/fix a+b
+ExecStart=/bin/web  --port=80
+BindReadOnlyPaths=/srv/a:/a
+Environment=A=b
+";
+        assert_eq!(kept_settings(printed), wanted);
+    }
+}
