@@ -21,6 +21,9 @@ pub const RECORD_FILE: &str = "software.json";
 /// A larger file is data, and not settings.
 const SETTINGS_BYTES_MAX: u64 = 1 << 20;
 
+/// A report has room for this much of the names of missing files, beside its advice.
+const NAMES_BYTES_MAX: usize = 110;
+
 /// What editors and dpkg leave beside a file.
 const LEFTOVER_ENDINGS: [&str; 9] =
     ["~", ".swp", ".bak", ".orig", ".old", "-old", "-dist", "-new", "-bak"];
@@ -85,6 +88,28 @@ pub fn settings_files(roots: &BTreeSet<PathBuf>, ignored: &[PathBuf]) -> BTreeSe
     roots.iter().flat_map(below).filter(is_setting).collect()
 }
 
+/// Names the missing files of settings, and the directory whose replication would bring the first.
+fn describe_lacking(files: &[&PathBuf], roots: &BTreeSet<PathBuf>) -> Option<String> {
+    let first = files.first()?;
+    let names = |count: usize| list(files[..count].iter().map(|file| file.display()));
+    let count = (2..=files.len())
+        .take_while(|count| names(*count).len() <= NAMES_BYTES_MAX)
+        .last()
+        .unwrap_or(1);
+    let more = if count < files.len() {
+        format!(" and {} more", files.len() - count)
+    } else {
+        String::new()
+    };
+    let directory = roots.iter().find(|root| first.starts_with(root) && root != first);
+    let replicate =
+        directory.map(|it| format!("--replicate {} or ", it.display())).unwrap_or_default();
+    Some(format!(
+        "it lacks the settings in {}{more}; copy them, or give litefs-py app update {replicate}--local",
+        names(count)
+    ))
+}
+
 impl Software {
     /// `ignored` has the paths that are replicated, or that the user has left to each machine.
     pub fn of_machine(observed: &Observed, ignored: &[PathBuf]) -> Self {
@@ -134,16 +159,35 @@ impl Software {
         let is_lacking = |path: &&PathBuf| {
             observed.settings_files.contains(*path) && !self.settings.contains_key(*path)
         };
-        if let Some(path) = last.settings.keys().find(is_lacking) {
-            return Err(GuardError::Obstacle(format!(
-                "it lacks the settings in {}; copy that file, or give it to litefs-py app update as --local",
-                path.display()
-            )));
+        let lacking: Vec<_> = last.settings.keys().filter(is_lacking).collect();
+        if let Some(why) = describe_lacking(&lacking, &observed.settings_roots) {
+            return Err(GuardError::Obstacle(why));
         }
         let different =
             last.settings.iter().filter(|(path, hash)| self.settings.get(*path) != Some(hash));
         let names = list(different.map(|(path, _)| path.display()));
         Ok((!names.is_empty())
             .then(|| format!("these settings differ from those that ran last: {names}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_missing_settings_are_counted_and_their_replication_is_proposed() {
+        let roots = ["/etc/default/synapse", "/etc/synapse"].map(PathBuf::from).into();
+        let describe = |files: &[PathBuf]| describe_lacking(&Vec::from_iter(files), &roots);
+        let files: Vec<_> =
+            (1..=9).map(|number| format!("/etc/synapse/{number}.yaml").into()).collect();
+        assert_eq!(
+            describe(&files[..2]).unwrap(),
+            "it lacks the settings in /etc/synapse/1.yaml, /etc/synapse/2.yaml; copy them, \
+             or give litefs-py app update --replicate /etc/synapse or --local"
+        );
+        assert!(describe(&files).unwrap().contains("/5.yaml and 4 more; copy"));
+        assert!(!describe(&["/etc/default/synapse".into()]).unwrap().contains("--replicate"));
+        assert_eq!(describe(&[]), None);
     }
 }
