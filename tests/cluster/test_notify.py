@@ -17,6 +17,7 @@ from harness.event_stream import Subscriber
 from harness.exit_codes import TRY_AGAIN, UNAVAILABLE, USAGE
 from harness.guards import LONG_LEASE, Guard, wait_for_state
 from harness.notifications import Inbox, find_ntfy, ntfy, set_everywhere
+from harness.shop import Shop
 
 
 def incidents(node, kind, subject=None):
@@ -149,6 +150,30 @@ def test_a_failover_is_told_and_a_move_is_not(cluster):
             for guard in guards:
                 guard.stop()
             node.by_socket("/applications/shop", "DELETE")
+
+
+def test_a_release_that_fails_is_told_once_and_one_that_passes_is_not(cluster, tmp_path):
+    """The broken release keeps the clients waiting for longer than a problem has to last."""
+    node, shop = cluster.leader(), Shop(cluster, 0)
+    with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
+        shop.add()
+        try:
+            with Inbox(node) as inbox:
+                shop.ask(
+                    "update",
+                    "--start-timeout",
+                    "4s",
+                    *shop.version("bad", "unhealthy"),
+                    check=False,
+                )
+                assert "taken back" in inbox.wait_for("release", is_over=True)["title"]
+                told = [json.loads(body)["incidents"] for body in inbox.bodies("/json")]
+                assert [
+                    one["kind"] for some in told for one in some if one["subject"] == shop.name
+                ] == ["release"]
+            assert [one["level"] for one in incidents(node, "release")] == ["safe", "at_risk"]
+        finally:
+            shop.ask("remove", "--yes")
 
 
 def test_a_reboot_is_quiet_and_the_history_survives_it(cluster, tmp_path):

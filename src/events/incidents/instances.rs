@@ -1,4 +1,4 @@
-//! Turns the changes of the applications in the log into incidents: starts, moves, stops and failovers.
+//! Turns the changes of the applications in the log into incidents: starts, moves, stops, failovers and releases.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,7 @@ use super::{Entry, List};
 use litefs_py_base::NodeId;
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::SafetyLevel;
+use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind, ReleaseOutcome};
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Grant};
 
 /// What the log no longer says about the last instance of each application.
@@ -44,6 +45,28 @@ impl Applying<'_> {
         let incident = self.incident(IncidentKind::Failover, application, what);
         Incident { level, next_step: Some(next_step), ..incident }
     }
+
+    fn release(&self, application: &str, release: &Release) -> Option<Incident> {
+        let Release { number, kind, outcome, failure, .. } = release;
+        let why = failure.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let what = format!("release {number} ({}): {}{why}", kind.word(), outcome.words());
+        let incident = self.incident(IncidentKind::Release, application, &what);
+        let next_step =
+            format!("read litefs-py app history {application} and app logs {application}");
+        match (kind, outcome) {
+            (ReleaseKind::Found, _) => None,
+            (_, ReleaseOutcome::Failed | ReleaseOutcome::TakenBack) => Some(Incident {
+                level: SafetyLevel::AtRisk,
+                next_step: Some(next_step),
+                ..incident
+            }),
+            _ => Some(incident),
+        }
+    }
+}
+
+fn last_release<'a>(all: &'a Applications, name: &str) -> Option<&'a Release> {
+    all.history(name)?.releases.last()
 }
 
 impl Instances {
@@ -56,8 +79,15 @@ impl Instances {
     ) -> Vec<Entry> {
         self.0.retain(|name, _| after.get(name).is_some());
         let changed = after.all().filter_map(|(name, now)| {
-            let before = before.get(name).filter(|before| before.index != now.index)?;
-            self.describe(name, (before, now), entry, list)
+            let earlier = before.get(name).filter(|earlier| earlier.index != now.index);
+            let change = earlier.and_then(|it| self.describe(name, (it, now), entry, list));
+            // What fails during a release is told as that release's outcome, and the next start is no failover.
+            if before.operation(name).is_some_and(|it| it.phase != OperationPhase::Preparing) {
+                self.0.remove(name);
+            }
+            let known = last_release(before, name).map(|release| release.number);
+            let ended = last_release(after, name).filter(|release| Some(release.number) > known);
+            ended.and_then(|release| entry.release(name, release)).or(change)
         });
         changed.map(|incident| Entry { index: Some(entry.index), ..incident.into() }).collect()
     }
