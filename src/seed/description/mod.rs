@@ -21,6 +21,7 @@ use crate::project::{Content, PROJECTS_BYTES_MAX};
 use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
 use application::Described;
 use litefs_py_backup::Target;
+use litefs_py_base::applications::APPLICATIONS_MAX;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::config::{
     self, BackupTarget, Config, ConfigError, EngineKind, Problem, Receiver, SecretUrl,
@@ -359,6 +360,14 @@ impl Reader {
         check: CheckApplication<'_>,
     ) -> BTreeMap<String, Application> {
         let mut applications: BTreeMap<String, Application> = BTreeMap::new();
+        if let Some(first_too_many) = all.values().nth(APPLICATIONS_MAX) {
+            let why = format!(
+                "a cluster has at most {APPLICATIONS_MAX} applications, and these are {}",
+                all.len()
+            );
+            self.report(Some(location_of(first_too_many)), why);
+            return applications;
+        }
         let mut room_bytes = PROJECTS_BYTES_MAX;
         let wholes: BTreeMap<_, _> =
             all.iter().map(|(name, described)| (name.clone(), location_of(described))).collect();
