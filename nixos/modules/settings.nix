@@ -33,6 +33,9 @@ let
     targets = optional (types.listOf backupTarget) "Where the backup goes.";
     interval = text "How often changes are sent, such as `1s`.";
     keep = text "For how long every state can be restored, such as `168h`.";
+    keep_daily = optional types.ints.unsigned "How many daily states are kept beyond `keep`.";
+    keep_weekly = optional types.ints.unsigned "How many weekly states are kept.";
+    keep_monthly = optional types.ints.unsigned "How many monthly states are kept.";
     exclude = texts "Databases that are left out. `*` stands for any characters.";
     drill_interval = text "How often a follower restores everything as a test.";
     drill_changed_interval = text "How often it restores what has changed.";

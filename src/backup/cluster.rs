@@ -2,6 +2,7 @@
 //! it.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,6 +98,12 @@ pub trait Cluster: Send + Sync {
 
     /// `None`: nobody provides the block, although the tree still has it.
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError>;
+
+    /// The blocks that the files of a restored tree use, each with the number of its publication.
+    fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>>;
+
+    /// Whether every later leader knows kept states. One that does not would remove their blocks.
+    fn may_keep_states(&self) -> bool;
 }
 
 pub trait Watch: Send {

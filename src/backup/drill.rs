@@ -1,24 +1,24 @@
 //! A drill restores databases from the target, and throws the result away.
 //!
-//! The pages must have the checksum that the cluster had at that position, and SQLite must find the file sound. Of the
+//! It reads what a restore would read: the newest moment, and each database as of that. The pages must have the checksum that the cluster had at that position, and SQLite must find the file sound. Of the
 //! blocks of the tree, a drill reads those that are new, and the drill of all databases also reads a sample of the
-//! others.
+//! others, and one kept copy of each database.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::{BackupError, io_at};
+use super::error::{BackupError, Shortfall, io_at};
 use super::layout::{
-    Catalog, DrillCursor, block_name, check_stored_block, missing_block, read_block, stored_blocks,
+    Catalog, CopyContent, DrillCursor, FirstBlocks, HOUR_MS, Moment, Search, block_name,
+    check_stored_block, kept_directory, missing_block, position_after, read_block, stored_blocks,
 };
-use super::restore::{Plan, Wanted, download};
-use super::scratch::prepare_directory;
+use super::restore::{Offer, Pages, Plan, ScratchCopy, Verdict, Wanted};
 use super::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_blocks::{Block, BlockId};
-use litefs_py_store::{beside, find_corruption};
+use litefs_py_store::find_corruption;
 
 /// A sample is a hundredth of the blocks, within these limits.
 const SAMPLE_BYTES_MIN: u64 = 16 << 20;
@@ -30,7 +30,7 @@ pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)
 #[derive(Clone, Copy)]
 pub struct BlockCheck<'a> {
     pub list: BlockLister<'a>,
-    /// Every block is read, whatever earlier drills have read, and even if only earlier states use it.
+    /// Every block and every kept copy is read, whatever earlier drills have read, and even if only earlier states use it.
     pub reads_all: bool,
 }
 
@@ -46,6 +46,12 @@ pub struct Findings {
     /// The blocks that are in the target, and have to be sent again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged_blocks: Vec<BlockId>,
+    /// The kept copies that cannot be restored, each with the name of its file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_copies: Vec<(DatabaseName, String)>,
+    /// The files of the kept copies of the tree that lack blocks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub incomplete_copies: Vec<String>,
     /// Where the next drill continues, if this one has read blocks and has found them sound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<DrillCursor>,
@@ -120,39 +126,31 @@ pub fn drill(
     let cursor =
         if blocks.reads_all { DrillCursor::default() } else { catalog.summary.drill_cursor };
     let mut findings = Findings { is_of_all: only.is_none(), ..Findings::default() };
-    let path = scratch.join(format!("drill-{:016x}", rand::random::<u64>()));
+    let moment = newest_moment(target, catalog, &mut findings);
     let mut used = Vec::new();
     for (name, line) in
         catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
     {
-        let restored = Plan::new(target, catalog, name, Wanted::Newest).and_then(|plan| {
+        let restored = plan_of(target, catalog, name, moment.as_ref()).and_then(|plan| {
             if let Some(own) = position_of(name)
                 .filter(|own| own.txid == plan.position.txid && *own != plan.position)
             {
                 let why = format!("it results in {}, and this node has {own}", plan.position);
-                return Err(BackupError::Damaged {
-                    place: target.place(&line.directory(name)),
-                    why,
-                });
+                return Err(target.damaged(&line.directory(name), why));
             }
-            prepare_directory(scratch, plan.bytes())?;
-            download(target, &plan, &path, &|_| {})?;
+            let copy = ScratchCopy::download(target, &plan, scratch)?;
             if line.has_blocks {
-                used = (blocks.list)(&path).map_err(io_at("reading the blocks of", &path))?;
-                check_blocks(target, &used, cursor, &mut findings)
-            } else {
-                Ok(())
+                used = (blocks.list)(copy.path())
+                    .map_err(io_at("reading the blocks of", copy.path()))?;
+                check_blocks(target, &used, cursor, &mut findings)?;
             }
+            Ok(copy)
         });
         let failure = match &restored {
-            Ok(()) => find_corruption(&path)
+            Ok(copy) => find_corruption(copy.path())
                 .map(|why| format!("SQLite finds {name} damaged, as the cluster has it: {why}")),
             Err(error) => Some(error.to_string()),
         };
-        for suffix in ["", ".bookmark"] {
-            // Best effort: a node empties the directory when it starts.
-            let _ = std::fs::remove_file(beside(&path, suffix));
-        }
         findings.proven += usize::from(failure.is_none());
         findings.failure = findings.failure.or(failure);
         match restored {
@@ -162,12 +160,138 @@ pub fn drill(
             _ => {}
         }
     }
+    if findings.is_of_all
+        && let Err(error) = check_copies(target, catalog, blocks, &mut findings)
+    {
+        findings.failure.get_or_insert(format!("a kept state cannot be restored: {error}"));
+    }
     if blocks.reads_all && findings.failure.is_none() {
         let failure = check_earlier_blocks(target, &used).err();
         findings.failure =
             failure.map(|error| format!("a file of an earlier state cannot be restored: {error}"));
     }
     findings
+}
+
+/// The moment that a restore of everything would take. It is a finding if damage makes that an older one.
+fn newest_moment(target: &Target, catalog: &Catalog, findings: &mut Findings) -> Option<Moment> {
+    let is_needed = &|_: &_| true;
+    let judged = Search::new(target, catalog, None, is_needed).and_then(|search| {
+        let (time_ms, positions) = search
+            .moment
+            .as_ref()
+            .map(|moment| (moment.time_ms, moment.positions.clone()))
+            .unwrap_or_default();
+        let verdict = Offer { target, catalog, search: &search, is_needed, positions, time_ms }
+            .judge(None)?;
+        Ok((search.moment, verdict))
+    });
+    let (moment, failure) = match judged {
+        Ok((moment, Verdict::Older(Shortfall::Damaged(why)))) => (moment, Some(why)),
+        // The state of the backup reports uploads that lag.
+        Ok((moment, _)) => (moment, None),
+        Err(error) => (None, Some(error.to_string())),
+    };
+    let unknown = moment.iter().flat_map(|moment| &moment.positions);
+    let mut unknown = unknown.filter(|(name, _)| !catalog.databases().contains_key(*name));
+    let lost = unknown.find_map(|(name, at)| Plan::of_moment(target, catalog, name, *at).err());
+    findings.failure = failure.or(lost.map(|error| error.to_string()));
+    moment
+}
+
+/// The database as a restore of its directory takes it. A restore of the database alone may need later files, which are
+/// checked here.
+fn plan_of(
+    target: &Target,
+    catalog: &Catalog,
+    name: &DatabaseName,
+    moment: Option<&Moment>,
+) -> Result<Plan, BackupError> {
+    let newest = Plan::new(target, catalog, name, Wanted::Newest)?;
+    let named = moment.and_then(|moment| moment.positions.get(name));
+    let Some(position) = named.filter(|position| **position != newest.position) else {
+        return Ok(newest);
+    };
+    let plan = Plan::of_moment(target, catalog, name, *position)?;
+    // The moment may be of a damaged line, which a new one has replaced.
+    if plan.files.first() != newest.files.first() && plan.time_ms < newest.time_ms {
+        return Ok(newest);
+    }
+    for file in newest.files.iter().filter(|file| !plan.files.contains(file)) {
+        Pages::open(target, file)?.finish()?;
+    }
+    Ok(plan)
+}
+
+/// Checks that all kept copies and their blocks are there, and reads one copy of each database, another one each day.
+/// Returns the first damage after it has looked for all.
+fn check_copies(
+    target: &Target,
+    catalog: &Catalog,
+    check: BlockCheck<'_>,
+    findings: &mut Findings,
+) -> Result<(), BackupError> {
+    if catalog.summary.kept.is_empty() {
+        return Ok(());
+    }
+    let stored: BTreeSet<_> = target.storage.list(&kept_directory(), "")?.into_iter().collect();
+    let blocks: BTreeSet<_> =
+        stored_blocks(target)?.iter().filter_map(|name| Block::id_in(name)).collect();
+    let day = (catalog.summary.midnight_ms.unwrap_or_default() / (24 * HOUR_MS)) as usize;
+    let mut damage = None;
+    for (name, history) in catalog.databases() {
+        for (at, copy) in history.copies.iter().enumerate() {
+            let Some(content) = &copy.content else { continue };
+            let is_read = check.reads_all
+                || at == day % history.copies.len()
+                || !stored.contains(&format!("{}.ltx", content.file));
+            // Nothing brings a kept state back, so the scheduled drills report its damage once.
+            if is_read && (check.reads_all || !content.is_damaged) {
+                match read_copy(target, content, copy.position) {
+                    Err(error) if error.is_damage() => {
+                        findings.damaged_copies.push((name.clone(), content.file.clone()));
+                        damage.get_or_insert(error);
+                    }
+                    read => read?,
+                }
+            }
+            if check.reads_all || !content.lacks_blocks {
+                match check_list(target, content, &blocks) {
+                    Err(error) if error.is_damage() => {
+                        findings.incomplete_copies.push(content.file.clone());
+                        damage.get_or_insert(error);
+                    }
+                    checked => checked?,
+                }
+            }
+        }
+    }
+    damage.map_or(Ok(()), Err)
+}
+
+fn read_copy(
+    target: &Target,
+    content: &CopyContent,
+    position: Position,
+) -> Result<(), BackupError> {
+    let mut pages = Pages::open(target, &content.pages_path())?;
+    if position_after(&pages.header) != position {
+        return Err(
+            target.damaged(&content.pages_path(), "it has another state than the catalog says")
+        );
+    }
+    pages.finish()
+}
+
+/// Fails unless the blocks that a copy needs are among the stored ones.
+fn check_list(
+    target: &Target,
+    content: &CopyContent,
+    stored: &BTreeSet<BlockId>,
+) -> Result<(), BackupError> {
+    let Some(path) = content.blocks_path() else { return Ok(()) };
+    let missing = FirstBlocks::read(target, &path)?.ids.into_iter().find(|id| !stored.contains(id));
+    missing.map_or(Ok(()), |id| Err(target.damaged(&path, format!("its block {id:016x} is gone"))))
 }
 
 /// Reads the blocks in the target that the newest state does not use.

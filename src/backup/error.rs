@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use litefs_py_base::DatabaseName;
+use litefs_py_base::date::{rfc3339, utc};
 use litefs_py_blocks::BlockError;
 use litefs_py_logic::ltx::LtxError;
 use litefs_py_store::StoreError;
@@ -86,7 +87,7 @@ pub enum BackupError {
     Store(#[from] StoreError),
     #[error("there is no backup of {0} here; litefs-py backup list shows the available backups")]
     NoBackup(DatabaseName),
-    #[error("{name} was deleted or excluded at {at}; use --at to restore an earlier state")]
+    #[error("{name} was deleted or excluded at {at}; name an earlier time")]
     Deleted { name: DatabaseName, at: String },
     #[error("the backup of {name} begins at {begins}")]
     TooEarly { name: DatabaseName, begins: String },
@@ -103,12 +104,49 @@ pub enum BackupError {
     Gap { place: String, after: u64 },
     #[error("{place} is damaged: {why}")]
     Damaged { place: String, why: String },
+    #[error("no restore point up to that time can be read: {0}")]
+    NoMoment(String),
+    #[error(
+        "the backup has only an older state than was asked for: {why}; to take that state, name its time, {}",
+        rfc3339(*time_ms)
+    )]
+    Older { time_ms: i64, why: Shortfall },
+    #[error(
+        "{} cannot hold a backup: its file system has neither hard links nor RENAME_NOREPLACE, so two leaders could \
+         overwrite each other; use NFS, SMB or a bucket, for example through rclone serve s3",
+        path.display()
+    )]
+    NoExclusiveName { path: PathBuf },
+    #[error(
+        "there is a restore point named {0:?} already; choose another name, or forget that one first"
+    )]
+    NameTaken(String),
+    #[error("there is no restore point named {0:?}; litefs-py backup list shows them")]
+    NoName(String),
+    #[error("restore points can be named when all members have been upgraded")]
+    NotUpgraded,
+}
+
+/// Why the state that the backup has for a time is not the one that the cluster had then.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Shortfall {
+    /// A later moment, or what says whether there is one, cannot be read.
+    #[error("{0}")]
+    Damaged(String),
+    #[error("the changes from {} on had not all been uploaded", utc(*since_ms))]
+    Incomplete { since_ms: i64 },
+    #[error("the cluster was down or did not reach the target after {}", utc(*since_ms))]
+    Outage { since_ms: i64 },
+    #[error("it has {name} as of {}, but only for a restore by itself", utc(*time_ms))]
+    LaterAlone { name: DatabaseName, time_ms: i64 },
+    #[error("beyond backup.keep, only daily, weekly, monthly and named states are kept")]
+    Expired,
 }
 
 impl BackupError {
     /// The target holds something wrong, so a retry would fail in the same way.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Gap { .. } | Self::Damaged { .. })
+        matches!(self, Self::Gap { .. } | Self::Damaged { .. } | Self::NoMoment(_))
     }
 
     /// The database was not in the backup at that time.

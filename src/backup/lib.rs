@@ -4,7 +4,8 @@
 //! ([`upload`]). The files of a database form *lines*. A line is a directory with one whole copy and what followed it,
 //! and one process writes it. The *catalog* in the target says which lines count ([`layout`]). A leader *claims* the
 //! catalog before it writes, and from then on no earlier leader can change it. [`restore`] reads a line, and so does
-//! Litestream. A [`drill`] restores everything, to prove that it can be done.
+//! Litestream. Daily, weekly, monthly and named states are copied out of the lines before those expire. A [`drill`]
+//! restores everything, to prove that it can be done.
 //!
 //! Everything here blocks. The node gives it threads, and a [`Cluster`].
 #![forbid(unsafe_code)]
@@ -24,10 +25,10 @@ mod upload;
 pub use clock::agreed_offset_ms;
 pub use cluster::{BlockList, Cluster, Committed, Image, Pause, Version, Watch};
 pub use drill::{BlockCheck, Findings, drill};
-pub use error::BackupError;
-pub use layout::{Catalog, Moment, read_block};
+pub use error::{BackupError, Shortfall};
+pub use layout::{Catalog, KeptState, Moment, read_block};
 pub use litefs_py_logic::cluster::{Claim, Claims};
-pub use restore::{JointPlan, Plan, Wanted, download};
+pub use restore::{JointPlan, Plan, TOLERANCE_MS, Wanted, download};
 pub use scratch::check_room;
 pub use storage::Target;
-pub use upload::{Progress, Uploader};
+pub use upload::{Progress, Uploader, check_target};

@@ -73,7 +73,7 @@ impl ClusterSettings {
     /// Changes the shared settings of a patch on all nodes, and its others here. Only the shared ones need a quorum.
     pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
         let checked = patch.clone();
-        self.blocking(move |this| this.config.check(&checked)).await?;
+        self.blocking(move |this| this.config.preview(&checked).map(drop)).await?;
         let values = shared_values(&patch);
         if !values.is_empty() {
             let feature = "changing a setting on all nodes";

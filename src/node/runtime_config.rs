@@ -82,9 +82,9 @@ impl RuntimeConfig {
         })
     }
 
-    /// Checks that [`Self::change`] would accept a patch.
-    pub fn check(&self, patch: &Value) -> Result<(), ChangeError> {
-        self.current.lock().0.patched(&self.file, patch).map(drop)
+    /// The configuration that a JSON merge patch would result in.
+    pub fn preview(&self, patch: &Value) -> Result<Config, ChangeError> {
+        self.current.lock().0.patched(&self.file, patch).map(|(_, config)| config)
     }
 
     /// Applies a JSON merge patch. Blocks for a sync: the change is durable before it takes effect.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::error::{RestoreError, Result};
 use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
-use litefs_py_backup::{JointPlan, Plan};
+use litefs_py_backup::{BackupError, JointPlan, Plan};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::SQLITE_MAGIC;
 use litefs_py_base::date::utc;
@@ -20,9 +20,6 @@ pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
 /// The restore of one database reads its owner and mode from the tree, unless the tree is larger than both this limit
 /// and the database.
 const SMALL_TREE_BYTES: u64 = 256 << 20;
-
-/// A restore warns if the backup has a state of one database that is this much newer.
-const LATER_STATE_MS: i64 = 60_000;
 
 pub enum Item {
     /// The tree has no entry for a database that was imported, or is on a flat mount.
@@ -122,8 +119,14 @@ impl Contents {
         needs_owner: bool,
     ) -> Result<Self> {
         let read_tree = || {
-            let joint =
-                JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree)?;
+            let plan_tree = |at_ms| {
+                JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree)
+            };
+            let joint = match plan_tree(at_ms) {
+                // The owner and the mode of a little earlier are better than none.
+                Err(BackupError::Older { time_ms, .. }) => plan_tree(Some(time_ms)),
+                joint => joint,
+            }?;
             let bytes: u64 = joint.plans.values().map(Plan::bytes).sum();
             if !needs_owner && bytes > SMALL_TREE_BYTES.max(plan.bytes()) {
                 return Err(RestoreError::LargeTree);
@@ -265,31 +268,13 @@ pub fn as_of(joint: &JointPlan) -> String {
     format!("as of {}{}", utc(joint.time_ms), index.unwrap_or_default())
 }
 
-/// Warns if the databases are not from one moment, or if the backup has a much newer state of one of them.
-pub fn warn_of_time(source: &Source, joint: &JointPlan, at_ms: Option<i64>) {
+/// Warns if the databases are not from one moment.
+pub fn warn_of_time(source: &Source, joint: &JointPlan) {
     if joint.index.is_none() && joint.plans.len() > 1 {
-        return source.observer.warn(
+        source.observer.warn(
             "warning: the backup has no common state for that time, so each database, and the files, are as of their \
              own last upload before it",
         );
-    }
-    let latest_ms = source.catalog.summary.stored_ms.min(at_ms.or(Some(i64::MAX)));
-    if latest_ms <= Some(joint.time_ms + LATER_STATE_MS) {
-        return;
-    }
-    let is_needed = |name: &DatabaseName| joint.plans.contains_key(name);
-    // It is only a hint, so an error does not end the restore.
-    let Ok(own) = JointPlan::one_by_one(&source.target, &source.catalog, at_ms, &is_needed) else {
-        return;
-    };
-    for (name, plan) in own.plans {
-        let differs = joint.plans.get(&name).is_some_and(|common| common.position != plan.position);
-        if differs && plan.time_ms > joint.time_ms + LATER_STATE_MS {
-            let time = utc(plan.time_ms);
-            source.observer.warn(&format!(
-                "warning: the backup also has {name} as of {time}; restore it by itself to get that"
-            ));
-        }
     }
 }
 

@@ -28,7 +28,7 @@ pub enum RestoreError {
     LargeTree,
     #[error("there is no backup of {what} in {place} {when}")]
     Absent { what: String, place: String, when: String },
-    #[error("--position is for one database; restore a file or a directory with --at")]
+    #[error("only a database has a position; name a time to restore a file or a directory")]
     PositionOfFiles,
     #[error(
         "nothing was changed, because {paths} cannot be restored: {why}; choose another time or target, or restore \

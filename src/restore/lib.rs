@@ -15,6 +15,8 @@ mod in_place;
 mod new_cluster;
 mod progress;
 mod source;
+#[cfg(test)]
+mod tests;
 mod workspace;
 
 pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time};

@@ -31,7 +31,7 @@ impl NewCluster {
         if joint.plans.is_empty() && damage.is_empty() {
             return Err(source.lacks(Path::new(""), at_ms));
         }
-        warn_of_time(source, &joint, at_ms);
+        warn_of_time(source, &joint);
         // This machine's clock may be behind those of the original.
         let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &|_| true);
         let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));

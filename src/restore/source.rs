@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use super::error::{Damage, RestoreError, Result};
 use super::progress::{Observer, Progress};
-use litefs_py_backup::{self as backup, BackupError, Catalog, JointPlan, Plan, Target, Wanted};
+use litefs_py_backup::{
+    self as backup, BackupError, Catalog, JointPlan, Plan, Shortfall, TOLERANCE_MS, Target, Wanted,
+};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::config::BackupTarget;
 use litefs_py_base::date::utc;
@@ -20,13 +22,22 @@ pub struct Source {
     pub observer: &'static dyn Observer,
     /// Whether a restore leaves out what is damaged, instead of failing.
     pub skips_damaged: bool,
+    /// Since when the target has lacked changes of the cluster, if a node has said so.
+    pub behind_since_ms: Option<i64>,
 }
 
 impl Source {
     pub fn open(settings: &BackupTarget, observer: &'static dyn Observer) -> Result<Self> {
         let target = Target::open(settings)?;
         let catalog = Catalog::read(&target)?;
-        Ok(Self { target, catalog, exclude: Vec::new(), observer, skips_damaged: false })
+        Ok(Self {
+            target,
+            catalog,
+            exclude: Vec::new(),
+            observer,
+            skips_damaged: false,
+            behind_since_ms: None,
+        })
     }
 
     /// The catalog has been read, so the URL and the secrets are right. From now on, an outage is worth waiting for.
@@ -38,7 +49,25 @@ impl Source {
     }
 
     pub fn plan(&self, database: &DatabaseName, wanted: Wanted) -> Result<Plan, BackupError> {
-        Plan::new(&self.target, &self.catalog, database, wanted)
+        let at_ms = match wanted {
+            Wanted::Newest => None,
+            Wanted::At(ms) => Some(ms),
+            Wanted::Position(..) => {
+                return Plan::new(&self.target, &self.catalog, database, wanted);
+            }
+        };
+        let plan = JointPlan::of_database(&self.target, &self.catalog, database, at_ms)?;
+        self.check_is_not_behind(at_ms, plan.time_ms).map(|()| plan)
+    }
+
+    /// A target that the leader cannot write does not know yet what it is missing.
+    fn check_is_not_behind(&self, at_ms: Option<i64>, time_ms: i64) -> Result<(), BackupError> {
+        match self.behind_since_ms.zip(at_ms) {
+            Some((since_ms, at_ms)) if at_ms > since_ms.max(time_ms) + TOLERANCE_MS => {
+                Err(BackupError::Older { time_ms, why: Shortfall::Outage { since_ms } })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The failure for a path that did not exist at that time.
@@ -49,7 +78,7 @@ impl Source {
             Some(ms) => {
                 format!("as of {}; litefs-py backup list --at TIME shows what there is", utc(ms))
             }
-            None => "now; if it was deleted, name a time before that with --at".to_owned(),
+            None => "now; if it was deleted, name a time before that".to_owned(),
         };
         RestoreError::Absent { what: what.into_owned(), place: self.target.place(""), when }
     }
@@ -61,7 +90,8 @@ impl Source {
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<(JointPlan, Damage)> {
         let plan = |is_needed: &dyn Fn(&DatabaseName) -> bool| {
-            JointPlan::new(&self.target, &self.catalog, at_ms, is_needed)
+            let joint = JointPlan::new(&self.target, &self.catalog, at_ms, is_needed)?;
+            self.check_is_not_behind(at_ms, joint.time_ms).map(|()| joint)
         };
         let mut damage = Damage::new();
         match plan(is_needed) {

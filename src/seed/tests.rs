@@ -436,3 +436,22 @@ fn the_urls_of_receivers_go_into_files_and_not_into_the_configuration() {
     assert_eq!(seed.secrets["notify-1"].0, b"https://h/a");
     assert_eq!(seed.secrets["heartbeat"].0, b"https://h/b");
 }
+
+#[test]
+fn a_seed_takes_the_settings_of_kept_states() {
+    let seed =
+        with("backup: {url: \"file:///b\"}\nsettings: {backup: {keep_monthly: 24}}\n").unwrap();
+    let backup = seed.settings().unwrap().backup;
+    assert_eq!((backup.keep_monthly, backup.keep_weekly, backup.targets.len()), (24, 4, 1));
+}
+
+#[test]
+fn more_applications_than_a_cluster_can_have_are_refused() {
+    let chained = |count: usize| {
+        let one = |number| format!("  a{number}: {{command: [x], with: [a{}]}}\n", number + 1);
+        let all: Vec<_> = (1..count).map(one).collect();
+        with(&format!("applications:\n{}  a{count}: {{command: [x]}}\n", all.concat()))
+    };
+    assert_eq!(chained(256).unwrap().applications.len(), 256);
+    assert!(chained(257).err().unwrap().contains("at most 256 applications"));
+}

@@ -453,6 +453,7 @@ def test_on_a_new_cluster_a_login_restores_a_directory_from_a_phone(make_cluster
         expect(ask(page, "Back up now")).to_contain_text("has everything")
         assert "token" not in page.url
         expect(page.locator("#backups [data-column='Restorable from']")).to_contain_text("UTC")
+        cluster.command("backup", "keep", "first", "--config", node.config)
         before = moment()
         run("rm", node.mount / "shop/a.txt", node.mount / "shop/<b> é/b.txt")
         back_up(node)
@@ -462,6 +463,9 @@ def test_on_a_new_cluster_a_login_restores_a_directory_from_a_phone(make_cluster
         names = browser.get_by_role("listitem").locator("bdi")
         browser.get_by_role("button", name="shop/").click()
         expect(names).to_have_text(["<b> é/"])
+        browser.get_by_label("Kept states").select_option(index=1)
+        expect(names).to_have_text(["<b> é/", "a.txt"])
+        expect(browser.get_by_label("Kept states")).to_contain_text("first")
         browser.get_by_role("button", name="1 day ago").click()
         expect(browser.get_by_role("status")).to_have_class("bad")
         browser.get_by_label("Time", exact=True).fill(before)

@@ -22,6 +22,7 @@ from harness.backups import (
     litestream,
     moment,
     refusal,
+    refusal_to_set,
     rows,
     status,
 )
@@ -281,8 +282,7 @@ def test_a_target_that_the_leader_lacks_is_reported(cluster, tmp_path):
 def test_a_backup_by_litestream_0_3_is_left_alone(cluster, tmp_path):
     target = Target.in_directory(tmp_path / "backup")
     (target.directory / "app.db/generations/0123456789abcdef/snapshots").mkdir(parents=True)
-    with backing_up(cluster.nodes, target):
-        assert "Litestream 0.3" in refusal(back_up(cluster.leader(), check=False))
+    assert "Litestream 0.3" in refusal_to_set(cluster.leader(), target)
     assert "Litestream 0.3" in refusal(target.command("backup", "list", check=False))
     assert not target.files()
 

@@ -12,12 +12,14 @@ from harness.backups import (
     LITESTREAMS,
     ROWS,
     TABLE,
+    Target,
     back_up,
     backing_up,
     compare_with_litestream,
     litestream,
     moment,
     refusal,
+    refusal_to_set,
     rows,
     status,
 )
@@ -72,8 +74,7 @@ def test_s3_refusals_come_with_advice(node, s3):
         (s3.target("backups/refused", key="reader"), "must allow"),
         (s3.target("missing/refused"), "create the bucket"),
     ]:
-        with backing_up([node], target):
-            assert advice in refusal(back_up(node, check=False))
+        assert advice in refusal_to_set(node, target)
     listed = s3.target("backups/refused").command("backup", "list", check=False)
     assert "has no backup" in refusal(listed)
 
@@ -84,9 +85,10 @@ def test_a_change_takes_few_requests_and_an_idle_database_none(node, db, s3, rel
         back_up(node)
         relay.requests.clear()
         node.sql(db, ROWS)
-        wait_for(lambda: any("moments" in path for _, path in relay.requests), 30)
+        wait_for(lambda: any("/head" in path for _, path in relay.requests), 30)
         before = list(relay.requests)
-        assert [method for method, _ in before][-4:] == ["PUT", "GET", "GET", "PUT"]
+        # The file, the claim and the moment. When no more changes come, the claim and the head.
+        assert [method for method, _ in before][-7:] == ["PUT", *["GET", "GET", "PUT"] * 2]
         # This covers ten backup intervals, in which no request may be sent.
         time.sleep(1)
         assert relay.requests == before
@@ -102,6 +104,28 @@ def test_listings_are_paginated_and_special_names_survive(node, db, s3, relay, t
         node.sql(name, ROWS)
         recovers(node, target, name, tmp_path / "restored.db")
     assert any("continuation-token" in path for _, path in relay.requests)
+
+
+def test_a_service_without_the_second_version_of_listings_is_refused(node, db, s3, relay):
+    relay.rewrite = lambda body: body.replace(b"<IsTruncated>false", b"<IsTruncated> true")
+    assert "ListObjectsV2" in refusal_to_set(node, s3.target(f"backups/{db}", relay.server_port))
+
+
+def test_a_backup_that_was_copied_between_a_bucket_and_a_disk_is_restored(node, db, s3, tmp_path):
+    bucket, disk = s3.target(f"backups/{db}"), Target.in_directory(tmp_path / "disk")
+    node.sql(db, WAL, TABLE, ROWS)
+    with backing_up([node], bucket, disk):
+        back_up(node)
+        at = moment()
+        node.sql(db, ROWS)
+        back_up(node)
+    s3.client("mirror", f"s3/backups/{db}", tmp_path / "downloaded")
+    s3.client("mirror", disk.directory, f"s3/backups/uploaded-{db}")
+    for copy in (Target.in_directory(tmp_path / "downloaded"), s3.target(f"backups/uploaded-{db}")):
+        for count, options in ((80, []), (40, ["--at", at])):
+            copy.restore(db, tmp_path / "restored.db", *options)
+            assert rows(tmp_path / "restored.db") == count
+        copy.command("backup", "drill")
 
 
 def test_a_slow_upload_does_not_delay_other_backups(node, db, s3, relay, tmp_path):

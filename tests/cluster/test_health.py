@@ -240,16 +240,19 @@ def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
 
 
 def test_a_follower_that_cannot_read_the_backup_is_a_risk(three, tmp_path):
-    """Rule 113. n3 has another key from the start, and later its key changes."""
+    """Rule 113. n3 has another key when it starts, and later its key changes."""
     n1, n2, n3 = three
     n1.take_lead()
     right, wrong = (base64.b64encode(os.urandom(32)) for _ in range(2))
     (key := tmp_path / "key").write_bytes(right)
-    (key_of_n3 := tmp_path / "key-of-n3").write_bytes(wrong)
+    (key_of_n3 := tmp_path / "key-of-n3").write_bytes(right)
     obstacle = f"n3 could not continue the backup: file://{tmp_path}"
     with backing_up([n1, n2], Target.in_directory(tmp_path / "backup", key_file=key)):
         back_up(n1)
         with backing_up([n3], Target.in_directory(tmp_path / "backup", key_file=key_of_n3)):
+            n3.stop()
+            key_of_n3.write_bytes(wrong)
+            n3.start()
             wait_for_problem(n1, obstacle)
             key_of_n3.write_bytes(right)
             wait_for(lambda: "could not continue" not in problems(n1), LONG, "the right key")

@@ -225,8 +225,8 @@ def test_bad_input_changes_nothing(node, shop, restore, tmp_path):
     before = describe(shop)
     for arguments, why in [
         ([f"{shop.name}/none"], "there is no backup of"),
-        ([shop.name, "--at", "2020-01-01"], "there is no backup of"),
-        ([shop.name, "--at", "2999-01-01"], "in the future"),
+        ([shop.name, "--at", "2020-01-01T00:00Z"], "there is no backup of"),
+        ([shop.name, "--at", "2999-01-01T00:00Z"], "in the future"),
         ([shop.name, "--at", "teatime"], "write '10 minutes ago'"),
         ([f"{shop.name}/../.."], "has .. in it"),
         (["/etc"], "is not on the mount"),
@@ -243,11 +243,17 @@ def test_bad_input_changes_nothing(node, shop, restore, tmp_path):
         run("umount", small)
 
 
-def test_a_time_without_a_zone_is_shown_in_utc_and_local_time(shop, restore, tmp_path):
+def test_a_time_without_a_zone_is_refused_in_a_script(shop, restore, tmp_path):
     east = {**os.environ, "TZ": "EAT-3"}
     local = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(time.time() + 1 + 3 * 3600))
     why = refusal(restore(shop.name, tmp_path / "copy", "--at", local, check=False, env=east))
-    assert "in the future" in why and f"write '{local} +03:00'" in why
+    assert "has no zone" in why and f"write '{local} +03:00'" in why
+    # West of UTC, the same digits are an earlier time, of which the backup may have a state.
+    west = {**os.environ, "TZ": "EST5"}
+    digits = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(time.time() + 1))
+    assert "has no zone" in refusal(
+        restore(shop.name, "--in-place", "--at", digits, check=False, env=west)
+    )
     said = restore(shop.name, tmp_path / "copy", "--at", local.split()[1], env=east).stdout
     assert f"({local} +03:00)" in said
 

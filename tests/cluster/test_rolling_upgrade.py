@@ -7,13 +7,14 @@ import json
 import os
 import shutil
 import signal
+import sqlite3
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
-from harness import LONG, PROGRAM, DevCluster, Machine, Writer, taken_down, wait_for
-from harness.backups import Target, back_up, refusal
+from harness import LONG, PROGRAM, DevCluster, Machine, Writer, run, taken_down, wait_for
+from harness.backups import Target, back_up, moment, refusal
 from harness.event_stream import Receiver
 from harness.guards import LONG_LEASE, Guard, check_counts, status_of, wait_for_state
 from harness.machine import token
@@ -241,3 +242,42 @@ def test_what_one_node_did_with_the_vote_of_the_witness_survives_the_upgrade(tmp
         lead_and_back_up(n2)
         assert backup_setting(n2, "keep") == "216h"
         assert n2.sql("app.db", "SELECT count(*) FROM log") == [[4]]
+
+
+def test_leaders_of_both_releases_take_turns_on_one_backup(nodes, tmp_path):
+    """Each release restores what the other has written, and kept states begin only when the version is raised."""
+    new, old, _ = nodes
+    target, states = Target.in_directory(tmp_path / "backup"), []
+    set_up_with_the_release_before(old, target)
+    old.sql("app.db", "CREATE TABLE log(who TEXT, k INTEGER)")
+
+    def upgrade(node):
+        assert node.stop() == 0
+        node.program = PROGRAM
+        node.start()
+
+    def check(*programs):
+        for program in programs:
+            run(program, "backup", "drill", "--from", target.url)
+            for count, (at, large) in enumerate(states, 1):
+                copy = tmp_path / "copy"
+                run(program, "restore", ".", copy, "--at", at, "--from", target.url)
+                assert (copy / "large").read_bytes() == large
+                with closing(sqlite3.connect(copy / "app.db")) as database:
+                    assert database.execute("SELECT count(*) FROM log").fetchone() == (count,)
+                shutil.rmtree(copy)
+
+    upgrade(new)
+    for leader in (old, new, old, new):
+        (leader.mount / "large").write_bytes(large := os.urandom(200_000))
+        lead_and_back_up(leader)
+        states.append((moment(), large))
+    check(PROGRAM, EARLIER)
+    assert "finish the upgrade" in refusal(new.ask_cli("backup", "keep", "early", check=False))
+    for node in nodes[1:]:
+        upgrade(node)
+    wait_until_raised(nodes)
+    old.ask_cli("backup", "keep", "upgraded")
+    check(PROGRAM)
+    refused = run(EARLIER, "backup", "list", "--from", target.url, check=False)
+    assert "a later version" in refusal(refused)

@@ -51,9 +51,8 @@ def test_the_backup_and_a_replacement_go_on_although_a_block_may_be_in_a_broken_
             wait_for(machine.serves, 2 * LONG, f"{machine.name} to serve")
         wait_for(lambda: "are lost: video; replace or remove" in status(first), LONG, "the name")
 
-        shutil.rmtree(broken.directory, ignore_errors=True)
-        broken.directory.write_text("no directory")
         configure(survivors, targets=[sound.settings, broken.settings], drill_interval="0s")
+        broken.directory.rename(tmp_path / "away")
         wait_for(lambda: "a backup that does: video;" in status(first), LONG, "the doubt")
         invoice = upload(first, "invoice")
 

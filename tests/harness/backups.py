@@ -50,6 +50,15 @@ def configure(nodes, **settings):
         assert code == 200, answer
 
 
+def refusal_to_set(node, target):
+    """Returns why the node does not take this target."""
+    before = node.by_socket("/config")[1]["running"]["backup"]
+    patch = {"backup": {"targets": [target.settings]}}
+    code, answer = node.by_socket("/config", "PATCH", patch, timeout=20)
+    assert code == 422 and node.by_socket("/config")[1]["running"]["backup"] == before, answer
+    return answer["error"]
+
+
 @contextmanager
 def backing_up(nodes, *targets, **settings):
     """The nodes back up to these targets during the block. Drills are off, unless the settings enable them."""

@@ -97,7 +97,8 @@ class Minio:
 
 class Relay(ThreadingHTTPServer):
     """`is_refused(path)` may block. If it returns a number, that is the answer's code; True is 503, and "closed" closes
-    the connection. Answers end after `bytes_max`. `missing` is the code for a file that is not there."""
+    the connection. Answers end after `bytes_max`. `missing` is the code for a file that is not there.
+    `rewrite(body)` changes an answer, and keeps its length."""
 
     request_queue_size = 64
 
@@ -107,6 +108,7 @@ class Relay(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.to_port, self.requests = port, []
         self.is_refused, self.bytes_max = lambda path: False, None
+        self.rewrite = lambda body: body
         self.missing, self.puts_without_checksum = 404, 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -131,7 +133,7 @@ class Forward(BaseHTTPRequestHandler):
                     self.send_header(name, value)
             with suppress(ConnectionError):
                 self.end_headers()
-                self.wfile.write(answer.read(relay.bytes_max))
+                self.wfile.write(relay.rewrite(answer.read(relay.bytes_max)))
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
 

@@ -351,6 +351,9 @@ def test_backup_webhooks_and_files_reach_the_program_as_they_were_set(evaluate, 
     wanted = {
         "backup": {
             "keep": "720h",
+            "keep_daily": 0,
+            "keep_weekly": 8,
+            "keep_monthly": 24,
             "targets": [
                 {"url": "file:///mnt/backup"},
                 {"url": "s3://b/f?region=eu-west-1", "credentials": "/run/c", "key_file": "/run/k"},

@@ -62,6 +62,13 @@ def cargo(minutes: int, test: str, *arguments: str) -> Part:
     return Part(Step("", commands, count_cargo), (*PROGRAM, f"tests/{test}"), minutes)
 
 
+def backup_year() -> Part:
+    """A year of a database of 1 GB, which passes about 2 TB through the checksums and needs an optimised build."""
+    command = ["cargo", "test", "--locked", "--release", "--package=litefs-py-backup", "--lib"]
+    test = [*command, "--", "--ignored", "--show-output", "a_year_of_a_gigabyte"]
+    return Part(Step("", [test], count_cargo), PROGRAM, 60)
+
+
 def pytest(minutes: int, path: str, *arguments: str, marker: str = "slow") -> Part:
     command = [str(VENV / "pytest"), "-q", "-ra", "-m", marker]
     suite = "/".join(path.split("/")[:2])
@@ -169,6 +176,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "posix": suite(10, "tests/posix").after([SETUP, "posix"]),
         "applications": suite(15, "tests/applications").after([SETUP, "applications"]),
         "upgrade": beside(PREVIOUS_RELEASE, upgrade),
+        "backup-year": backup_year(),
         "power": cargo(30, "power_loss", "--show-output", "--ignored"),
         "power-cuts": cargo(15, "power_loss", "--skip=nodes::").after(POWER_LOSS_THOROUGH="1"),
         "model": Part(

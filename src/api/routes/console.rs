@@ -16,7 +16,7 @@ use litefs_py_base::engine::StopCheck;
 pub fn routes() -> Vec<Route> {
     let wipe = "The machine will lose its data, or will not come back.";
     let path = "A database, a file or a directory. The default is the whole mount.";
-    let at = "A time such as 2026-11-29T12:00:00Z or 10m. The default is the newest state.";
+    let at = "A time such as 2026-11-29T12:00:00Z or 10m, or the name of a restore point. The default is the newest state.";
     vec![
         Route::get("/ui", ui::page)
             .named("ui", "The cluster's web page, which contains no data")

@@ -20,7 +20,7 @@ const shellWord = (word) => (/^[\w.:/=@-]+$/.test(word) ? word : `'${word.replac
 const TIME_EXAMPLES = "10 minutes ago, or 2026-11-29 12:00 UTC";
 
 // The page shows times in UTC, and the node would read a time without a date in its own zone.
-const withZone = (time) => (/^\d+:[\d:]+$/.test(time) ? `${time} UTC` : time);
+const withZone = (time) => (/^(\d{4}-\d+-\d+|(\d{4}-\d+-\d+[ T])?\d+:[\d:.]+)$/.test(time) ? `${time} UTC` : time);
 
 // Null if every node has a sound copy, and the copies agree.
 function faultOf({ name, copies, has_difference }) {

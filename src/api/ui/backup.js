@@ -21,10 +21,22 @@ async function readBackup(path) {
     const answer = await askAsOperator(`backup/contents?${query}`);
     if (asked !== listingsAsked) return;
     listing = { ...answer, root: path };
+    showKept(answer.kept);
     showBackup();
   } catch (error) {
     if (asked === listingsAsked) showBackup(error.message, "bad");
   }
+}
+
+// The daily, weekly, monthly and named states, the newest first.
+function showKept(kept) {
+  const option = ({ until_ms, names, damaged }) => {
+    const value = new Date(until_ms).toISOString();
+    const text = [utc(until_ms), ...names, ...(damaged ? ["damaged"] : [])].join(" · ");
+    return element("option", { value, selected: value === byId("backup-time").value }, text);
+  };
+  byId("backup-kept").replaceChildren(element("option", { value: "" }, "Choose one"), ...kept.map(option).reverse());
+  byId("backup-kept-label").hidden = !kept.length;
 }
 
 function openDirectory(path) {
@@ -76,7 +88,8 @@ function showBackup(note, tone = "quiet") {
   const entries = listing ? entriesOfShownPath() : [];
   byId("backup-entries").replaceChildren(...entries.slice(0, entriesShown).map(entryRow));
   byId("backup-more").hidden = entries.length <= entriesShown;
-  setText(byId("backup-state"), note ?? `${counted(entries.length, "item")}, as of ${utc(listing.time_ms)}`, tone);
+  const older = listing?.older ? `. This is older than you asked for: ${listing.older}.` : "";
+  setText(byId("backup-state"), note ?? `${counted(entries.length, "item")}, as of ${utc(listing.time_ms)}${older}`, older ? "bad" : tone);
 }
 
 function readTypedPath() {
@@ -91,12 +104,13 @@ byId("backup-form").addEventListener("submit", (event) => {
   event.preventDefault();
   readTypedPath();
 });
-for (const button of byId("backup-times").children) {
-  button.addEventListener("click", () => {
-    byId("backup-time").value = button.value;
-    readTypedPath();
-  });
+function chooseTime({ currentTarget }) {
+  byId("backup-time").value = currentTarget.value;
+  readTypedPath();
 }
+
+for (const button of byId("backup-times").children) button.addEventListener("click", chooseTime);
+byId("backup-kept").addEventListener("change", chooseTime);
 byId("backup-more").addEventListener("click", () => {
   const first = entriesShown;
   entriesShown *= 4;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Cursor;
 
 use super::history::LineRecord;
+use super::record::RECORD_BYTES_MAX;
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
@@ -49,7 +50,7 @@ pub fn put_block(
 /// Fails with `Damaged` if the block is gone, or does not have its hash.
 pub fn read_block(target: &Target, block: &Block) -> Result<Content, BackupError> {
     let path = path_of(&block_name(target, block));
-    let mut bytes = target.read_all(&path)?;
+    let mut bytes = target.read_all(&path, block.bytes.next_multiple_of(PIECE_BYTES))?;
     bytes.truncate(block.bytes as usize);
     let content = Content::of_bytes(bytes);
     if content.sha256 != block.sha256 {
@@ -67,7 +68,7 @@ pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError
     let is_complete = name.split_once('-').is_some_and(|(_, tag)| tag.len() == 32);
     let Some(id) = Block::id_in(name).filter(|_| is_complete) else { return Ok(()) };
     let path = path_of(name);
-    let content = match target.read_all(&path) {
+    let content = match target.read_all(&path, RECORD_BYTES_MAX) {
         // It has expired since it was listed.
         Err(error) if error.is_damage() && !target.has(&path)? => return Ok(()),
         bytes => Content::of_bytes(bytes?),
@@ -88,7 +89,7 @@ pub fn remove_blocks(target: &Target, names: &[String]) -> Result<(), BackupErro
     target.storage.remove(&names.iter().map(|name| path_of(name)).collect::<Vec<_>>())
 }
 
-/// The blocks that the tree had when one of its lines began. The file has 8 bytes for each number, big-endian.
+/// The blocks that the tree had when one of its lines began, or in a kept state. The file has 8 bytes for each number, big-endian.
 pub struct FirstBlocks {
     /// All later blocks have higher ids.
     pub last_number: i64,
@@ -97,31 +98,26 @@ pub struct FirstBlocks {
 }
 
 impl FirstBlocks {
-    fn path(line: &LineRecord) -> String {
+    pub fn path(line: &LineRecord) -> String {
         format!("{}/blocks", line.directory(&DatabaseName::of_tree()))
     }
 
-    pub fn put(&self, target: &Target, line: &LineRecord) -> Result<(), BackupError> {
+    pub fn put(&self, target: &Target, path: &str, time_ms: i64) -> Result<(), BackupError> {
         let numbers = [&self.last_number].into_iter().chain(&self.ids);
-        let path = Self::path(line);
         let bytes: Vec<u8> = numbers.flat_map(|n| n.to_be_bytes()).collect();
         let hash = Content::of_bytes(bytes.clone()).sha256;
-        let sealed = target.seal(&path, &[&hash[..], &bytes].concat())?;
-        target.storage.put(&path, &mut Cursor::new(sealed), line.began_ms)
+        let sealed = target.seal(path, &[&hash[..], &bytes].concat())?;
+        target.storage.put(path, &mut Cursor::new(sealed), time_ms)
     }
 
     /// The file begins with the SHA-256 of its numbers, because a damaged list would cost blocks.
-    pub fn read(target: &Target, line: &LineRecord) -> Result<Self, BackupError> {
-        let path = Self::path(line);
-        let mut hash = target.read_all(&Self::path(line))?;
+    pub fn read(target: &Target, path: &str) -> Result<Self, BackupError> {
+        let mut hash = target.read_all(path, RECORD_BYTES_MAX)?;
         let bytes = hash.split_off(hash.len().min(32));
         let mut numbers = bytes.as_chunks().0.iter().copied().map(i64::from_be_bytes);
         match numbers.next().filter(|_| Content::of_bytes(bytes.clone()).sha256 == hash[..]) {
             Some(last_number) => Ok(Self { last_number, ids: numbers.collect() }),
-            None => Err(BackupError::Damaged {
-                place: target.place(&path),
-                why: "its hash is wrong".into(),
-            }),
+            None => Err(target.damaged(path, "its hash is wrong")),
         }
     }
 

@@ -9,17 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::history::{History, LineRecord};
-use crate::error::{BackupError, io_at};
+use super::kept::{KeptCopy, KeptState, Stage};
+use super::names::CATALOG_DIRECTORY;
+use super::old_formats;
+use super::record::{self, RECORD_BYTES_MAX};
+use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
 use litefs_py_logic::cluster::Claim;
 
-pub(super) const DIRECTORY: &str = ".catalog";
-
-/// The version of everything in a target. A target without blocks keeps format 1, which version 0.1.0 can write,
-/// too.
-const FORMAT: u32 = 2;
+/// The version of everything in a target. Format 3 has kept states, whose blocks a writer of format 2 would remove. Until
+/// the cluster keeps states, its catalog has nothing that format 2 lacks, and says so.
+const FORMAT: u32 = 3;
+const FORMAT_WITHOUT_KEPT_STATES: u32 = 2;
 
 /// The distance between two revisions that list all databases. The simulation sees more of them with a short period.
 const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
@@ -45,14 +48,17 @@ pub struct Summary {
     pub drill: Option<Drill>,
     /// When the last drill of all databases ended that found nothing wrong.
     pub proven_ms: Option<i64>,
-    /// Since when every writer has recorded moments. Version 0.1.0 records none, and drops this field.
-    #[serde(default)]
+    /// Since when every writer has recorded moments.
     pub moments_since_ms: Option<i64>,
     /// Where the members of the cluster listen.
-    #[serde(default)]
     pub addresses: Vec<String>,
-    #[serde(default)]
     pub drill_cursor: DrillCursor,
+    /// The states that outlive the lines, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<KeptState>,
+    /// The last midnight whose state has been looked for, and the one as of which kept states have expired.
+    pub midnight_ms: Option<i64>,
+    pub expiry_ms: Option<i64>,
 }
 
 /// How far the drills have read the blocks, by the numbers of their publication.
@@ -69,7 +75,6 @@ pub struct DrillCursor {
 pub struct Drill {
     pub ended_ms: i64,
     /// The target had everything up to this entry of the log when it began.
-    #[serde(default)]
     pub index: u64,
     pub node: String,
     pub failure: Option<String>,
@@ -134,6 +139,34 @@ impl Catalog {
         self.databases.get(name)?.live()
     }
 
+    pub(crate) fn copies(&self, name: &DatabaseName) -> &[KeptCopy] {
+        self.databases.get(name).map_or(&[], |history| &history.copies)
+    }
+
+    /// The last state up to this time that has been copied out of the lines.
+    pub(crate) fn kept_before(&self, at_ms: i64) -> Option<&KeptState> {
+        self.summary
+            .kept
+            .iter()
+            .rfind(|state| state.time_ms <= at_ms && state.stage == Stage::Copied)
+    }
+
+    pub fn named(&self, name: &str) -> Option<&KeptState> {
+        self.summary.kept.iter().find(|state| state.names.contains(name))
+    }
+
+    /// Whether some database of a kept state is known to be lost.
+    pub fn is_damaged(&self, state: &KeptState) -> bool {
+        let mut copies = self.databases.values().flat_map(|history| &history.copies);
+        match state.stage {
+            Stage::Pending => false,
+            Stage::Copied => copies.any(|copy| {
+                copy.is_of(state) && copy.sound_content().is_none_or(|content| content.lacks_blocks)
+            }),
+            Stage::Lost => true,
+        }
+    }
+
     /// The earliest time to which everything can be restored.
     pub fn restorable_from_ms(&self) -> Option<i64> {
         let first = self.databases.values().filter_map(|history| history.lines.first());
@@ -191,13 +224,11 @@ impl Catalog {
             .iter()
             .filter(|(name, _)| full == self.next || self.unwritten.contains(*name));
         let databases = listed.map(|(name, history)| (name.clone(), history.clone())).collect();
-        let tree = self.databases.get(&DatabaseName::of_tree());
-        let has_blocks = tree.is_some_and(|tree| tree.lines.iter().any(|line| line.has_blocks));
-        let format = if has_blocks { FORMAT } else { 1 };
+        let has_copies = self.databases.values().any(|history| !history.copies.is_empty());
+        let keeps_states = has_copies || !self.summary.kept.is_empty();
+        let format = if keeps_states { FORMAT } else { FORMAT_WITHOUT_KEPT_STATES };
         let revision = Revision { format, full, summary: self.summary.clone(), databases };
-        let json = serde_json::to_vec(&revision)
-            .map_err(|error| io_at("encoding", name.as_ref())(error.into()))?;
-        if !target.storage.create(&name, &target.seal(&name, &json)?)? {
+        if !target.storage.create(&name, &record::encode(target, &name, &revision)?)? {
             return Err(displaced(target));
         }
         // The name was also free if a later leader had used it, and removed it since.
@@ -218,7 +249,7 @@ impl Catalog {
 }
 
 fn path(number: u64) -> String {
-    format!("{DIRECTORY}/{number:016x}")
+    format!("{CATALOG_DIRECTORY}/{number:016x}")
 }
 
 fn displaced(target: &Target) -> BackupError {
@@ -226,21 +257,22 @@ fn displaced(target: &Target) -> BackupError {
 }
 
 fn revisions(target: &Target) -> Result<Vec<u64>, BackupError> {
-    let names = target.storage.list(DIRECTORY, "")?;
+    let names = target.storage.list(CATALOG_DIRECTORY, "")?;
     let names = names.iter().filter(|name| name.len() == 16);
     Ok(names.filter_map(|name| u64::from_str_radix(name, 16).ok()).collect())
 }
 
 fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> {
     let name = path(number);
-    let json = target.read_all(&name)?;
-    if serde_json::from_slice(&json).is_ok_and(|Format { format }| format > FORMAT) {
+    let json = target.read_all(&name, RECORD_BYTES_MAX)?;
+    if let Some(revision) = old_formats::revision(target, &name, &json)? {
+        return Ok(revision);
+    }
+    let Format { format } = record::decode(target, &name, &json)?;
+    if format > FORMAT {
         return Err(BackupError::Newer { place: target.place("") });
     }
-    serde_json::from_slice(&json).map_err(|error| BackupError::Damaged {
-        place: target.place(&name),
-        why: error.to_string(),
-    })
+    record::parse(target, &name, &json)
 }
 
 /// Fails if Litestream has written to the target itself, or to a directory for each database.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::kept::KeptCopy;
 use litefs_py_base::{DatabaseName, Incarnation, Position, Txid};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +28,6 @@ pub struct LineRecord {
     /// When the database was deleted, or excluded from the backup.
     pub ended_ms: Option<i64>,
     /// It is a line of a tree of format 2.
-    #[serde(default)]
     pub has_blocks: bool,
     /// Some of its blocks could not be sent, because they were lost. Each leader tries them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -46,6 +46,9 @@ pub struct History {
     pub lines: Vec<LineRecord>,
     /// Lines that began before this time have expired, but their files may not be removed yet.
     pub given_up_ms: Option<i64>,
+    /// What the kept states have of it, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<KeptCopy>,
 }
 
 impl History {

@@ -2,18 +2,23 @@
 //! positions from one moment, and so brings back a state that the cluster had (Rule 51).
 //!
 //! Moments are JSON files in `.catalog/moments/<hour>/`, named by their time. In a cluster with many databases a moment
-//! lists only what differs from a *base*, which is in the same directory.
+//! lists only what differs from a *base*, which is in the same directory and has its hash in its name. Each moment
+//! names the one before it, so that a missing one is noticed (Rule 171).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
+use std::ops::RangeInclusive;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
-use super::catalog::{Catalog, DIRECTORY};
-use crate::error::{BackupError, io_at};
+use super::catalog::Catalog;
+use super::names::CATALOG_DIRECTORY;
+use super::old_formats;
+use super::record::{self, RECORD_BYTES_MAX};
+use crate::error::BackupError;
 use crate::storage::Target;
-use litefs_py_base::{DatabaseName, Position};
+use litefs_py_base::{DatabaseName, Position, hex};
 
 pub const HOUR_MS: i64 = 3_600_000;
 
@@ -38,6 +43,10 @@ pub struct Moment {
     pub missing: BTreeSet<DatabaseName>,
     /// `backup.exclude` at that time.
     pub exclude: Vec<String>,
+    /// The path of the last moment that was written before it.
+    pub previous: Option<String>,
+    /// Until this time, the cluster had the state of the moment before, as far as `backup.interval` lets anybody know.
+    pub previous_until_ms: Option<i64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,10 +58,12 @@ struct Record {
     positions: BTreeMap<DatabaseName, Option<Position>>,
     missing: BTreeSet<DatabaseName>,
     exclude: Vec<String>,
+    previous: Option<String>,
+    previous_until_ms: Option<i64>,
 }
 
 fn hours_directory() -> String {
-    format!("{DIRECTORY}/moments")
+    format!("{CATALOG_DIRECTORY}/moments")
 }
 
 fn hour_of(time_ms: i64) -> String {
@@ -67,23 +78,47 @@ pub struct MomentWriter {
 }
 
 impl MomentWriter {
-    pub fn write(&mut self, target: &Target, moment: &Moment) -> Result<(), BackupError> {
-        let Moment { time_ms, index, positions: all, missing, exclude } = moment.clone();
+    /// Returns the moment's path.
+    pub fn write(&mut self, target: &Target, moment: Moment) -> Result<String, BackupError> {
+        let Moment {
+            time_ms,
+            index,
+            positions: all,
+            missing,
+            exclude,
+            previous,
+            previous_until_ms,
+        } = moment;
         let directory = format!("{}/{}", hours_directory(), hour_of(time_ms));
         self.base.take_if(|(path, _)| !path.starts_with(&directory));
         let mut positions = difference(self.base.as_ref().map(|(_, base)| base), &all);
         // A new base costs its size once, and a long difference costs its size with each moment.
         if positions.len() > WITHOUT_BASE_MAX.max(4 * all.len().isqrt()) {
-            let path = format!("{directory}/base-{:016x}", rand::random::<u64>());
-            put(target, &path, &all, time_ms)?;
+            let json = record::to_json(&directory, &all)?;
+            let path = format!("{directory}/{}", base_name(&json));
+            target.storage.put(&path, &mut Cursor::new(target.seal(&path, &json)?), time_ms)?;
             positions.clear();
             self.base = Some((path, all));
         }
         let suffix = if missing.is_empty() { "" } else { PARTIAL };
         let base = self.base.as_ref().map(|(path, _)| path.clone());
-        let record = Record { time_ms, index, base, positions, missing, exclude };
-        put(target, &format!("{directory}/{time_ms:015}-{index}{suffix}"), &record, time_ms)
+        let record = Record {
+            time_ms,
+            index,
+            base,
+            positions,
+            missing,
+            exclude,
+            previous,
+            previous_until_ms,
+        };
+        let path = format!("{directory}/{time_ms:015}-{index}{suffix}");
+        record::put(target, &path, &record, time_ms).map(|()| path)
     }
+}
+
+fn base_name(json: &[u8]) -> String {
+    format!("base-{}", hex(&Sha256::digest(json)))
 }
 
 fn difference(
@@ -95,72 +130,177 @@ fn difference(
     differing.map(|name| (name.clone(), all.get(name).copied())).collect()
 }
 
-fn put(
-    target: &Target,
-    path: &str,
-    value: &impl Serialize,
-    time_ms: i64,
-) -> Result<(), BackupError> {
-    let json = serde_json::to_vec(value)
-        .map_err(|error| io_at("encoding", path.as_ref())(error.into()))?;
-    target.storage.put(path, &mut Cursor::new(target.seal(path, &json)?), time_ms)
+/// Why a search has not taken a moment.
+#[derive(Debug)]
+pub enum Passed {
+    /// The target lacks its states of these databases. They are unknown if the search has not read it.
+    Lacks(BTreeSet<DatabaseName>),
+    Damaged(String),
 }
 
-fn read<T: DeserializeOwned>(target: &Target, path: &str) -> Result<T, BackupError> {
-    serde_json::from_slice(&target.read_all(path)?)
-        .map_err(|error| BackupError::Damaged { place: target.place(path), why: error.to_string() })
+/// The last moment up to some time that lacks none of the needed databases.
+#[derive(Debug, Default)]
+pub struct Search {
+    pub moment: Option<Moment>,
+    /// The later ones up to that time, with their times. The newest comes first.
+    pub passed: Vec<(i64, Passed)>,
 }
 
-impl Moment {
-    /// The last moment up to `until_ms` that lacks none of the needed databases.
-    pub fn last(
+impl Search {
+    /// The search of a restore. It finds nothing for a time whose lines may have expired.
+    pub fn new(
+        target: &Target,
+        catalog: &Catalog,
+        at_ms: Option<i64>,
+        is_needed: &dyn Fn(&DatabaseName) -> bool,
+    ) -> Result<Self, BackupError> {
+        match at_ms.unwrap_or(i64::MAX) {
+            ms if ms < catalog.summary.horizon_ms => Ok(Self::default()),
+            ms => Self::until(target, catalog, ms, is_needed),
+        }
+    }
+
+    pub fn until(
         target: &Target,
         catalog: &Catalog,
         until_ms: i64,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
-    ) -> Result<Option<Self>, BackupError> {
-        let Some(since_ms) = catalog.summary.moments_since_ms else { return Ok(None) };
-        let is_within = |hour: &&String| {
-            hour.parse().is_ok_and(|hour| (since_ms / HOUR_MS..=until_ms / HOUR_MS).contains(&hour))
-        };
-        let mut partial_read = 0;
-        for hour in target.storage.list(&hours_directory(), "")?.iter().filter(is_within).rev() {
-            let directory = format!("{}/{hour}", hours_directory());
-            let names = target.storage.list(&directory, "")?;
-            let is_wanted = |name: &&String| {
-                time_of(name).is_some_and(|ms| (since_ms..=until_ms).contains(&ms))
-            };
-            for name in names.iter().filter(is_wanted).rev() {
-                let is_partial = name.ends_with(PARTIAL);
-                partial_read += usize::from(is_partial);
-                if is_partial && partial_read > PARTIAL_READ_MAX {
+    ) -> Result<Self, BackupError> {
+        let mut passed = Vec::new();
+        let Some(since_ms) = catalog.summary.moments_since_ms else { return Ok(Self::default()) };
+        let times = since_ms..=until_ms;
+        for hour in hours(target, &times)?.iter().rev() {
+            for (time_ms, path) in moments_of(target, hour, &times)?.into_iter().rev() {
+                if path.ends_with(PARTIAL) && passed.len() >= PARTIAL_READ_MAX {
+                    passed.push((time_ms, Passed::Lacks(BTreeSet::new())));
                     continue;
                 }
-                let record: Record = read(target, &format!("{directory}/{name}"))?;
-                if !record.missing.iter().any(is_needed) {
-                    return Self::of(target, record).map(Some);
-                }
+                let why = match Moment::read(target, catalog, &path) {
+                    Ok(moment) if moment.missing.iter().any(is_needed) => {
+                        Passed::Lacks(moment.missing)
+                    }
+                    Ok(moment) => return Ok(Self { moment: Some(moment), passed }),
+                    Err(error) if error.is_damage() => Passed::Damaged(error.to_string()),
+                    Err(error) => return Err(error),
+                };
+                passed.push((time_ms, why));
+            }
+        }
+        Ok(Self { moment: None, passed })
+    }
+}
+
+/// The directories of the hours that can have moments of these times, in order.
+fn hours(target: &Target, times: &RangeInclusive<i64>) -> Result<Vec<String>, BackupError> {
+    let wanted = times.start() / HOUR_MS..=times.end() / HOUR_MS;
+    let mut hours = target.storage.list(&hours_directory(), "")?;
+    hours.retain(|hour| hour.parse().is_ok_and(|hour| wanted.contains(&hour)));
+    Ok(hours.iter().map(|hour| format!("{}/{hour}", hours_directory())).collect())
+}
+
+/// The times and paths of the moments in the directory of an hour, in order.
+fn moments_of(
+    target: &Target,
+    hour: &str,
+    times: &RangeInclusive<i64>,
+) -> Result<Vec<(i64, String)>, BackupError> {
+    let paths = target.storage.list(hour, "")?.into_iter().map(|name| format!("{hour}/{name}"));
+    Ok(paths
+        .filter_map(|path| Some((time_of(&path).filter(|ms| times.contains(ms))?, path)))
+        .collect())
+}
+
+/// The path of the last moment in the target, whether it can be read or not.
+pub fn newest_moment(target: &Target) -> Result<Option<String>, BackupError> {
+    let times = 0..=i64::MAX;
+    for hour in hours(target, &times)?.iter().rev() {
+        let mut moments = moments_of(target, hour, &times)?;
+        // A partial moment can have a complete one of the same time.
+        moments.sort_by_key(|(time_ms, path)| (*time_ms, !path.ends_with(PARTIAL)));
+        if let Some((_, path)) = moments.pop() {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+impl Moment {
+    /// The newest moment, whether it is complete or not.
+    pub fn newest(target: &Target, catalog: &Catalog) -> Result<Option<Self>, BackupError> {
+        newest_moment(target)?.map(|path| Self::read(target, catalog, &path)).transpose()
+    }
+
+    pub(crate) fn first_after(
+        target: &Target,
+        catalog: &Catalog,
+        after_ms: i64,
+    ) -> Result<Option<Self>, BackupError> {
+        let Some(since_ms) = catalog.summary.moments_since_ms else { return Ok(None) };
+        let times = since_ms.max(after_ms.saturating_add(1))..=i64::MAX;
+        for hour in hours(target, &times)? {
+            if let Some((_, path)) = moments_of(target, &hour, &times)?.first() {
+                return Self::read(target, catalog, path).map(Some);
             }
         }
         Ok(None)
     }
 
+    fn read(target: &Target, catalog: &Catalog, path: &str) -> Result<Self, BackupError> {
+        let json = target.read_all(path, RECORD_BYTES_MAX)?;
+        let Some(record) = old_formats::moment(target, path, &json)? else {
+            return Self::of(target, record::decode(target, path, &json)?);
+        };
+        let moment = Self::of(target, record)?;
+        if Some(moment.time_ms) != time_of(path) {
+            return Err(target.damaged(path, "its time is not that of its name"));
+        }
+        if moment.time_ms > catalog.summary.horizon_ms {
+            let names = || moment.positions.keys().filter(|name| !moment.missing.contains(*name));
+            let check = |catalog: &Catalog| {
+                old_formats::check_names(target, path, names(), |name| {
+                    catalog.databases().contains_key(name)
+                })
+            };
+            // The moment may be newer than the catalog.
+            check(catalog).or_else(|_| check(&Catalog::read(target)?))?;
+        }
+        Ok(moment)
+    }
+
     fn of(target: &Target, record: Record) -> Result<Self, BackupError> {
-        let Record { time_ms, index, base, positions: changes, missing, exclude } = record;
-        let base = base.map(|path| read::<Positions>(target, &path)).transpose()?;
-        let mut positions = base.unwrap_or_default();
+        let Record {
+            time_ms,
+            index,
+            base,
+            positions: changes,
+            missing,
+            exclude,
+            previous,
+            previous_until_ms,
+        } = record;
+        let mut positions =
+            base.map(|path| read_base(target, &path)).transpose()?.unwrap_or_default();
         for (name, position) in changes {
             match position {
                 Some(position) => positions.insert(name, position),
                 None => positions.remove(&name),
             };
         }
-        Ok(Self { time_ms, index, positions, missing, exclude })
+        Ok(Self { time_ms, index, positions, missing, exclude, previous, previous_until_ms })
     }
 }
 
-/// `None`: this is a base, or a file that is still being written.
-fn time_of(name: &str) -> Option<i64> {
+fn read_base(target: &Target, path: &str) -> Result<Positions, BackupError> {
+    let json = target.read_all(path, RECORD_BYTES_MAX)?;
+    if !path.ends_with(&base_name(&json)) && !old_formats::is_base(path) {
+        return Err(target.damaged(path, "its hash is wrong"));
+    }
+    record::parse(target, path, &json)
+}
+
+/// The time in the path of a moment. `None`: this is a base, or a file that is still being written.
+pub fn time_of(path: &str) -> Option<i64> {
+    let name = path.rsplit('/').next()?;
     let (time_ms, index) = name.trim_end_matches(PARTIAL).split_once('-')?;
     index.parse::<u64>().ok().and(time_ms.parse().ok())
 }

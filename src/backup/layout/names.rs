@@ -6,6 +6,8 @@ use litefs_py_base::date::{parse_utc, rfc3339};
 use litefs_py_base::{Checksum, Position, Txid};
 use litefs_py_logic::ltx::{Header, LitestreamDecoder};
 
+pub(super) const CATALOG_DIRECTORY: &str = ".catalog";
+
 /// How many levels have changes.
 pub const LEVELS: u8 = 4;
 
@@ -54,7 +56,7 @@ impl FileName {
 
     /// The path of the file in the target. `directory` is the directory of its line.
     pub fn path(&self, target: &Target, directory: &str) -> String {
-        let level = target.storage.level(self.level);
+        let level = target.level_names.of(self.level);
         format!("{directory}/{level}/{:016x}-{:016x}.ltx", self.first.0, self.last.0)
     }
 }
@@ -68,7 +70,7 @@ pub fn files_of(
 ) -> Result<Vec<FileName>, BackupError> {
     let after = format!("{:016x}", after.0.saturating_add(1));
     let names =
-        target.storage.list(&format!("{directory}/{}", target.storage.level(level)), &after)?;
+        target.storage.list(&format!("{directory}/{}", target.level_names.of(level)), &after)?;
     Ok(names.iter().filter_map(|name| FileName::parse(level, name)).collect())
 }
 

@@ -4,25 +4,22 @@
 //! if the checksum is wrong at the end, the restore begins again with an empty file.
 
 use std::fs;
-use std::io::BufReader;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::pages::Pages;
 use super::partial::Partial;
 use super::plan::Plan;
 use crate::error::{BackupError, io_at};
 use crate::layout::header_of;
-use crate::scratch::check_room;
-use crate::storage::{ALL, Reader, Target};
-use litefs_py_logic::ltx::LitestreamDecoder;
+use crate::scratch::{check_room, prepare_directory};
+use crate::storage::Target;
 use litefs_py_store::beside;
 
 /// How many bytes of pages are written between two bookmarks.
 const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;
-
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// Where a restore resumes: in this file of the target, after this page, which ends at this offset.
 #[derive(Serialize, Deserialize)]
@@ -66,6 +63,30 @@ pub fn download(
     done
 }
 
+/// A restored database in a node's directory for temporary files. It is removed when this is dropped.
+pub struct ScratchCopy(PathBuf);
+
+impl ScratchCopy {
+    pub fn download(target: &Target, plan: &Plan, scratch: &Path) -> Result<Self, BackupError> {
+        prepare_directory(scratch, plan.bytes())?;
+        let copy = Self(scratch.join(format!("restored-{:016x}", rand::random::<u64>())));
+        download(target, plan, copy.path(), &|_| {}).map(|_| copy)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for ScratchCopy {
+    fn drop(&mut self) {
+        for suffix in ["", ".bookmark"] {
+            // Best effort: a node empties the directory when it starts.
+            let _ = fs::remove_file(beside(&self.0, suffix));
+        }
+    }
+}
+
 impl Download<'_> {
     fn resume_or_begin(&mut self) -> Result<u64, BackupError> {
         self.partial.scan().map_err(io_at("reading", self.path))?;
@@ -91,9 +112,7 @@ impl Download<'_> {
 
     fn resume(&mut self, Bookmark { file, pgno, offset }: &Bookmark) -> Result<(), BackupError> {
         let header = header_of(self.target, file)?;
-        let reader =
-            BufReader::with_capacity(BUFFER_BYTES, self.target.read(file, *offset..ALL.end)?);
-        self.apply(file, LitestreamDecoder::resume(reader, header, *offset, *pgno))
+        self.apply(file, Pages::resume(self.target, file, header, *pgno, *offset)?)
     }
 
     /// Applies the rest of the plan, and checks the result.
@@ -101,14 +120,7 @@ impl Download<'_> {
         let target = self.target;
         let plan = self.plan;
         for file in plan.files.iter().skip(first) {
-            let decoder = LitestreamDecoder::new(BufReader::with_capacity(
-                BUFFER_BYTES,
-                target.read(file, ALL)?,
-            ));
-            self.apply(
-                file,
-                decoder.map_err(|error| BackupError::decoding(target.place(file), &error))?,
-            )?;
+            self.apply(file, Pages::open(target, file)?)?;
         }
         let found = self.partial.checksum().0;
         let expected = plan.position.checksum.0;
@@ -123,29 +135,22 @@ impl Download<'_> {
         Ok(())
     }
 
-    fn apply(
-        &mut self,
-        file: &str,
-        mut decoder: LitestreamDecoder<BufReader<Reader>>,
-    ) -> Result<(), BackupError> {
-        let decoding = |error| BackupError::decoding(self.target.place(file), &error);
+    fn apply(&mut self, file: &str, mut pages: Pages) -> Result<(), BackupError> {
         let writing = io_at("writing", self.path);
         let mut page = Vec::new();
         let mut unmarked_bytes = 0;
-        while let Some(pgno) = decoder.next_page(&mut page).map_err(decoding)? {
+        while let Some(pgno) = pages.next(&mut page)? {
             self.partial.write(pgno, &page).map_err(&writing)?;
             unmarked_bytes += page.len();
             if unmarked_bytes >= BOOKMARK_PERIOD_BYTES {
                 unmarked_bytes = 0;
                 self.partial.flush().map_err(&writing)?;
-                let bookmark = Bookmark { file: file.to_owned(), pgno, offset: decoder.offset() };
+                let bookmark = Bookmark { file: file.to_owned(), pgno, offset: pages.offset() };
                 write_bookmark(&self.bookmark_path, &bookmark).map_err(&writing)?;
                 (self.progress)(self.partial.bytes());
             }
         }
-        let pages = decoder.header().commit;
-        decoder.finish().map_err(decoding)?;
-        self.partial.resize(pages).map_err(&writing)
+        self.partial.resize(pages.header.commit).map_err(&writing)
     }
 }
 

@@ -2,9 +2,13 @@
 
 mod download;
 mod joint_plan;
+mod pages;
 mod partial;
 mod plan;
+mod shortfall;
 
-pub use download::download;
+pub use download::{ScratchCopy, download};
 pub use joint_plan::JointPlan;
+pub use pages::Pages;
 pub use plan::{Plan, Wanted};
+pub use shortfall::{Offer, TOLERANCE_MS, Verdict};

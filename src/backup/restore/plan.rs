@@ -1,11 +1,18 @@
 //! Which files a restore needs: a line's whole copy, then from each level the files that continue it, the highest level
 //! first. A missing file is an error, never an older state.
 
+use super::pages::Pages;
 use crate::error::BackupError;
-use crate::layout::{Catalog, FileName, LEVELS, LineRecord, files_of, header_of, position_after};
+use crate::layout::{
+    Catalog, FileName, KeptState, LEVELS, LineRecord, files_of, header_of, position_after,
+};
 use crate::storage::Target;
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
+
+/// A larger size is believed only if more than the header of the last file has it. A wrong bit there would otherwise be
+/// reported as a lack of room.
+const UNCHECKED_BYTES_MAX: u64 = 64 << 20;
 
 /// What is to be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +73,58 @@ impl Plan {
         Self::in_line(target, database, line, wanted)
     }
 
+    /// A state that a moment names. The moment was written after it, so the target is damaged if it lacks that state.
+    pub(crate) fn of_moment(
+        target: &Target,
+        catalog: &Catalog,
+        database: &DatabaseName,
+        position: Position,
+    ) -> Result<Self, BackupError> {
+        let wanted = Wanted::Position(position.txid, Some(position.checksum));
+        let find = |catalog: &Catalog| match Self::new(target, catalog, database, wanted) {
+            Err(BackupError::NoPosition { .. } | BackupError::NoBackup(_)) => Ok(None),
+            plan => plan.map(Some),
+        };
+        if let Some(plan) = find(catalog)? {
+            return Ok(plan);
+        }
+        // The moment may be newer than the catalog.
+        find(&Catalog::read(target)?)?.ok_or_else(|| {
+            let why = format!("its state {position} is gone; an earlier time may be intact");
+            target.damaged(database.as_str(), why)
+        })
+    }
+
+    /// `None`: the state does not have this database.
+    pub(crate) fn of_kept(
+        target: &Target,
+        catalog: &Catalog,
+        database: &DatabaseName,
+        state: &KeptState,
+    ) -> Result<Option<Self>, BackupError> {
+        let chain = catalog.copies(database);
+        let Some(last) = chain.iter().position(|copy| copy.is_of(state)) else { return Ok(None) };
+        let Some(content) = &chain[last].content else {
+            let why = format!("its copy of {} could not be made", utc(state.time_ms));
+            return Err(target.damaged(database.as_str(), why));
+        };
+        let mut files = Vec::new();
+        for content in chain[..=last].iter().filter_map(|copy| copy.content.as_ref()) {
+            if content.is_whole {
+                files.clear();
+            }
+            files.push(content.pages_path());
+        }
+        let (page_size, pages) = (content.page_size, content.pages);
+        Ok(Some(Self {
+            files,
+            position: chain[last].position,
+            time_ms: state.time_ms,
+            page_size,
+            pages,
+        }))
+    }
+
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_size)
     }
@@ -77,14 +136,19 @@ impl Plan {
         wanted: Wanted,
     ) -> Result<Self, BackupError> {
         let directory = line.directory(database);
+        let target = &target.for_line(&directory)?;
         let files = match chain(target, &directory, line, wanted) {
             // The listing of a directory may skip a file that is added meanwhile, and show the next (readdir(3)).
             Err(BackupError::Gap { .. }) => chain(target, &directory, line, wanted),
             files => files,
         }?;
-        let header = header_of(target, files.last().map_or("", String::as_str))?;
+        let last = files.last().map_or("", String::as_str);
+        let header = header_of(target, last)?;
+        if u64::from(header.commit) * u64::from(header.page_size) > UNCHECKED_BYTES_MAX {
+            check_size(target, last)?;
+        }
         let position = position_after(&header);
-        // Files without encryption, and those of version 0.1.0, do not say to which database they belong.
+        // A file may not say to which database it belongs.
         if position.txid == line.position.txid && position != line.position {
             let why = format!("it results in {position}, and the catalog has {}", line.position);
             return Err(BackupError::Damaged { place: target.place(&directory), why });
@@ -97,6 +161,16 @@ impl Plan {
             pages: header.commit,
         })
     }
+}
+
+/// The first page of a database has its size at offset 28 ("Database File Format", 1.3). A file that has no such page is
+/// read up to its checksum.
+fn check_size(target: &Target, path: &str) -> Result<(), BackupError> {
+    let mut pages = Pages::open(target, path)?;
+    let mut page = Vec::new();
+    let has_size = pages.next(&mut page)? == Some(1)
+        && page.get(28..32) == Some(&pages.header.commit.to_be_bytes());
+    if has_size { Ok(()) } else { pages.finish() }
 }
 
 fn chain(

@@ -17,7 +17,7 @@ use ureq::{Agent, Body, SendBody};
 
 use super::address::Address;
 use super::credentials::credentials;
-use super::interface::{ALL, Content, Reader, Storage};
+use super::interface::{ALL, Content, LevelNames, Reader, Storage};
 use super::retry::{Patience, Retries, is_transient_answer, is_transient_error};
 use super::service_error::ServiceError;
 use super::signature::Request;
@@ -229,8 +229,14 @@ impl Bucket {
             let short = found.filter_map(|key| key.strip_prefix(prefix));
             names.extend(short.map(|name| name.trim_end_matches('/').to_owned()));
             let next = find(xml.root(), "NextContinuationToken").and_then(|node| node.text());
+            let is_truncated = find(xml.root(), "IsTruncated").and_then(|node| node.text());
             match next {
                 Some(next) if !next.is_empty() => next.clone_into(&mut token),
+                // A service that knows only the first version of ListObjects gives no token.
+                _ if is_truncated.map(str::trim) == Some("true") => {
+                    let why = "the service cuts the list short, and does not support ListObjectsV2";
+                    return Err(self.failed("listing", prefix, &why));
+                }
                 _ => return Ok(names),
             }
         }
@@ -332,8 +338,8 @@ impl Storage for Bucket {
         Some(Arc::new(Self { patience: Some(patience), ..self.clone() }))
     }
 
-    fn level(&self, level: u8) -> String {
-        format!("{level:04x}")
+    fn level_names(&self) -> LevelNames {
+        LevelNames::OfBucket
     }
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError> {

@@ -6,7 +6,7 @@
 //! notices a file that was truncated.
 //!
 //! The salt also binds the file to its database. It has 16 random bytes, 8 that mark it as bound, and 8 that depend on
-//! its directory; the last two parts are HMACs. Version 0.1.0 wrote 32 random bytes, and reads both kinds.
+//! its directory; the last two parts are HMACs. A salt without the mark is all random, and binds nothing.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -17,7 +17,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::error::{BackupError, io_at};
+use super::credentials::read_secret;
+use crate::error::BackupError;
 use litefs_py_base::{hex, text};
 
 pub const MAGIC: &[u8; 8] = b"LFPYENC1";
@@ -37,7 +38,7 @@ pub struct Key(String);
 impl Key {
     pub fn read(path: &Path) -> Result<Self, BackupError> {
         let wrong = |why: String| BackupError::KeyFile { path: path.to_owned(), why };
-        let bytes = std::fs::read(path).map_err(io_at("reading", path))?;
+        let bytes = read_secret(path)?;
         let text = text::token(&bytes).map_err(|_| wrong("it is not one line of ASCII".into()))?;
         if text.len() < KEY_CHARACTERS_MIN {
             return Err(wrong(format!("it has fewer than {KEY_CHARACTERS_MIN} characters")));

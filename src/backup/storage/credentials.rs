@@ -1,16 +1,33 @@
 //! Finds the credentials for S3.
 
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
 use super::signature::Credentials;
 use crate::error::{BackupError, io_at};
 use litefs_py_base::config::BackupTarget;
 use litefs_py_base::text;
 
+const SECRET_BYTES_MAX: u64 = 1 << 20;
+
+/// Reads a file with a key or with credentials. A device that never ends is refused.
+pub fn read_secret(path: &Path) -> Result<Vec<u8>, BackupError> {
+    let mut bytes = Vec::new();
+    let read =
+        File::open(path).and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(io_at("reading", path))? as u64 > SECRET_BYTES_MAX {
+        return Err(io_at("reading", path)(io::Error::other("it is larger than 1 MiB")));
+    }
+    Ok(bytes)
+}
+
 /// From the file that the settings name, or from the environment.
 pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> {
     let text = match &settings.credentials {
         Some(path) => {
-            let decode = |bytes: Vec<u8>| text::decode(&bytes).map_err(std::io::Error::other);
-            Some(std::fs::read(path).and_then(decode).map_err(io_at("reading", path))?)
+            let text = text::decode(&read_secret(path)?).map_err(io::Error::other);
+            Some(text.map_err(io_at("reading", path))?)
         }
         None => None,
     };

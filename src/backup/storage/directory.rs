@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 
-use super::interface::{Content, Reader, Storage};
+use super::interface::{Content, LevelNames, Reader, Storage};
 use crate::error::{BackupError, io_at};
 use litefs_py_base::durable;
 
@@ -59,8 +60,8 @@ impl Storage for Directory {
         format!("file://{}", self.path(name).display())
     }
 
-    fn level(&self, level: u8) -> String {
-        format!("ltx/{level}")
+    fn level_names(&self) -> LevelNames {
+        LevelNames::OfDirectory
     }
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError> {
@@ -90,13 +91,20 @@ impl Storage for Directory {
         let give_name =
             |from: &Path| match renameat_with(CWD, from, CWD, &path, RenameFlags::NOREPLACE) {
                 // The file system lacks this flag, as NFS does (rename(2)). A link replaces nothing either.
-                Err(rustix::io::Errno::INVAL) => {
-                    fs::hard_link(from, &path).and_then(|()| fs::remove_file(from))
-                }
+                Err(Errno::INVAL) => match rustix::fs::link(from, &path) {
+                    // link(2) has these errors for a file system without hard links.
+                    Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) => {
+                        Err(io::ErrorKind::Unsupported.into())
+                    }
+                    linked => linked.map_err(io::Error::from).and_then(|()| fs::remove_file(from)),
+                },
                 renamed => Ok(renamed?),
             };
         match write(&path, &mut bytes, None, give_name) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                Err(BackupError::NoExclusiveName { path: self.0.clone() })
+            }
             written => written.map(|()| true).map_err(io_at("writing", &path)),
         }
     }

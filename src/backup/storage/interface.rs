@@ -17,6 +17,22 @@ pub trait Content: Read + Seek {}
 
 impl<T: Read + Seek> Content for T {}
 
+/// Litestream has two ways to name the directory of a level in a line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LevelNames {
+    OfDirectory,
+    OfBucket,
+}
+
+impl LevelNames {
+    pub fn of(self, level: u8) -> String {
+        match self {
+            Self::OfDirectory => format!("ltx/{level}"),
+            Self::OfBucket => format!("{level:04x}"),
+        }
+    }
+}
+
 /// Names are paths with slashes. A file appears whole or not at all. A write that failed may still take effect.
 pub trait Storage: Send + Sync {
     /// The URL of a name, as people and Litestream write it.
@@ -27,8 +43,8 @@ pub trait Storage: Send + Sync {
         None
     }
 
-    /// The directory of a level in a line: Litestream has two ways to name it.
-    fn level(&self, level: u8) -> String;
+    /// How Litestream expects the levels to be named here.
+    fn level_names(&self) -> LevelNames;
 
     /// The sorted names in a directory that come after `after`. The list is empty if there is no such directory.
     fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError>;

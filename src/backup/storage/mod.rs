@@ -14,5 +14,5 @@ mod xml;
 
 pub use interface::{ALL, Reader};
 #[cfg(test)]
-pub use interface::{Content, Storage};
+pub use interface::{Content, LevelNames, Storage};
 pub use opened::Target;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::bucket::Bucket;
 use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
 use super::directory::Directory;
-use super::interface::{ALL, Reader, Storage};
+use super::interface::{ALL, LevelNames, Reader, Storage};
 use super::retry::Patience;
 use crate::error::{BackupError, io_at};
 use litefs_py_base::config::BackupTarget;
@@ -16,6 +16,7 @@ use litefs_py_base::config::BackupTarget;
 pub struct Target {
     pub(crate) storage: Arc<dyn Storage>,
     key: Option<Key>,
+    pub(crate) level_names: LevelNames,
 }
 
 impl Target {
@@ -26,23 +27,42 @@ impl Target {
         } else {
             Arc::new(Directory::of(&settings.url)?)
         };
-        Ok(Self { storage, key: settings.key_file.as_deref().map(Key::read).transpose()? })
+        Ok(Self {
+            key: settings.key_file.as_deref().map(Key::read).transpose()?,
+            ..Self::of(storage)
+        })
     }
 
-    #[cfg(test)]
-    pub fn of(storage: Arc<dyn Storage>) -> Self {
-        Self { storage, key: None }
+    pub(crate) fn of(storage: Arc<dyn Storage>) -> Self {
+        Self { level_names: storage.level_names(), storage, key: None }
+    }
+
+    /// The same target, for reading one line. That may have been copied here from the other kind of storage.
+    pub(crate) fn for_line(&self, directory: &str) -> Result<Self, BackupError> {
+        let found = self.storage.list(directory, "")?;
+        let is_used = |names: &LevelNames| {
+            found.iter().any(|name| names.of(9).split('/').next() == Some(name))
+        };
+        let all = [self.level_names, LevelNames::OfDirectory, LevelNames::OfBucket];
+        Ok(Self {
+            level_names: all.into_iter().find(is_used).unwrap_or(self.level_names),
+            ..self.clone()
+        })
     }
 
     /// The same target, with requests that are retried for minutes.
     #[must_use]
     pub fn patient(self, patience: Patience) -> Self {
-        Self { storage: self.storage.patient(patience).unwrap_or(self.storage), key: self.key }
+        Self { storage: self.storage.patient(patience).unwrap_or(self.storage), ..self }
     }
 
     /// The URL of a file or a directory.
     pub fn place(&self, name: &str) -> String {
         self.storage.place(name)
+    }
+
+    pub(crate) fn damaged(&self, name: &str, why: impl std::fmt::Display) -> BackupError {
+        BackupError::Damaged { place: self.place(name), why: why.to_string() }
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -80,8 +100,13 @@ impl Target {
         Ok(Box::new(opener.take(range.end - range.start)))
     }
 
-    pub(crate) fn read_all(&self, name: &str) -> Result<Vec<u8>, BackupError> {
-        self.to_end(name, self.read(name, ALL)?)
+    /// A file that is larger than `bytes_max` is damaged, and is not read to its end.
+    pub(crate) fn read_all(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, BackupError> {
+        let bytes = self.to_end(name, Box::new(self.read(name, ALL)?.take(bytes_max + 1)))?;
+        if bytes.len() as u64 > bytes_max {
+            return Err(self.damaged(name, format!("it is larger than {bytes_max} bytes")));
+        }
+        Ok(bytes)
     }
 
     pub(crate) fn has(&self, name: &str) -> Result<bool, BackupError> {
@@ -105,8 +130,7 @@ impl Target {
     }
 
     fn read_stored(&self, name: &str, range: Range<u64>) -> Result<Reader, BackupError> {
-        let gone = || BackupError::Damaged { place: self.place(name), why: "it is gone".into() };
-        self.storage.read(name, range)?.ok_or_else(gone)
+        self.storage.read(name, range)?.ok_or_else(|| self.damaged(name, "it is gone"))
     }
 
     fn to_end(&self, name: &str, mut reader: Reader) -> Result<Vec<u8>, BackupError> {

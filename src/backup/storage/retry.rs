@@ -5,6 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::service_error::ServiceError;
+
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const RETRIES_MAX: u32 = 5;
 
@@ -51,11 +53,13 @@ fn delay(count: u32, elapsed: Duration, is_patient: bool) -> Option<Duration> {
     goes_on.then(|| DELAY_MAX.min(FIRST_DELAY * 2_u32.saturating_pow(count)))
 }
 
-/// Whether the service, or a gateway before it, may answer otherwise next time. S3 answers 400 with the code
-/// `RequestTimeout` when the body of a request stalls.
+/// Whether the service, or a gateway before it, may answer otherwise next time. S3 answers 400 with `RequestTimeout` when
+/// the body of a request stalls, and 409 with `ConditionalRequestConflict` when two conditional writes meet. A copy and
+/// the completion of an upload can fail after they have been answered with 200.
 pub fn is_transient_answer(status: u16, body: &str) -> bool {
     matches!(status, 408 | 429 | 500 | 502 | 503 | 504)
-        || body.contains("<Code>RequestTimeout</Code>")
+        || (body.contains("<Error>")
+            && ServiceError::parse(body).is_some_and(|error| error.is_transient()))
 }
 
 /// rustls reports a certificate that it does not trust as `InvalidData`.
@@ -71,6 +75,21 @@ pub fn is_transient_error(error: &ureq::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_code_of_an_error_decides_on_a_retry_whatever_the_status() {
+        for (status, code, is_transient) in [
+            (400, "RequestTimeout", true),
+            (409, "ConditionalRequestConflict", true),
+            (200, "InternalError", true),
+            (200, "SlowDown", true),
+            (409, "BucketNotEmpty", false),
+            (403, "AccessDenied", false),
+        ] {
+            let body = format!("<?xml version=\"1.0\"?>\n\n<Error><Code>{code}</Code></Error>");
+            assert_eq!(is_transient_answer(status, &body), is_transient, "{code}");
+        }
+    }
 
     #[test]
     fn a_patient_request_outlasts_ten_minutes_and_another_one_seconds() {

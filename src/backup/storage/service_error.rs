@@ -16,7 +16,7 @@ pub struct ServiceError {
 impl ServiceError {
     /// `None`: the body is not XML, like the page of a gateway.
     pub fn parse(body: &str) -> Option<Self> {
-        let xml = Document::parse(body).ok()?;
+        let xml = Document::parse(body.trim_start()).ok()?;
         let part = |name| find(xml.root(), name).and_then(|node| node.text()).unwrap_or_default();
         let message = part("Message").split_whitespace().collect::<Vec<_>>().join(" ");
         Some(Self { code: part("Code").to_owned(), message })
@@ -24,6 +24,17 @@ impl ServiceError {
 
     pub fn is_missing_bucket(&self) -> bool {
         self.code.trim() == "NoSuchBucket"
+    }
+
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self.code.trim(),
+            "RequestTimeout"
+                | "ConditionalRequestConflict"
+                | "InternalError"
+                | "SlowDown"
+                | "ServiceUnavailable"
+        )
     }
 
     /// What to do about it.

@@ -14,11 +14,11 @@ use litefs_py_blocks::{Block, Content};
 
 /// Each state that the tree has had, with its blocks.
 #[derive(Default)]
-struct States(Mutex<Vec<(Position, Vec<Block>)>>);
+pub struct States(Mutex<Vec<(Position, Vec<Block>)>>);
 
 impl States {
     /// One transaction adds a block. The first block stays for good, and so does the last one before the new one.
-    fn change(&self, world: &World, leader: &Leader) {
+    pub fn change(&self, world: &World, leader: &Leader) {
         leader.node.view.lock().write(&DatabaseName::of_tree(), 4, world.pass(1));
         let position = leader.positions()[&DatabaseName::of_tree()];
         let mut view = leader.node.view.lock();
@@ -28,7 +28,9 @@ impl States {
             view.blocks.remove(1);
         }
         view.blocks.push((block, content));
-        self.0.lock().push((position, view.blocks.iter().map(|(block, _)| *block).collect()));
+        let blocks: Vec<_> = view.blocks.iter().map(|(block, _)| *block).collect();
+        view.blocks_by_tree.insert(position.checksum, blocks.clone());
+        self.0.lock().push((position, blocks));
     }
 
     /// Every state that the backup offers for one of the last days has all of its blocks.

@@ -1,8 +1,9 @@
 //! A cluster as one of its leaders sees it. A leader that was replaced hears nothing new.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,7 +13,7 @@ use crate::{
     BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
     agreed_offset_ms,
 };
-use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
+use litefs_py_base::{Checksum, ClusterVersion, DatabaseName, Incarnation, Position, Txid};
 use litefs_py_blocks::{Block, Content};
 use litefs_py_logic::ltx::page_checksum;
 use litefs_py_store::PageSet;
@@ -22,16 +23,25 @@ const PAGE_SIZE: u32 = 512;
 #[derive(Clone)]
 pub struct Database {
     version: Version,
-    /// Each page repeats one number.
+    /// Each page is made of one number.
     pages: Vec<i64>,
 }
 
-fn page(number: i64) -> Vec<u8> {
-    number.to_be_bytes().repeat(PAGE_SIZE as usize / 8)
+/// The size of the pages that cannot be compressed.
+pub const NOISY_PAGE_SIZE: u32 = 4096;
+
+static NOISE: LazyLock<Vec<u8>> =
+    LazyLock::new(|| rand::random_iter().take(NOISY_PAGE_SIZE as usize - 8).collect());
+
+fn page(number: i64, page_size: u32) -> Vec<u8> {
+    match page_size {
+        NOISY_PAGE_SIZE => [&number.to_be_bytes(), &NOISE[..]].concat(),
+        _ => number.to_be_bytes().repeat(page_size as usize / 8),
+    }
 }
 
-fn sums(pages: &[i64]) -> impl Iterator<Item = Checksum> {
-    (1..).zip(pages).map(|(pgno, number)| page_checksum(pgno, &page(*number)))
+fn sums(pages: &[i64], page_size: u32) -> impl Iterator<Item = Checksum> {
+    (1..).zip(pages).map(move |(pgno, number)| page_checksum(pgno, &page(*number, page_size)))
 }
 
 #[derive(Clone, Default)]
@@ -46,6 +56,9 @@ pub struct View {
     pub lacks_records: bool,
     pub claims: Claims,
     pub is_replaced: bool,
+    pub version: ClusterVersion,
+    /// The blocks of each state that the tree has had, by its checksum.
+    pub blocks_by_tree: BTreeMap<Checksum, Vec<Block>>,
     /// How wrong this leader's clock is, and those of the two other nodes.
     pub skews_ms: [i64; 3],
     offset_ms: i64,
@@ -54,18 +67,30 @@ pub struct View {
 impl View {
     /// One transaction: it gives the database this size, and changes a page.
     pub fn write(&mut self, name: &DatabaseName, size: u32, number: i64) {
+        let at = (self.index as usize + 1) % size as usize;
+        self.write_pages(name, (size, PAGE_SIZE), &[at], number);
+    }
+
+    /// The same for several pages. The size of a page counts only for a new database.
+    pub fn write_pages(
+        &mut self,
+        name: &DatabaseName,
+        (size, page_size): (u32, u32),
+        changed: &[usize],
+        number: i64,
+    ) {
         self.index += 1;
         let version = Version {
             incarnation: Incarnation(self.index),
             position: Position::EMPTY,
-            page_size: PAGE_SIZE,
+            page_size,
             pages: 0,
         };
         let Database { version, pages } =
             self.databases.entry(name.clone()).or_insert(Database { version, pages: Vec::new() });
         pages.resize(size as usize, 0);
-        pages[self.index as usize % size as usize] = number;
-        let checksum = sums(pages).fold(Checksum(0), Checksum::toggle);
+        changed.iter().for_each(|at| pages[*at] = number);
+        let checksum = sums(pages, version.page_size).fold(Checksum(0), Checksum::toggle);
         (version.position, version.pages) =
             (Position { txid: Txid(version.position.txid.0 + 1), checksum }, size);
     }
@@ -160,6 +185,20 @@ impl Cluster for Node {
         Ok(found.map(|(_, content)| content.clone()))
     }
 
+    fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>> {
+        let bytes = std::fs::read(tree)?;
+        let sums = (1..)
+            .zip(bytes.chunks(PAGE_SIZE as usize))
+            .map(|(pgno, page)| page_checksum(pgno, page));
+        let view = self.view.lock();
+        let blocks = view.blocks_by_tree.get(&sums.fold(Checksum(0), Checksum::toggle));
+        Ok(blocks.into_iter().flatten().map(|block| (block.id, *block)).collect())
+    }
+
+    fn may_keep_states(&self) -> bool {
+        self.view.lock().version >= ClusterVersion::V5
+    }
+
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
         Ok(Box::new(Watched { node: self.clone(), name: name.clone(), seen: Mutex::default() }))
     }
@@ -185,7 +224,7 @@ impl Watch for Watched {
             changed.insert(at as u32 + 1);
         }
         if let Some(all) = all {
-            all.extend(sums(&database.pages).map(|sum| sum.0));
+            all.extend(sums(&database.pages, database.version.page_size).map(|sum| sum.0));
         }
         Ok(Some(Box::new(Reading { database, _reader: Arc::clone(&self.node.storage.readers) })))
     }
@@ -202,7 +241,7 @@ impl Image for Reading {
     }
 
     fn page(&self, pgno: u32, into: &mut Vec<u8>) -> Result<(), BackupError> {
-        *into = page(self.database.pages[pgno as usize - 1]);
+        *into = page(self.database.pages[pgno as usize - 1], self.database.version.page_size);
         Ok(())
     }
 }

@@ -3,6 +3,8 @@
 
 mod blocks;
 mod cluster;
+mod damage;
+mod kept;
 mod schedules;
 mod storage;
 mod world;

@@ -287,10 +287,11 @@ fn idle_databases_cost_no_request() {
     assert!(world.round(&mut leader).unwrap());
     // The first month lets an hour of moments expire.
     let before = requests(&world) + 2;
-    for _ in 0..2 {
+    for month in 1..=2 {
         world.pass(30 * DAY_MS);
         assert!(world.round(&mut leader).unwrap());
-        assert_eq!(requests(&world), before);
+        // The leader checks its claim, and writes the head.
+        assert_eq!(requests(&world), before + 3 * month);
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::BackupError;
-use crate::storage::{Content, Reader, Storage};
+use crate::storage::{Content, LevelNames, Reader, Storage};
 
 pub type Files = BTreeMap<String, Vec<u8>>;
 type Change = Box<dyn FnOnce(&mut Files) + Send>;
@@ -28,6 +28,7 @@ pub enum Fault {
 pub struct State {
     pub files: Files,
     pub requests: usize,
+    /// Without the head, which is rewritten as time passes.
     pub sent_bytes: usize,
     pub is_down: bool,
     /// No revision of the catalog can be created.
@@ -47,7 +48,10 @@ pub struct Memory {
 impl Memory {
     /// The same files, without faults.
     pub fn snapshot(&self) -> Self {
-        let files = self.state.lock().files.clone();
+        Self::with(self.state.lock().files.clone())
+    }
+
+    pub fn with(files: Files) -> Self {
         Self { state: Mutex::new(State { files, ..State::default() }), ..Self::default() }
     }
 
@@ -93,8 +97,8 @@ impl Storage for Memory {
         name.to_owned()
     }
 
-    fn level(&self, level: u8) -> String {
-        level.to_string()
+    fn level_names(&self) -> LevelNames {
+        LevelNames::OfDirectory
     }
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, BackupError> {
@@ -111,7 +115,10 @@ impl Storage for Memory {
     fn put(&self, name: &str, content: &mut dyn Content, _: i64) -> Result<(), BackupError> {
         let name = name.to_owned();
         let mut bytes = Vec::new();
-        self.state.lock().sent_bytes += content.read_to_end(&mut bytes).unwrap();
+        let len = content.read_to_end(&mut bytes).unwrap();
+        if name != ".catalog/head" {
+            self.state.lock().sent_bytes += len;
+        }
         self.request(|files| _ = files.insert(name, bytes))
     }
 
@@ -137,7 +144,8 @@ impl Storage for Memory {
         let name = name.to_owned();
         self.request(move |files| {
             let bytes = files.get(&name)?;
-            let part = &bytes[range.start as usize..bytes.len().min(range.end as usize)];
+            let part =
+                &bytes[bytes.len().min(range.start as usize)..bytes.len().min(range.end as usize)];
             Some(Box::new(Cursor::new(part.to_vec())) as Reader)
         })
     }

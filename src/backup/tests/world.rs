@@ -30,6 +30,7 @@ pub struct Leader {
     pub node: Node,
     pub context: ClaimContext,
     pub tenure: Option<Tenure>,
+    pub settings: BackupSettings,
 }
 
 impl Leader {
@@ -75,7 +76,12 @@ impl World {
             clock_ms: Arc::clone(&self.clock_ms),
             storage: Arc::clone(&self.storage),
         };
-        Leader { node, context: ClaimContext::default(), tenure: None }
+        Leader {
+            node,
+            context: ClaimContext::default(),
+            tenure: None,
+            settings: BackupSettings::default(),
+        }
     }
 
     /// A cluster that is made of copies of this one's disks.
@@ -133,11 +139,12 @@ impl World {
         Ok(())
     }
 
-    fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
+    /// A round without the checks.
+    pub fn steps(&self, leader: &mut Leader) -> Result<bool, BackupError> {
         self.claim(leader)?;
         let tenure = leader.tenure.as_mut().unwrap();
-        tenure.plan(&BackupSettings::default())?;
-        tenure.take_moment(&BackupSettings::default());
+        tenure.plan(&leader.settings)?;
+        tenure.take_moment(&leader.settings);
         while let Some(mut job) = tenure.next_job(None) {
             let outcome = job.run(&tenure.route);
             tenure.finish(job, outcome);
@@ -149,6 +156,8 @@ impl World {
     pub fn settle(&self, leader: &mut Leader) {
         let is_complete = (0..40).any(|_| matches!(self.round(leader), Ok(true)));
         assert!(is_complete, "converges: {:?}", self.round(leader));
+        // The uploader makes one more round, which writes the head.
+        assert!(self.round(leader).unwrap());
         let horizon_ms = self.pass(0) - KEEP_MS;
         for (at_ms, positions) in
             self.promised.lock().iter().filter(|(at_ms, _)| *at_ms >= horizon_ms)

@@ -1,4 +1,4 @@
-//! Sends the blocks of the tree, and removes those that no line needs any more.
+//! Sends the blocks of the tree, and removes those that no line and no kept state needs any more.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -76,8 +76,11 @@ pub fn begin_line(
     damaged: &BTreeSet<BlockId>,
 ) -> Result<Skipped, BackupError> {
     let skipped = send_missing(route, list, damaged)?;
-    FirstBlocks { last_number: list.last_number, ids: list.pin.to_vec() }
-        .put(&route.target, line)?;
+    FirstBlocks { last_number: list.last_number, ids: list.pin.to_vec() }.put(
+        &route.target,
+        &FirstBlocks::path(line),
+        line.began_ms,
+    )?;
     Ok(skipped)
 }
 
@@ -98,8 +101,11 @@ pub fn remove_unneeded(route: &Route, claim: Claim) -> Result<(), BackupError> {
         return Ok(());
     }
     let lines = catalog.databases().get(&tree).into_iter().flat_map(|history| &history.lines);
-    for line in lines.filter(|line| line.has_blocks) {
-        let first = FirstBlocks::read(target, line)?;
+    let of_lines = lines.filter(|line| line.has_blocks).map(FirstBlocks::path);
+    let of_copies =
+        catalog.copies(&tree).iter().filter_map(|copy| copy.content.as_ref()?.blocks_path());
+    for path in of_lines.chain(of_copies) {
+        let first = FirstBlocks::read(target, &path)?;
         names.retain(|name| Block::id_in(name).is_some_and(|id| !first.may_need(id)));
     }
     remove_blocks(target, &names)

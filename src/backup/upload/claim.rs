@@ -14,6 +14,7 @@ use crate::error::BackupError;
 use crate::layout::{Catalog, DrillCursor, LineRecord, files_of, header_of, position_after};
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
+use litefs_py_base::config::BackupTarget;
 use litefs_py_base::date::utc;
 use litefs_py_logic::cluster::{Claim, Claims};
 use litefs_py_logic::ltx::Header;
@@ -86,6 +87,25 @@ pub fn claim(route: &Route, context: &mut ClaimContext) -> Result<Catalog, Backu
         );
     }
     Ok(catalog)
+}
+
+/// Fails unless a leader could use this target: it is read, and a small file is created, read and removed. Whose backup
+/// it has is left to the claim, because an operator may take that over.
+pub fn check_target(settings: &BackupTarget) -> Result<(), BackupError> {
+    let target = Target::open(settings)?;
+    match Catalog::read(&target) {
+        Ok(_) | Err(BackupError::NoCatalog { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let name = format!(".probe-{:016x}", rand::random::<u64>());
+    target.storage.create(&name, &target.seal(&name, name.as_bytes())?)?;
+    let read = target.read_all(&name, name.len() as u64);
+    target.storage.remove(std::slice::from_ref(&name))?;
+    if read? == name.as_bytes() {
+        Ok(())
+    } else {
+        Err(target.damaged(&name, "it is not what was written"))
+    }
 }
 
 /// The time of the quorum, unless it is earlier than what the backup has. A restore by time would then find the wrong
@@ -172,6 +192,7 @@ fn last_header(
     line: &LineRecord,
 ) -> Result<Option<Header>, BackupError> {
     let directory = line.directory(name);
+    let target = &target.for_line(&directory)?;
     let last = files_of(target, &directory, 0, line.position.txid)?.pop();
     last.map(|file| header_of(target, &file.path(target, &directory))).transpose()
 }

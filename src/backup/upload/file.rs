@@ -51,25 +51,37 @@ impl LocalFile {
             wal: WalSpan::default(),
         };
         let count = changed.map_or(u64::from(pages), |changed| changed.iter().count() as u64);
-        let file = unnamed_file(&route.scratch, count * u64::from(page_size))?;
-        let path = name.path(&route.target, directory);
+        let all: Box<dyn Iterator<Item = u32>> = match changed {
+            Some(changed) => Box::new(changed.iter()),
+            None => Box::new(1..=pages),
+        };
+        let mut numbers = all.filter(|pgno| *pgno <= pages && *pgno != lock_page(page_size));
+        let mut next_page = |page: &mut Vec<u8>| {
+            numbers.next().map(|pgno| image.page(pgno, page).map(|()| pgno)).transpose()
+        };
+        Self::encode(route, name.path(&route.target, directory), header, count, &mut next_page)
+    }
+
+    /// A file with at most `count` pages. `next_page` fills in one after the other, and returns its number.
+    pub fn encode(
+        route: &Route,
+        path: String,
+        header: Header,
+        count: u64,
+        mut next_page: impl FnMut(&mut Vec<u8>) -> Result<Option<u32>, BackupError>,
+    ) -> Result<Self, BackupError> {
+        let file = unnamed_file(&route.scratch, count * u64::from(header.page_size))?;
         let writing = io_at("writing a file in", &route.scratch);
         let encoding = |error| writing(io::Error::other(error));
         let sealer = route.target.sealer(&path, file).map_err(&writing)?;
         let mut encoder = LitestreamEncoder::new(sealer, header).map_err(encoding)?;
         let mut page = Vec::new();
-        let is_there = |pgno: &u32| *pgno <= pages && *pgno != lock_page(page_size);
-        let write = |pgno: u32| {
-            image.page(pgno, &mut page)?;
-            encoder.page(pgno, &page).map_err(encoding)
-        };
-        match changed {
-            Some(changed) => changed.iter().filter(is_there).try_for_each(write)?,
-            None => (1..=pages).filter(is_there).try_for_each(write)?,
+        while let Some(pgno) = next_page(&mut page)? {
+            encoder.page(pgno, &page).map_err(encoding)?;
         }
         let mut file = encoder.finish().map_err(encoding)?.finish().map_err(&writing)?;
         file.rewind().map_err(&writing)?;
-        Ok(Self { path, file, time_ms })
+        Ok(Self { path, file, time_ms: header.timestamp_ms })
     }
 
     pub fn send(mut self, target: &Target) -> Result<(), BackupError> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::blocks::remove_unneeded;
+use super::copying::{Copying, sweep};
 pub use super::file::Route;
 use super::line::Line;
 use crate::cluster::{Pause, Version};
@@ -24,6 +25,10 @@ pub enum Job {
     MomentRemoval {
         horizon_ms: i64,
     },
+    Copying(Box<Copying>),
+    Sweep {
+        claim: Claim,
+    },
 }
 
 pub struct Upload {
@@ -44,9 +49,16 @@ pub struct Upload {
 }
 
 impl Job {
+    /// The jobs for kept states can take hours, and no round waits for them.
+    pub fn is_of_round(&self) -> bool {
+        !matches!(self, Self::Copying(_) | Self::Sweep { .. })
+    }
+
     pub fn run(&mut self, route: &Route) -> Result<(), BackupError> {
         match self {
             Self::Upload(upload) => upload.run(route),
+            Self::Copying(copying) => copying.run(route),
+            Self::Sweep { claim } => sweep(route, *claim),
             Self::MomentRemoval { horizon_ms } => remove_moments(&route.target, *horizon_ms),
             Self::Removal { database, before_ms, claim } => {
                 let storage = &route.target.storage;

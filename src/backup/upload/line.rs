@@ -6,12 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use super::base::{Base, put_sums};
+use super::base::{Base, sums_path};
 use super::blocks::{self, Skipped};
 use super::file::{LocalFile, Route};
 use crate::cluster::{Pause, Version, Watch};
 use crate::error::BackupError;
-use crate::layout::{FileName, LEVELS, LineRecord, new_line_name};
+use crate::layout::{FileName, LEVELS, LineRecord, new_line_name, put_sums};
 use litefs_py_base::clock::since_boot;
 use litefs_py_base::{DatabaseName, Txid};
 use litefs_py_blocks::BlockId;
@@ -116,7 +116,9 @@ impl Line {
         }
         file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
         match &base {
-            None => put_sums(target, &directory, &sums, time_ms).inspect_err(discard)?,
+            None => {
+                put_sums(target, &sums_path(&directory), &sums, time_ms).inspect_err(discard)?
+            }
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &directory).inspect_err(discard) {
                     tracing::warn!(%database, %error, "the target does not copy files; uploading the whole database");

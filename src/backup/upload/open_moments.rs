@@ -3,9 +3,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::error::BackupError;
-use crate::layout::{Moment, MomentWriter};
+use crate::layout::{HEAD_PERIOD_MS, Head, Moment, MomentWriter, newest_moment, time_of};
 use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
+use litefs_py_logic::cluster::Claim;
 
 /// A moment that waits for this long is written without the slow databases, for restores that need only the others.
 const PARTIAL_AFTER_MS: i64 = 2000;
@@ -28,9 +29,73 @@ pub struct OpenMoments {
     last: Option<Moment>,
     last_ms: i64,
     writer: MomentWriter,
+    /// When the cluster was last seen in the state of the last moment.
+    seen_ms: Option<i64>,
+    /// The path of the newest moment in the target.
+    newest: Option<String>,
+    /// What this leader has last written as the head.
+    head: Option<Head>,
+    /// This leader has written a moment.
+    has_written: bool,
 }
 
 impl OpenMoments {
+    /// Continues after the moments of the last leader.
+    pub fn new(target: &Target) -> Result<Self, BackupError> {
+        let newest = newest_moment(target)?;
+        let head = match Head::read(target) {
+            Err(error) if error.is_damage() => None,
+            head => head?,
+        };
+        let seen_ms = newest.as_deref().and_then(time_of).max(head.map(|head| head.time_ms));
+        Ok(Self { seen_ms, newest, ..Self::default() })
+    }
+
+    pub fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    /// The last moment that was taken, if the target has it, and it is complete.
+    pub fn current(&self) -> Option<&Moment> {
+        let is_waiting =
+            |last: &Moment| self.waiting.iter().any(|one| one.moment.time_ms == last.time_ms);
+        self.last.as_ref().filter(|last| !is_waiting(last))
+    }
+
+    /// The cluster still has the state of the last moment.
+    pub fn note_unchanged(&mut self, now_ms: i64) {
+        self.seen_ms = Some(now_ms);
+    }
+
+    /// Makes the next round write a moment with a new base, and the head, because those in the target may be damaged.
+    pub fn renew(&mut self) {
+        (self.last, self.head, self.writer) = (None, None, MomentWriter::default());
+    }
+
+    /// Whether the head does not name the newest moment.
+    pub fn is_head_behind(&self) -> bool {
+        self.has_written && self.head.as_ref().map(|head| &head.moment) != self.newest.as_ref()
+    }
+
+    pub fn is_head_old(&self, now_ms: i64) -> bool {
+        self.has_written
+            && self.head.as_ref().is_none_or(|head| now_ms - head.time_ms >= HEAD_PERIOD_MS)
+    }
+
+    pub fn write_head(&mut self, target: &Target, claim: Claim) -> Result<(), BackupError> {
+        let unwritten = self.waiting.iter().find(|waiting| !waiting.is_written);
+        let until_ms = unwritten
+            .map_or(self.seen_ms, |waiting| waiting.moment.previous_until_ms.min(self.seen_ms));
+        if let Some((moment, time_ms)) =
+            self.newest.clone().zip(until_ms).filter(|_| self.has_written)
+        {
+            let head = Head { claim, moment, time_ms };
+            head.put(target)?;
+            self.head = Some(head);
+        }
+        Ok(())
+    }
+
     /// Whether nothing is left to write, and the newest moment is complete.
     pub fn is_settled(&self) -> bool {
         self.waiting.is_empty() && self.last.is_some()
@@ -41,8 +106,10 @@ impl OpenMoments {
         self.last_ms
     }
 
-    /// `uploads`: the databases whose position the target may lack.
-    pub fn add(&mut self, mut moment: Moment, uploads: BTreeSet<DatabaseName>) {
+    /// `uploads`: the databases whose position the target may lack. `interval_ms`: the time between two rounds.
+    pub fn add(&mut self, mut moment: Moment, uploads: BTreeSet<DatabaseName>, interval_ms: i64) {
+        let seen_ms = self.seen_ms.replace(moment.time_ms);
+        moment.previous_until_ms = seen_ms.map(|ms| ms.saturating_add(interval_ms));
         let is_whole = moment.missing.is_empty();
         if is_whole && self.last.as_ref().is_some_and(|last| last.positions == moment.positions) {
             return;
@@ -50,8 +117,11 @@ impl OpenMoments {
         moment.time_ms = moment.time_ms.max(self.last_ms + 1);
         self.last = is_whole.then(|| moment.clone());
         self.last_ms = moment.time_ms;
-        if self.waiting.len() >= WAITING_MAX {
-            self.waiting.remove(1);
+        if self.waiting.len() >= WAITING_MAX
+            && let Some(dropped) = self.waiting.remove(1).filter(|dropped| !dropped.is_written)
+            && let Some(next) = self.waiting.get_mut(1)
+        {
+            next.moment.previous_until_ms = dropped.moment.previous_until_ms;
         }
         self.waiting.push_back(Waiting { moment, uploads, is_written: false });
     }
@@ -77,17 +147,26 @@ impl OpenMoments {
         }
     }
 
-    /// Writes those that are complete, or have waited for long enough. The catalog must have their lines.
-    pub fn write(&mut self, target: &Target, now_ms: i64) -> Result<(), BackupError> {
+    /// Writes those that are complete, or have waited for long enough, and returns whether there were any. The catalog
+    /// must have their lines.
+    pub fn write(&mut self, target: &Target, now_ms: i64) -> Result<bool, BackupError> {
+        let mut has_any = false;
         for Waiting { moment, uploads, is_written } in &mut self.waiting {
             let is_late = !*is_written && now_ms - moment.time_ms >= PARTIAL_AFTER_MS;
             if uploads.is_empty() || is_late {
                 let missing = moment.missing.union(uploads).cloned().collect();
-                self.writer.write(target, &Moment { missing, ..moment.clone() })?;
-                *is_written = true;
+                let newest_ms = self.newest.as_deref().and_then(time_of);
+                if newest_ms < Some(moment.time_ms) {
+                    moment.previous.clone_from(&self.newest);
+                }
+                let path = self.writer.write(target, Moment { missing, ..moment.clone() })?;
+                if newest_ms <= Some(moment.time_ms) {
+                    self.newest = Some(path);
+                }
+                (*is_written, self.has_written, has_any) = (true, true, true);
             }
         }
         self.waiting.retain(|waiting| !waiting.uploads.is_empty());
-        Ok(())
+        Ok(has_any)
     }
 }

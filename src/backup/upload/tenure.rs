@@ -5,19 +5,21 @@
 //! here: the simulation takes the same steps.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::claim::{ClaimContext, check_clock, claim};
 use super::file::Route;
 use super::job::{Job, Upload};
+use super::keeper::Keeper;
 use super::line::Line;
 use super::open_moments::OpenMoments;
 use crate::cluster::{Committed, Pause, Version};
 use crate::drill::Findings;
 use crate::error::BackupError;
-use crate::layout::{Catalog, Drill, HOUR_MS, History, Moment};
+use crate::layout::{Catalog, Drill, HOUR_MS, History, Moment, mark_damaged};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::config::BackupSettings;
+use litefs_py_base::engine::Naming;
 use litefs_py_blocks::BlockId;
 
 /// A database that changes gets a new whole copy, and so a new line, when its last one is this old.
@@ -74,6 +76,7 @@ pub struct Tenure {
     wanted: Committed,
     planned: Instant,
     moments: OpenMoments,
+    keeper: Keeper,
     /// The entry of the log at which the last moment was taken.
     moment_index: u64,
     /// The horizon of the last removal of moments, and that of the next one if it is due.
@@ -87,21 +90,25 @@ pub struct Tenure {
     /// The blocks that a drill could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
     block_retries: BlockRetries,
-    /// The catalog has a change without which a restore would be wrong.
+    /// The catalog has a change without which a restore or a job would be wrong.
     must_write: bool,
     /// Files were sent since the last commit.
     must_check: bool,
+    /// Somebody waits for the backup, and may copy it or rely on it next.
+    is_hurried: bool,
     written_ms: i64,
 }
 
 impl Tenure {
     pub fn begin(route: Route, context: &mut ClaimContext) -> Result<Self, BackupError> {
+        let moments = OpenMoments::new(&route.target)?;
         let catalog = claim(&route, context)?;
         Ok(Self {
             lines: BTreeMap::new(),
             wanted: Committed::default(),
             planned: Instant::now(),
-            moments: OpenMoments::default(),
+            moments,
+            keeper: Keeper::new(&catalog, route.cluster.now_ms()),
             moment_index: 0,
             moments_removed_ms: 0,
             moment_removal_ms: None,
@@ -113,6 +120,7 @@ impl Tenure {
             block_retries: BlockRetries::default(),
             must_write: false,
             must_check: false,
+            is_hurried: false,
             written_ms: route.cluster.now_ms(),
             route,
             catalog,
@@ -122,7 +130,17 @@ impl Tenure {
     /// Whether a round would find nothing to do, apart from what comes with time.
     pub fn is_idle(&self) -> bool {
         let is_committed = !self.must_write && !self.must_check && self.moments.is_settled();
-        is_committed && self.pending.is_empty() && self.moment_index == self.route.cluster.index()
+        let has_chores =
+            self.moments.is_head_behind() || self.keeper.is_due(self.route.cluster.now_ms());
+        is_committed
+            && !has_chores
+            && self.pending.is_empty()
+            && self.moment_index == self.route.cluster.index()
+    }
+
+    /// Takes the place of a round while the tenure is idle.
+    pub fn skip_round(&mut self) {
+        self.moments.note_unchanged(self.route.cluster.now_ms());
     }
 
     /// Whether a job runs without which the target does not have this entry of the log.
@@ -140,8 +158,9 @@ impl Tenure {
             retries.requested += 1;
         }
         self.compare(settings, now_ms);
-        let keep_ms = i64::try_from(settings.keep.as_millis()).unwrap_or(i64::MAX);
-        self.expire(now_ms.saturating_sub(keep_ms));
+        self.must_write |= self.keeper.plan(&self.route, &mut self.catalog, settings);
+        let needed_ms = self.keeper.oldest_needed_ms(&self.catalog).unwrap_or(i64::MAX);
+        self.expire(now_ms.saturating_sub(millis(settings.keep)).min(needed_ms));
         Ok(())
     }
 
@@ -161,9 +180,11 @@ impl Tenure {
             positions: wanted.iter().map(|(name, at)| (name.clone(), at.position)).collect(),
             missing: self.wanted.lacks_records.then(DatabaseName::of_tree).into_iter().collect(),
             exclude: settings.exclude.clone(),
+            previous: None,
+            previous_until_ms: None,
         };
         let uploads = self.pending.keys().filter(|name| wanted.contains_key(*name));
-        self.moments.add(moment, uploads.cloned().collect());
+        self.moments.add(moment, uploads.cloned().collect(), millis(settings.interval));
         pause
     }
 
@@ -276,7 +297,13 @@ impl Tenure {
             self.moments_removed_ms = horizon_ms;
             return Some(Job::MomentRemoval { horizon_ms });
         }
-        let database = self.queue.pop_front()?;
+        let Some(database) = self.queue.pop_front() else {
+            return if self.must_write {
+                None
+            } else {
+                self.keeper.next_job(&self.catalog, now_ms)
+            };
+        };
         let wanted = *self.wanted.databases.get(&database)?;
         self.pending.get_mut(&database)?.running =
             Some(Backlog { index: self.wanted.index, since: self.planned });
@@ -305,6 +332,21 @@ impl Tenure {
         let now_ms = self.route.cluster.now_ms();
         match (job, outcome) {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
+            (Job::Copying(copying), outcome) => {
+                let findings =
+                    self.keeper.finish_copying(&mut self.catalog, *copying, outcome, now_ms);
+                self.must_write = true;
+                // Copying restores a state, so damage that it meets is reported like that of a drill.
+                if let Some(why) = &findings.failure {
+                    tracing::error!(
+                        url = self.route.target.place(""),
+                        why,
+                        "the backup is damaged"
+                    );
+                    self.note_drill("the leader".to_owned(), 0, findings);
+                }
+            }
+            (Job::Sweep { .. }, outcome) => self.keeper.finish_sweep(outcome, now_ms),
             (Job::MomentRemoval { .. }, Ok(())) => {}
             (Job::MomentRemoval { .. }, Err(error)) => {
                 tracing::warn!(%error, "cannot remove old restore points from the backup; retrying in an hour");
@@ -368,6 +410,7 @@ impl Tenure {
     /// Makes the next round try everything that has failed, and look at the target even if nothing is new.
     pub fn hurry(&mut self) {
         self.must_check = true;
+        self.is_hurried = true;
         self.block_retries.requested += 1;
         for failure in self.pending.values_mut().filter_map(|pending| pending.failure.as_mut()) {
             failure.retry_ms = 0;
@@ -391,10 +434,22 @@ impl Tenure {
         } else if self.must_check {
             self.catalog.check_claim(&self.route.target)?;
         }
+        let is_checked = self.must_write || self.must_check;
         self.must_write = false;
         self.must_check = false;
         self.moments.keep_uploads(|name| self.pending.contains_key(name));
-        self.moments.write(&self.route.target, now_ms)?;
+        let is_busy = self.moments.write(&self.route.target, now_ms)? || !self.pending.is_empty();
+        let is_head_wanted = self.is_hurried || (self.moments.is_head_behind() && !is_busy);
+        if is_head_wanted || self.moments.is_head_old(now_ms) {
+            if !is_checked {
+                self.catalog.check_claim(&self.route.target)?;
+            }
+            self.moments.write_head(&self.route.target, self.catalog.summary.claim)?;
+        }
+        self.is_hurried &= self.moments.current().is_none();
+        if self.moments.has_written() {
+            self.must_write = self.keeper.note_midnight(&self.route, &mut self.catalog)?;
+        }
         let oldest = self.pending.values().map(|pending| pending.backlog).min();
         let mut index = oldest.map_or(self.moment_index, |backlog| backlog.index);
         // A block can turn up without a new entry in the log, and whoever waits for the backup has to wait for it.
@@ -404,7 +459,26 @@ impl Tenure {
         Ok((index, oldest.map(|backlog| backlog.since)))
     }
 
-    /// Why a database does not get to the target.
+    /// Whether the target has a complete moment of what the cluster had at the last round.
+    pub fn has_current_moment(&self) -> bool {
+        self.moments.current().is_some()
+    }
+
+    /// Names the current moment, or forgets a name, and writes the catalog.
+    pub fn change_name(&mut self, naming: &Naming) -> Result<(), BackupError> {
+        match naming {
+            Naming::Keep(name) => {
+                let moment =
+                    self.moments.current().ok_or(BackupError::Busy(DatabaseName::of_tree()))?;
+                self.keeper.name(&self.route, &mut self.catalog, moment, name.as_str())?;
+            }
+            Naming::Forget(name) => self.keeper.forget(&mut self.catalog, name.as_str())?,
+        }
+        self.must_write = true;
+        self.commit().map(drop)
+    }
+
+    /// Why a database does not get to the target, or a state is not copied.
     pub fn failure(&self) -> Option<&BackupError> {
         let failures = self.pending.values().filter_map(|pending| pending.failure.as_ref());
         let now_ms = self.route.cluster.now_ms();
@@ -412,7 +486,7 @@ impl Tenure {
             !matches!(failure.error, BackupError::Busy(_))
                 || now_ms - failure.first_ms >= BUSY_REPORTED_MS
         });
-        reported.next().map(|failure| &failure.error)
+        reported.next().map(|failure| &failure.error).or(self.keeper.failure.as_ref())
     }
 
     /// Records a drill. The databases that it could not restore are uploaded again.
@@ -420,6 +494,18 @@ impl Tenure {
         let ended_ms = self.route.cluster.now_ms();
         for name in &findings.damaged {
             self.catalog.change_line(name, |line| line.is_damaged = true);
+        }
+        for (name, file) in &findings.damaged_copies {
+            mark_damaged(&mut self.catalog.change(name).copies, file);
+        }
+        for file in &findings.incomplete_copies {
+            let copies = self.catalog.change(&DatabaseName::of_tree()).copies.iter_mut();
+            for content in copies.filter_map(|copy| copy.content.as_mut()) {
+                content.lacks_blocks |= content.file == *file;
+            }
+        }
+        if findings.failure.is_some() {
+            self.moments.renew();
         }
         self.damaged_blocks.extend(findings.damaged_blocks);
         if let Some(cursor) = findings.cursor {
@@ -432,6 +518,10 @@ impl Tenure {
             Some(Drill { ended_ms, index, node, failure: findings.failure });
         self.must_write = true;
     }
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 fn given_up(catalog: &Catalog) -> Vec<(DatabaseName, i64)> {

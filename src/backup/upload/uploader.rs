@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::claim::ClaimContext;
 use super::job::{Job, Route};
@@ -19,6 +19,7 @@ use crate::error::{BackupError, io_at};
 use crate::layout::Drill;
 use crate::storage::Target;
 use litefs_py_base::config::{BackupSettings, BackupTarget};
+use litefs_py_base::engine::Naming;
 use litefs_py_base::panics;
 use litefs_py_logic::cluster::Claim;
 
@@ -71,8 +72,11 @@ enum Event {
         takes_over: bool,
     },
     Drilled(String, u64, Findings),
+    Naming(Naming, NamingAnswer),
     Stop,
 }
+
+type NamingAnswer = oneshot::Sender<Result<(), BackupError>>;
 
 /// The thread ends when this is dropped.
 pub struct Uploader {
@@ -106,6 +110,7 @@ impl Uploader {
             due: now,
             is_asked: true,
             awaited_index: 0,
+            namings: Vec::new(),
             failing_since: None,
             warned: None,
         };
@@ -127,6 +132,13 @@ impl Uploader {
     pub fn hurry(&self, takes_over: bool) -> watch::Receiver<Progress> {
         self.send(Event::Hurry { takes_over });
         self.progress()
+    }
+
+    /// Names the next complete moment, or forgets a name. Nothing happens once the receiver has been dropped.
+    pub fn change_name(&self, naming: Naming) -> oneshot::Receiver<Result<(), BackupError>> {
+        let (answer, answered) = oneshot::channel();
+        self.send(Event::Naming(naming, answer));
+        answered
     }
 
     pub fn note_drill(&self, node: String, index: u64, findings: Findings) {
@@ -159,7 +171,7 @@ struct Worker {
     report: watch::Sender<Progress>,
     tenure: Option<Tenure>,
     context: ClaimContext,
-    /// How many jobs are running.
+    /// How many jobs of rounds are running.
     jobs: usize,
     /// When the last round began, and when the next one does.
     began: Instant,
@@ -168,6 +180,8 @@ struct Worker {
     is_asked: bool,
     /// Somebody waits until the target has this entry.
     awaited_index: u64,
+    /// They wait for a complete moment.
+    namings: Vec<(Naming, NamingAnswer)>,
     /// The target as a whole fails. No job begins meanwhile.
     failing_since: Option<Instant>,
     warned: Option<Instant>,
@@ -208,7 +222,9 @@ impl Worker {
     /// Whether somebody waits for the backup, and another round would bring it closer.
     fn is_round_awaited(&self) -> bool {
         let is_awaited = self.warned.is_none() && self.report.borrow().index < self.awaited_index;
-        is_awaited
+        let is_naming =
+            self.warned.is_none() && self.namings.iter().any(|(_, answer)| !answer.is_closed());
+        (is_awaited || is_naming)
             && self.tenure.as_ref().is_none_or(|tenure| !tenure.is_sending(self.awaited_index))
     }
 
@@ -220,8 +236,8 @@ impl Worker {
                 if let Some(tenure) =
                     self.tenure.as_mut().filter(|now| now.catalog.summary.claim == claim)
                 {
+                    self.jobs -= usize::from(job.is_of_round());
                     tenure.finish(job, outcome);
-                    self.jobs -= 1;
                 }
                 return true;
             }
@@ -231,6 +247,7 @@ impl Worker {
                 self.awaited_index = self.cluster.index();
                 self.tenure.iter_mut().for_each(Tenure::hurry);
             }
+            Event::Naming(naming, answer) => self.namings.push((naming, answer)),
             Event::Drilled(node, index, findings) => {
                 if let Some(tenure) = &mut self.tenure {
                     tenure.note_drill(node, index, findings);
@@ -249,6 +266,7 @@ impl Worker {
         let is_idle =
             self.failing_since.is_none() && self.tenure.as_ref().is_some_and(Tenure::is_idle);
         if is_idle && !had_jobs && !self.is_asked && now - self.began < IDLE_PERIOD {
+            self.tenure.iter_mut().for_each(Tenure::skip_round);
             return Ok(());
         }
         self.began = now;
@@ -287,6 +305,7 @@ impl Worker {
             let route = tenure.route.clone();
             let claim = tenure.catalog.summary.claim;
             let events = self.events.clone();
+            let is_of_round = job.is_of_round();
             let started = spawn(move || {
                 let outcome = job.run(&route);
                 // Nobody listens after a stop.
@@ -297,7 +316,7 @@ impl Worker {
                 self.tenure = None;
                 self.jobs = 0;
             })?;
-            self.jobs += 1;
+            self.jobs += usize::from(is_of_round);
         }
         drop(pause);
         if self.jobs == 0 { self.commit(true) } else { Ok(()) }
@@ -306,6 +325,13 @@ impl Worker {
     fn commit(&mut self, is_settled: bool) -> Result<(), BackupError> {
         let Some(tenure) = &mut self.tenure else { return Ok(()) };
         let (index, behind_since) = tenure.commit()?;
+        self.namings.retain(|(_, answer)| !answer.is_closed());
+        if tenure.has_current_moment() {
+            for (naming, answer) in self.namings.drain(..) {
+                // Whoever asked may have given up just now.
+                let _ = answer.send(tenure.change_name(&naming));
+            }
+        }
         self.failing_since = None;
         self.context.takes_over = false;
         let summary = &tenure.catalog.summary;

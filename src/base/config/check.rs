@@ -26,6 +26,9 @@ const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 const BACKUP_KEEP_MIN: Duration = Duration::from_hours(1);
 
+/// Each revision of the backup's catalog lists the kept states.
+const KEPT_STATES_MAX: u16 = 1000;
+
 /// A shorter lease would be lost in every pause of the machine. LiteFS itself works in steps of a
 /// second.
 pub const LITEFS_TTL_MIN: Duration = Duration::from_secs(1);
@@ -282,6 +285,12 @@ fn check_backup(config: &Config, problems: &mut Problems) {
     problems
         .unless(backup.interval >= BACKUP_INTERVAL_MIN, "backup.interval must be at least 100ms");
     problems.unless(backup.keep >= BACKUP_KEEP_MIN, "backup.keep must be at least 1h");
+    problems.unless(
+        backup.keep_daily.max(backup.keep_weekly).max(backup.keep_monthly) <= KEPT_STATES_MAX,
+        format!(
+            "backup.keep_daily, keep_weekly and keep_monthly must each be at most {KEPT_STATES_MAX}"
+        ),
+    );
 }
 
 fn check_webhooks(config: &Config, problems: &mut Problems) {

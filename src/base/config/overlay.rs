@@ -16,13 +16,16 @@ use super::parse::{ConfigError, nearest, parse_unchecked};
 use super::shared::hide_tokens;
 
 /// The settings that can be changed while the node runs. The others are read only at the start.
-pub const LIVE: [&str; 16] = [
+pub const LIVE: [&str; 19] = [
     "api.expose_metrics",
     "backup.drill_changed_interval",
     "backup.drill_interval",
     "backup.exclude",
     "backup.interval",
     "backup.keep",
+    "backup.keep_daily",
+    "backup.keep_monthly",
+    "backup.keep_weekly",
     "backup.targets",
     "heartbeat",
     "log.level",
@@ -325,6 +328,7 @@ mod tests {
             "backup": {
                 "drill_changed_interval": "1h",
                 "drill_interval": "1h", "exclude": ["cache*"], "interval": "5s", "keep": "1h",
+                "keep_daily": 1, "keep_monthly": 1, "keep_weekly": 1,
                 "targets": [{"url": "file:///mnt/backup"}],
             },
             "heartbeat": "https://hc.example/ping",

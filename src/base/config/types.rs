@@ -345,6 +345,12 @@ pub struct BackupSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
     pub keep: Duration,
+    /// For how many days the state at midnight (UTC) stays restorable, however short `keep` is.
+    pub keep_daily: u16,
+    /// For how many weeks the state at the beginning of Monday stays restorable.
+    pub keep_weekly: u16,
+    /// For how many months the state at the beginning of the month stays restorable.
+    pub keep_monthly: u16,
     /// The databases that are not backed up. `*` matches any characters.
     pub exclude: Vec<String>,
 }
@@ -536,6 +542,9 @@ impl Default for BackupSettings {
             drill_interval: Duration::from_hours(24),
             drill_changed_interval: Duration::from_mins(45),
             keep: Duration::from_hours(7 * 24),
+            keep_daily: 7,
+            keep_weekly: 4,
+            keep_monthly: 12,
             exclude: Vec::new(),
         }
     }

@@ -11,6 +11,9 @@ use crate::DatabaseName;
 
 pub const APPLICATIONS_MAX: usize = 256;
 
+/// The directory on the mount that holds the definitions of the applications.
+pub const DEFINITIONS_DIRECTORY: &str = ".litefs-py-apps";
+
 const NAME_BYTES_MAX: usize = 64;
 const LEASE_MS_MIN: u64 = 2000;
 const LEASE_MS_MAX: u64 = 600_000;

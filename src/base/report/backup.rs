@@ -37,7 +37,7 @@ pub enum BackupRefusal {
 }
 
 /// The options of `POST /backup`.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "BackupBody")]
 pub struct BackupRequest {
@@ -46,4 +46,52 @@ pub struct BackupRequest {
     /// Answer as soon as one target has everything, and only with that target.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub any_target: bool,
+    /// Afterwards, name the state as a restore point that never expires, or forget such a name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point: Option<Naming>,
+}
+
+/// A change of the named restore points.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Naming {
+    Keep(PointName),
+    Forget(PointName),
+}
+
+/// The name of a restore point. No time is written like it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(try_from = "String", into = "String")]
+#[schemars(with = "String")]
+pub struct PointName(String);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0:?} cannot name a restore point: begin with a letter, use at most 64 letters, digits, dots, hyphens and \
+     underscores, and avoid the words now and yesterday"
+)]
+pub struct InvalidPointName(String);
+
+impl PointName {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for PointName {
+    type Error = InvalidPointName;
+
+    fn try_from(name: String) -> Result<Self, Self::Error> {
+        let is_valid = name.len() <= 64
+            && name.starts_with(|first: char| first.is_ascii_alphabetic())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+            && !matches!(name.to_lowercase().as_str(), "now" | "yesterday");
+        if is_valid { Ok(Self(name)) } else { Err(InvalidPointName(name)) }
+    }
+}
+
+impl From<PointName> for String {
+    fn from(name: PointName) -> Self {
+        name.0
+    }
 }

@@ -10,7 +10,7 @@ pub struct RestoreRequest {
     /// The path of a database, a file or a directory. This field may also be named `path`.
     #[serde(alias = "path")]
     pub database: String,
-    /// Restore the last state before this time, such as 2026-11-29T12:00:00Z or 10m.
+    /// Restore the last state before this time, such as 2026-11-29T12:00:00Z or 10m, or the restore point of this name.
     #[serde(default)]
     pub at: Option<String>,
     /// Restore a database to exactly this position.
@@ -68,6 +68,25 @@ pub struct BackupContents {
     pub index: Option<u64>,
     /// The entries. Each directory comes before its content.
     pub entries: Vec<BackupEntry>,
+    /// Why this state is older than the one that was asked for, or null if it is not.
+    #[serde(default)]
+    pub older: Option<String>,
+    /// The daily, weekly, monthly and named states, the oldest first.
+    #[serde(default)]
+    pub kept: Vec<KeptPoint>,
+}
+
+/// A state that stays restorable beyond `backup.keep`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct KeptPoint {
+    /// When the cluster reached this state: milliseconds since 1970.
+    pub time_ms: i64,
+    /// Until when the cluster is known to have had it. Each time from `time_ms` to this one restores it.
+    pub until_ms: i64,
+    /// Its names. A state that has one never expires.
+    pub names: Vec<String>,
+    /// Whether a part of it is known to be lost.
+    pub damaged: bool,
 }
 
 /// A database, a file, a symbolic link or a directory in the backup.

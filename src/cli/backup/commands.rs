@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::listing::list;
+use super::listing::{list, list_kept};
 use super::now::back_up;
 use super::source::SourceArgs;
 use super::time;
@@ -15,7 +15,7 @@ use crate::target::Target;
 use crate::{Exit, Failure, block_on, views};
 use litefs_py_backup::{BlockCheck, Findings};
 use litefs_py_base::config::parse_duration;
-use litefs_py_base::engine::{BackupRequest, BackupStatus, Status};
+use litefs_py_base::engine::{BackupRequest, BackupStatus, Naming, PointName, Status};
 use litefs_py_files::TreeCopy;
 use litefs_py_restore::private_directory;
 
@@ -47,23 +47,42 @@ enum Command {
         #[command(flatten)]
         node: Target,
     },
-    /// List what a path held at some time, or the times to which each database can be restored. This needs no running
-    /// node.
+    /// Back up now, and keep that state under a name until it is forgotten. Restore it with --at NAME.
+    Keep(NameArgs),
+    /// Let a named restore point expire.
+    Forget(NameArgs),
+    /// List what a path held at some time, or the times to which each database can be restored and the states that are
+    /// kept for longer. This needs no running node.
     List {
         /// A database, a file or a directory on the mount. A dot means the whole mount.
         #[arg(value_name = "PATH")]
         path: Option<PathBuf>,
         #[arg(long, value_name = "TIME", help = time::HELP, allow_hyphen_values = true)]
         at: Option<String>,
+        /// List only the daily, weekly, monthly and named states.
+        #[arg(long, conflicts_with_all = ["path", "at"])]
+        kept: bool,
         #[command(flatten)]
         source: SourceArgs,
     },
-    /// Do a test restore now: restore every database and read every block from each target. The copies are discarded.
+    /// Do a test restore now: restore every database, and read every block and kept state, from each target. The copies are discarded.
     /// This needs no running node.
     Drill {
         #[command(flatten)]
         source: SourceArgs,
     },
+}
+
+#[derive(Debug, clap::Args)]
+struct NameArgs {
+    /// The name of the restore point, such as before-upgrade.
+    #[arg(value_name = "NAME", value_parser = |name: &str| PointName::try_from(name.to_owned()))]
+    name: PointName,
+    /// How long to wait for the backup.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    node: Target,
 }
 
 /// The findings of all targets together, and of each.
@@ -88,16 +107,40 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             show(&status.backups, args.json)
         }
         Command::Now { take_over, timeout, node } => {
-            let request = BackupRequest { take_over: *take_over, any_target: false };
-            show(&back_up(node, request, *timeout)?, args.json)?;
+            let request = BackupRequest { take_over: *take_over, ..BackupRequest::default() };
+            show(&back_up(node, &request, *timeout)?, args.json)?;
             let status: Status = block_on(async { node.client().await?.get("/cluster").await })?;
             check_complete(&status)
         }
-        Command::List { path, at, source } => {
+        Command::Keep(named) => {
+            change_name(named, Naming::Keep, "is kept until you forget it", args.json)?;
+            let status: Status =
+                block_on(async { named.node.client().await?.get("/cluster").await })?;
+            check_complete(&status)
+        }
+        Command::Forget(named) => change_name(named, Naming::Forget, "is forgotten", args.json),
+        Command::List { kept: true, source, .. } => list_kept(source, args.json),
+        Command::List { path, at, source, .. } => {
             list(source, path.as_deref(), at.as_deref(), args.json)
         }
         Command::Drill { source } => drill(source, args.json),
     }
+}
+
+fn change_name(
+    args: &NameArgs,
+    naming: fn(PointName) -> Naming,
+    done: &str,
+    as_json: bool,
+) -> Result<(), Failure> {
+    let request =
+        BackupRequest { point: Some(naming(args.name.clone())), ..BackupRequest::default() };
+    let targets = back_up(&args.node, &request, args.timeout)?;
+    print(&if as_json {
+        json(&targets)?
+    } else {
+        format!("the restore point {} {done}\n", args.name.as_str())
+    })
 }
 
 fn show(targets: &[BackupStatus], as_json: bool) -> Result<(), Failure> {

@@ -56,6 +56,7 @@ impl From<BackupError> for Failure {
             | E::Deleted { .. }
             | E::TooEarly { .. }
             | E::Expired { .. }
+            | E::NoName(_)
             | E::NoPosition { .. } => Exit::NoInput,
             E::OtherCluster { .. }
             | E::Fork { .. }
@@ -64,17 +65,22 @@ impl From<BackupError> for Failure {
             | E::NoCredentials { .. }
             | E::KeyFile { .. }
             | E::Key { .. }
+            | E::NoExclusiveName { .. }
             | E::ClocksApart
             | E::ClockBehind { .. } => Exit::Config,
             E::Litestream { .. }
             | E::Newer { .. }
             | E::Gap { .. }
             | E::Damaged { .. }
+            | E::NoMoment(_)
+            | E::Older { .. }
             | E::CorruptPage { .. } => Exit::Data,
+            E::NameTaken(_) => Exit::CannotCreate,
             E::Io { .. } | E::NoRoom { .. } | E::Store(_) => Exit::Io,
             E::Storage { .. }
             | E::Displaced { .. }
             | E::NoMajority(_)
+            | E::NotUpgraded
             | E::Busy(_)
             | E::Block(_) => Exit::Unavailable,
         };

@@ -5,12 +5,14 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::source::SourceArgs;
-use super::time::read_time;
-use crate::output::{json, or_dash, print, size, table, utc};
+use super::time::read_at;
+use crate::output::{json, or_dash, print, size, table, tell, utc};
 use crate::{Failure, mount_path};
+use litefs_py_backup::{BackupError, KeptState};
 use litefs_py_base::DatabaseName;
-use litefs_py_base::console::{BackupContents, BackupEntry, EntryKind};
-use litefs_py_restore::{Contents, Item, Source, Workspace, database_name};
+use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
+use litefs_py_base::console::{BackupContents, BackupEntry, EntryKind, KeptPoint};
+use litefs_py_restore::{Contents, Item, RestoreError, Source, Workspace, database_name};
 
 /// A line of a database, which is one continuous history in the backup.
 #[derive(Serialize)]
@@ -32,9 +34,9 @@ pub fn list(
     at: Option<&str>,
     as_json: bool,
 ) -> Result<(), Failure> {
-    let at_ms = at.map(|text| read_time(text, as_json)).transpose()?;
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
     let source = args.open()?;
+    let at_ms = at.map(|text| read_at(text, &source, as_json)).transpose()?;
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
     if at.is_none() && (path.is_none() || database.is_some()) {
@@ -45,9 +47,20 @@ pub fn list(
         );
     }
     let workspace = Workspace::private(&rand::random::<u64>())?;
-    let contents = Contents::read(&source, &workspace, &root, at_ms)?;
+    let read = |at_ms| Contents::read(&source, &workspace, &root, at_ms);
+    // Looking changes nothing, and shows the time by which that state can be restored.
+    let (mut contents, older) = match read(at_ms) {
+        Err(RestoreError::Backup(BackupError::Older { time_ms, why })) => {
+            tell(&format!("warning: this is an older state than was asked for: {why}"));
+            (read(Some(time_ms))?, Some(why.to_string()))
+        }
+        contents => (contents?, None),
+    };
+    if root.as_os_str().is_empty() {
+        contents.items.retain(|path, _| !path.starts_with(DEFINITIONS_DIRECTORY));
+    }
     match at_ms {
-        _ if !contents.items.is_empty() => list_contents(&contents, as_json),
+        _ if !contents.items.is_empty() => list_contents(&source, &contents, older, as_json),
         // Programs use this form to ask whether a database has a backup.
         None if as_json => list_lines(&source, |_| false, true),
         _ => Err(source.lacks(&root, at_ms).into()),
@@ -78,10 +91,44 @@ fn list_lines(
             + if line.deleted { ", deleted" } else { "" };
         [line.database.to_string(), utc(line.from_ms), until, line.url]
     });
-    print(&table(["DATABASE", "FROM", "UNTIL", "URL FOR LITESTREAM"], &rows.collect::<Vec<_>>()))
+    print(&table(["DATABASE", "FROM", "UNTIL", "URL FOR LITESTREAM"], &rows.collect::<Vec<_>>()))?;
+    let kept = kept_points(source);
+    if kept.is_empty() { Ok(()) } else { print(&format!("\n{}", kept_table(&kept))) }
 }
 
-fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
+pub fn list_kept(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
+    let kept = kept_points(&args.open()?);
+    print(&if as_json { json(&kept)? } else { kept_table(&kept) })
+}
+
+fn kept_points(source: &Source) -> Vec<KeptPoint> {
+    let point = |state: &KeptState| KeptPoint {
+        time_ms: state.time_ms,
+        until_ms: state.until_ms,
+        names: state.names.iter().cloned().collect(),
+        damaged: source.catalog.is_damaged(state),
+    };
+    source.catalog.summary.kept.iter().map(point).collect()
+}
+
+fn kept_table(kept: &[KeptPoint]) -> String {
+    let row = |point: &KeptPoint| {
+        let names = or_dash(Some(point.names.join(", ")).filter(|names| !names.is_empty()));
+        [
+            utc(point.time_ms),
+            utc(point.until_ms),
+            names + if point.damaged { " (damaged)" } else { "" },
+        ]
+    };
+    table(["KEPT STATE", "UNCHANGED UNTIL", "NAME"], &kept.iter().map(row).collect::<Vec<_>>())
+}
+
+fn list_contents(
+    source: &Source,
+    contents: &Contents,
+    older: Option<String>,
+    as_json: bool,
+) -> Result<(), Failure> {
     let entries = contents.items.iter().map(|(path, item)| {
         let kind = match item {
             Item::Database(..) => EntryKind::Database,
@@ -105,7 +152,13 @@ fn list_contents(contents: &Contents, as_json: bool) -> Result<(), Failure> {
     if as_json {
         let time_ms = contents.joint.time_ms;
         let index = contents.joint.index;
-        return print(&json(&BackupContents { time_ms, index, entries: entries.collect() })?);
+        return print(&json(&BackupContents {
+            time_ms,
+            index,
+            entries: entries.collect(),
+            older,
+            kept: kept_points(source),
+        })?);
     }
     let rows = entries.map(|entry| {
         // A name may contain control characters, which a terminal would interpret.

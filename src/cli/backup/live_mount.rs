@@ -13,7 +13,6 @@ use crate::dev::mounts::at_or_below;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_backup::Moment;
-use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{BackupRequest, BackupStatus, BarrierPassed, DatabaseStatus};
 use litefs_py_restore::{Mount, NodeError, Undo, is_needed_for};
 use litefs_py_store::opens_as_database;
@@ -62,9 +61,11 @@ impl<'a> LiveMount<'a> {
 
     /// Waits until one target has all that is committed, and returns that target.
     fn wait_for_target(&self) -> Result<Vec<BackupStatus>, Failure> {
-        // A node of an earlier version refuses the field, and with one target it makes no difference.
-        let any_target = self.mount.config.backup.targets.len() > 1;
-        back_up(&self.args.node, BackupRequest { any_target, take_over: false }, BACKUP_TIMEOUT)
+        back_up(
+            &self.args.node,
+            &BackupRequest { any_target: true, ..BackupRequest::default() },
+            BACKUP_TIMEOUT,
+        )
     }
 
     fn wait_for_moment(&self, root: &Path) -> Result<i64, Failure> {
@@ -77,11 +78,7 @@ impl<'a> LiveMount<'a> {
                 .map(|target| target.url)
                 .unwrap_or_default();
             let source = self.args.open_at(&url)?;
-            // An earlier version records no moments.
-            let Some(newest) = Moment::last(&source.target, &source.catalog, i64::MAX, &|_| false)?
-            else {
-                return Ok(signed_unix_ms());
-            };
+            let Some(newest) = Moment::newest(&source.target, &source.catalog)? else { continue };
             if !newest.missing.iter().any(|name| is_needed_for(root, name)) {
                 return Ok(newest.time_ms);
             }

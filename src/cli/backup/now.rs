@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub fn back_up(
     node: &Target,
-    request: BackupRequest,
+    request: &BackupRequest,
     timeout: Duration,
 ) -> Result<Vec<BackupStatus>, Failure> {
     let began = Instant::now();

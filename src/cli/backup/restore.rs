@@ -10,12 +10,13 @@ use super::failure::{node_error, with_advice};
 use super::live_mount::LiveMount;
 use super::progress::damage_lines;
 use super::source::SourceArgs;
-use super::time::{self, read_time};
+use super::time::{self, read_at};
 use crate::client::CHANGE_TIMEOUT;
 use crate::export::NewFile;
 use crate::output::{json, print, size, tell};
 use crate::{Exit, Failure, block_on, mount_path};
 use litefs_py_backup::Wanted;
+use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_base::console::{Incident, RestoreNote, SkippedPath};
 use litefs_py_base::date::rfc3339;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
@@ -109,10 +110,10 @@ enum Error {
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
-    let at_ms = args.at.as_deref().map(|text| read_time(text, args.json)).transpose()?;
     let root =
         mount_path::within(args.path.as_deref().unwrap_or(Path::new(".")), &args.source.node)?;
     let source = args.source.open()?.for_restore(args.skip_damaged);
+    let at_ms = args.at.as_deref().map(|text| read_at(text, &source, args.json)).transpose()?;
     let destination = match &args.destination {
         Some(to) => {
             // This removes a trailing slash.
@@ -169,7 +170,7 @@ fn restore(
     let needs_owner =
         matches!(destination, Destination::Mount(mount) if !mount.databases.contains_key(root));
     let mut contents = find(source, workspace, root, at_ms, args.position, needs_owner)?;
-    warn_of_time(source, &contents.joint, at_ms);
+    warn_of_time(source, &contents.joint);
     let (place, outcome) = match destination {
         Destination::Path(staging, to) => {
             if !contents.is_directory() {
@@ -262,6 +263,18 @@ fn choose_place(contents: &mut Contents, mount: &Mount, args: &Args) -> Result<(
     }
     if let Some(new_name) = &args.new_name {
         let new_root = mount_path::within(new_name, &args.source.node)?;
+        let is_padded = |name: &str| name.trim() != name;
+        if new_root.iter().filter_map(|name| name.to_str()).any(is_padded) {
+            let why = "has a name that begins or ends with a space";
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("{:?} {why}", new_name.to_string_lossy()),
+            ));
+        }
+        if new_root.starts_with(DEFINITIONS_DIRECTORY) {
+            let why = "holds the definitions of the applications; choose another name";
+            return Err(Failure::new(Exit::Usage, format!("{DEFINITIONS_DIRECTORY} {why}")));
+        }
         let place = mount.path.join(&new_root);
         // An empty file may be a database that a program has only opened so far.
         if place.symlink_metadata().is_ok_and(|found| !found.is_file() || found.len() > 0) {

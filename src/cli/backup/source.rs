@@ -6,8 +6,9 @@ use super::progress::STANDARD_ERROR;
 use crate::output::tell;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
+use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::BackupTarget;
-use litefs_py_base::engine::Status;
+use litefs_py_base::engine::{BackupStatus, Status};
 use litefs_py_restore::Source;
 
 /// The secrets for reading a target.
@@ -50,25 +51,36 @@ impl SourceArgs {
 
     pub fn open(&self) -> Result<Source, Failure> {
         let mut urls = self.urls()?;
-        if urls.len() > 1 {
-            // A target that the leader cannot write may be readable, and lack the newest states.
-            let status =
-                block_on(async { self.node.client().await?.get::<Status>("/cluster").await });
-            let targets = status.map(|status| status.backups).unwrap_or_default();
-            urls.sort_by_key(|url| {
-                targets.iter().any(|one| one.url == *url && one.failure.is_some())
-            });
-        }
+        let targets = self.status_of(&urls);
+        let status = |url: &str| targets.iter().find(|one| one.url == url);
+        // A target that the leader cannot write may be readable, and lack the newest states.
+        urls.sort_by_key(|url| status(url).is_some_and(|one| one.failure.is_some()));
+        let now_ms = signed_unix_ms();
+        let open = |url: &str| {
+            let behind_ms = status(url).map(|one| one.behind_ms).filter(|ms| *ms > 0);
+            let behind_since_ms = behind_ms.map(|ms| now_ms.saturating_sub_unsigned(ms));
+            Ok(Source { behind_since_ms, ..self.open_at(url)? })
+        };
         let last = urls.pop().unwrap_or_default();
         for url in urls {
-            match self.open_at(&url) {
+            match open(&url) {
                 Ok(source) => return Ok(source),
-                Err(failure) => {
-                    tell(&format!("warning: {}; trying the next target", failure.message));
+                Err(Failure { message, .. }) => {
+                    tell(&format!("warning: {message}; trying the next target"))
                 }
             }
         }
-        self.open_at(&last)
+        open(&last)
+    }
+
+    /// What the node says of its targets. It is asked only if one of these is among them, and need not be running.
+    fn status_of(&self, urls: &[String]) -> Vec<BackupStatus> {
+        let own = self.node.settings().map(|config| config.backup.targets).unwrap_or_default();
+        if !own.iter().any(|target| urls.contains(&target.url)) {
+            return Vec::new();
+        }
+        let status = block_on(async { self.node.client().await?.get::<Status>("/cluster").await });
+        status.map(|status| status.backups).unwrap_or_default()
     }
 
     /// The target that was named, or all of the node's. There is at least one.

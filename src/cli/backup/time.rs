@@ -11,6 +11,7 @@ use crate::{Exit, Failure};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::parse_duration;
 use litefs_py_base::date::{clock_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset};
+use litefs_py_restore::Source;
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -35,39 +36,56 @@ const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 pub const HELP: &str = "Use the state at this time: '10 minutes ago', 1h, 22:30, '2026-11-29 22:30 +01:00', @SECONDS, or \
-    the output of date. A time alone is local time, and a date without a zone is UTC";
+    the output of date, or the name of a restore point. A time alone is local time. A date needs a zone, unless local \
+    time is UTC";
 
 /// What a text can mean, in milliseconds since 1970.
 #[derive(Debug, PartialEq, Eq)]
 struct Reading {
     ms: i64,
-    /// For a date without a zone, which is UTC: the same digits as local time, if that is another moment.
+    /// For a date without a zone, `ms` takes it for UTC. This has the same digits as local time, if that is another moment.
     local_ms: Option<i64>,
 }
 
-/// Returns milliseconds since 1970, and prints how the text was read unless the output is JSON.
-pub fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
+/// Reads a time or the name of a restore point. Returns milliseconds since 1970, and prints how the text was read unless
+/// the output is JSON.
+pub fn read_at(text: &str, source: &Source, is_json: bool) -> Result<i64, Failure> {
+    let Some(state) = source.catalog.named(text.trim()) else { return read_time(text, is_json) };
+    if !is_json {
+        print(&format!(
+            "--at {text:?} is the restore point of {}\n",
+            both(state.time_ms, &Zone::local())
+        ))?;
+    }
+    Ok(state.until_ms)
+}
+
+fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
     let zone = Zone::local();
     let now_ms = signed_unix_ms();
-    let Reading { mut ms, mut local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
+    let Reading { mut ms, local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
         let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
-        Failure::new(Exit::Usage, format!("--at {text:?} is not a time: {forms}"))
+        Failure::new(
+            Exit::Usage,
+            format!("{text:?} is not a time, nor the name of a restore point: {forms}"),
+        )
     })?;
     let is_attended = !is_json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    if let Some(local_ms) = local_ms.take_if(|_| is_attended) {
-        ms = ask(text, [ms, local_ms], &zone)?;
+    match local_ms {
+        Some(local_ms) if is_attended => ms = ask(text, [ms, local_ms], &zone)?,
+        Some(local_ms) => {
+            let forms =
+                format!("'{}' for local time, or '{}' for UTC", local(local_ms, &zone), utc(ms));
+            return Err(Failure::new(Exit::Usage, format!("{text:?} has no zone: write {forms}")));
+        }
+        None => {}
     }
-    let other = local_ms.map_or_else(String::new, |local_ms| {
-        format!("; it has no zone, so it is UTC; for local time write '{}'", local(local_ms, &zone))
-    });
-    let read = format!("--at {text:?} is {}", both(ms, &zone));
+    let read = format!("{text:?} is {}", both(ms, &zone));
     if ms > now_ms + CLOCK_SKEW_MS {
-        return Err(Failure::new(Exit::Usage, format!("{read}, which is in the future{other}")));
+        return Err(Failure::new(Exit::Usage, format!("{read}, which is in the future")));
     }
     if !is_json {
-        print(&format!("{read}{other}\n"))?;
-    } else if local_ms.is_some() {
-        tell(&format!("{read}{other}"));
+        print(&format!("--at {read}\n"))?;
     }
     Ok(ms)
 }
@@ -262,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_date_without_a_zone_is_utc_and_has_a_second_reading() {
+    fn a_date_without_a_zone_has_two_readings() {
         let (as_utc, as_local) = read("2026-07-01 12:00").unwrap();
         assert_eq!(as_utc, "2026-07-01 12:00:00.000Z");
         assert_eq!(as_local.unwrap(), "2026-07-01 10:00:00.000Z");

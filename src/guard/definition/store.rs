@@ -17,10 +17,10 @@ use super::{Definition, ProjectCopy, format};
 use crate::error::{GuardError, failed};
 use crate::tool;
 use crate::tree::remove_tree;
+use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_base::report::size;
 use litefs_py_base::{hex, unhex};
 
-const DIRECTORY: &str = ".litefs-py-apps";
 const PARTIAL: &str = "partial";
 
 /// An id is this much of a SHA-256, so that it can be typed.
@@ -78,7 +78,7 @@ fn check_size(definition_bytes: u64) -> Result<(), GuardError> {
 
 impl Store {
     pub fn new(mount: &Path, application: &str) -> Self {
-        Self { directory: mount.join(DIRECTORY).join(application) }
+        Self { directory: mount.join(DEFINITIONS_DIRECTORY).join(application) }
     }
 
     #[cfg(test)]
@@ -292,8 +292,11 @@ mod tests {
         let store = Store::new(mount.path(), "web");
         let id = store.write(&definition("web")).unwrap();
         assert_eq!(store.directory.join(id).metadata().unwrap().mode() & 0o777, 0o600);
-        fs::set_permissions(mount.path().join(DIRECTORY), fs::Permissions::from_mode(0o755))
-            .unwrap();
+        fs::set_permissions(
+            mount.path().join(DEFINITIONS_DIRECTORY),
+            fs::Permissions::from_mode(0o755),
+        )
+        .unwrap();
         assert!(store.write(&definition("other")).is_err());
     }
 }

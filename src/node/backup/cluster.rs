@@ -1,5 +1,6 @@
 //! The cluster as the backup's threads see it, while this node leads one term.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,11 +21,11 @@ use litefs_py_backup::{
     agreed_offset_ms,
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
-use litefs_py_base::{DatabaseName, QuorumSet};
+use litefs_py_base::{ClusterVersion, DatabaseName, QuorumSet};
 use litefs_py_blocks::{Block, Blocks, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
-use litefs_py_files::{BlockRows, Files};
+use litefs_py_files::{BlockRows, Files, TreeCopy};
 use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_members::{LateFiles, NodeGroup, Peers};
 use litefs_py_raft::RaftNode;
@@ -244,6 +245,14 @@ impl Cluster for LedCluster {
             }
             fetched => Ok(Some(fetched?)),
         }
+    }
+
+    fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>> {
+        TreeCopy::used_blocks(tree)
+    }
+
+    fn may_keep_states(&self) -> bool {
+        self.peers.cluster_version() >= ClusterVersion::V5
     }
 }
 

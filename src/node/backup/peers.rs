@@ -9,7 +9,7 @@ use super::drills::Stage;
 use crate::bookmarks::BookmarkError;
 use litefs_py_backup::Claim;
 use litefs_py_base::DatabaseName;
-use litefs_py_base::engine::{BackupRefusal, BackupStatus};
+use litefs_py_base::engine::{BackupRefusal, BackupStatus, Naming};
 use litefs_py_mesh::{Call, CallError, calls};
 
 /// The number that the calls about the backup share.
@@ -35,6 +35,8 @@ pub struct Now {
     pub takes_over: bool,
     pub timeout: Duration,
     pub any_target: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point: Option<Naming>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

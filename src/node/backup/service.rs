@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::{join_all, select_ok};
+use futures::future::{join_all, select_ok, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -18,10 +18,10 @@ use super::repair::read_from_any;
 use crate::bookmarks::Bookmarks;
 use crate::health::HealthView;
 use crate::parts::Parts;
-use litefs_py_backup::{Progress, Uploader};
-use litefs_py_base::NodeId;
-use litefs_py_base::config::{BackupSettings, BackupTarget};
-use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus};
+use litefs_py_backup::{BackupError, Progress, Uploader, check_target};
+use litefs_py_base::config::{BackupSettings, BackupTarget, ChangeError};
+use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus, Naming};
+use litefs_py_base::{ClusterVersion, NodeId};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
 use litefs_py_members::{Membership, NodeGroup, Peers};
@@ -29,6 +29,12 @@ use litefs_py_mesh::{Call, HandlerError, Json};
 
 /// How often a follower asks the leader how far the backup is.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a new target may take for its check. The API gives up after ten seconds.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The time for a change of a name, however long the backup before it has taken.
+const NAMING_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 
 pub struct Backups {
     peers: Peers,
@@ -229,13 +235,17 @@ impl Backups {
         request: BackupRequest,
         timeout: Duration,
     ) -> Result<Vec<BackupStatus>, BackupRefusal> {
+        if request.point.is_some() {
+            let upgraded = self.peers.require(ClusterVersion::V5, "a named restore point").await;
+            upgraded.map_err(|why| BackupRefusal::Failed(why.to_string()))?;
+        }
         let leader =
             self.membership.leader().map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
         if leader == self.peers.me() {
             return self.now_as_leader(request, timeout).await;
         }
-        let BackupRequest { take_over: takes_over, any_target } = request;
-        let request = Now { takes_over, timeout, any_target };
+        let BackupRequest { take_over: takes_over, any_target, point } = request;
+        let request = Now { takes_over, timeout, any_target, point };
         let answer = NowCall::call(&self.peers, leader, &request, timeout + ANSWER_TIMEOUT).await;
         answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?
     }
@@ -277,7 +287,7 @@ impl Backups {
                 })
             };
             let all: Vec<_> = started.await.map_err(changed)?.iter().map(hurry).collect();
-            if request.any_target {
+            if request.any_target && request.point.is_none() {
                 let (url, _) = select_ok(all).await?;
                 return Ok(self.status().into_iter().filter(|target| target.url == url).collect());
             }
@@ -288,7 +298,60 @@ impl Backups {
         };
         let late =
             |_| BackupRefusal::Unavailable("the backup is still under way; try again".into());
-        tokio::time::timeout(timeout, sent).await.map_err(late)?
+        let began = Instant::now();
+        let targets = tokio::time::timeout(timeout, sent).await.map_err(late)??;
+        if let Some(naming) = &request.point {
+            self.change_name(
+                naming,
+                timeout.saturating_sub(began.elapsed()).max(NAMING_TIMEOUT_MIN),
+            )
+            .await?;
+        }
+        Ok(targets)
+    }
+
+    /// A name is given in all targets, and forgotten in those that have it. No failure here is one to retry blindly,
+    /// because some targets may have the name by then.
+    async fn change_name(&self, naming: &Naming, timeout: Duration) -> Result<(), BackupRefusal> {
+        let uploaders = self.uploaders.borrow().clone();
+        let asked = uploaders.iter().map(|(_, uploader)| uploader.change_name(naming.clone()));
+        let answers = tokio::time::timeout(timeout, try_join_all(asked)).await;
+        let Some(answers) = answers.ok().and_then(Result::ok).filter(|all| !all.is_empty()) else {
+            return Err(BackupRefusal::Failed(
+                "not every target has confirmed the change of the name; litefs-py backup list shows what it has".into(),
+            ));
+        };
+        let is_done_somewhere = answers.iter().any(Result::is_ok);
+        let mut errors = answers.into_iter().filter_map(Result::err);
+        let error =
+            errors.find(|error| !(is_done_somewhere && matches!(error, BackupError::NoName(_))));
+        error.map_or(Ok(()), |error| Err(BackupRefusal::Failed(error.to_string())))
+    }
+
+    /// Refuses new settings with a target that this node could not use. The targets that it has already are not
+    /// checked, so that one that fails does not block other changes.
+    pub async fn check_settings(&self, new: BackupSettings) -> Result<(), ChangeError> {
+        let refuse =
+            |key: &str, why: String| ChangeError::Invalid(vec![format!("backup.{key}: {why}")]);
+        let old = self.settings.borrow().clone();
+        let counts = |of: &BackupSettings| (of.keep_daily, of.keep_weekly, of.keep_monthly);
+        if counts(&new) != counts(&old) {
+            let upgraded =
+                self.peers.require(ClusterVersion::V5, "keeping states for months").await;
+            upgraded.map_err(|why| refuse("keep_*", why.to_string()))?;
+        }
+        for target in new.targets.into_iter().filter(|target| !old.targets.contains(target)) {
+            let url = target.url.clone();
+            let check = tokio::task::spawn_blocking(move || check_target(&target));
+            let why = match tokio::time::timeout(CHECK_TIMEOUT, check).await {
+                Ok(Ok(Ok(()))) => continue,
+                Ok(Ok(Err(error))) => error.to_string(),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("{url} has not answered within {CHECK_TIMEOUT:?}"),
+            };
+            return Err(refuse("targets", why));
+        }
+        Ok(())
     }
 
     /// Answers another node.
@@ -304,8 +367,9 @@ impl Backups {
                 StatusCall::write_answer(&self.reports())
             }
             NowCall::TAG => {
-                let Now { takes_over, timeout, any_target } = NowCall::read_request(request)?;
-                let request = BackupRequest { take_over: takes_over, any_target };
+                let Now { takes_over, timeout, any_target, point } =
+                    NowCall::read_request(request)?;
+                let request = BackupRequest { take_over: takes_over, any_target, point };
                 NowCall::write_answer(&self.now_as_leader(request, timeout).await)
             }
             DrillCall::TAG => {

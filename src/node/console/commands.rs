@@ -48,10 +48,19 @@ impl CommandError {
         // Warnings come before the error, and the usage after it.
         let error = said.lines().find(|line| line.starts_with(ERROR_PREFIX));
         match error.or(said.lines().next()) {
-            Some(line) => Self::Reported(line.trim_start_matches(ERROR_PREFIX).to_owned()),
+            Some(line) => Self::Reported(without_options(line.trim_start_matches(ERROR_PREFIX))),
             None => Self::Exited(output.status),
         }
     }
+}
+
+/// A client of the API has fields in place of options, and cannot follow advice about the other options.
+fn without_options(message: &str) -> String {
+    let message = message.replace("--skip-damaged", "skip_damaged");
+    let mut clauses = message.split("; ");
+    let first = clauses.next();
+    let advice = clauses.filter(|clause| !clause.split(' ').any(|word| word.starts_with("--")));
+    first.into_iter().chain(advice).collect::<Vec<_>>().join("; ")
 }
 
 impl From<CommandError> for Unavailable {
@@ -183,5 +192,11 @@ mod tests {
         assert_eq!(error_of("WARN slow\nlitefs-py: no backup\nUsage:\n").to_string(), "no backup");
         assert_eq!(error_of("a panic\nits trace\n").to_string(), "a panic");
         assert!(matches!(error_of(""), CommandError::Exited(_)));
+    }
+
+    #[test]
+    fn an_error_gives_no_advice_about_options() {
+        let said = "litefs-py: it failed; --from says where; try again; or use --skip-damaged";
+        assert_eq!(error_of(said).to_string(), "it failed; try again; or use skip_damaged");
     }
 }

@@ -15,6 +15,7 @@ use crate::downloads::Outcome;
 use crate::error::{Damage, NodeError, RestoreError, Result, cannot};
 use crate::progress::{Observer, Progress};
 use crate::workspace::remove;
+use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
 use litefs_py_store::{beside, replace};
 
@@ -277,6 +278,8 @@ impl Switch<'_> {
             if self.skipped.contains_key(&path)
                 || self.is_companion(&path)
                 || OWN_NAMES.iter().any(|name| path == Path::new(name))
+                // A running application needs its definition, whenever that was made.
+                || path.starts_with(DEFINITIONS_DIRECTORY)
             {
                 continue;
             }

@@ -414,6 +414,7 @@ impl Engine for EmbeddedEngine {
                 let upgraded = self.peers.require(ClusterVersion::V5, "sending messages").await;
                 upgraded.map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
             }
+            self.services.backups.check_settings(runtime_config.preview(&patch)?.backup).await?;
             let changed = tokio::task::spawn_blocking(move || runtime_config.change(&patch)).await;
             changed.unwrap_or_else(|error| Err(ChangeError::Failed(error.to_string())))
         })
@@ -424,6 +425,8 @@ impl Engine for EmbeddedEngine {
         patch: serde_json::Value,
     ) -> BoxedFuture<'_, Result<ConfigView, ChangeError>> {
         Box::pin(async move {
+            let new = self.services.runtime_config.preview(&patch)?;
+            self.services.backups.check_settings(new.backup).await?;
             self.services.exchange.change_everywhere(patch).await?;
             Ok(self.services.runtime_config.view())
         })

@@ -80,6 +80,18 @@ class Backup(Section):
         default="168h",
         description="How long every state stays restorable, including the states of deleted databases.",
     )
+    keep_daily: Annotated[int, Field(ge=0)] = Field(
+        default=7,
+        description="For how many days the state at midnight (UTC) stays restorable, however short `keep` is.",
+    )
+    keep_monthly: Annotated[int, Field(ge=0)] = Field(
+        default=12,
+        description="For how many months the state at the beginning of the month stays restorable.",
+    )
+    keep_weekly: Annotated[int, Field(ge=0)] = Field(
+        default=4,
+        description="For how many weeks the state at the beginning of Monday stays restorable.",
+    )
     targets: list[BackupTarget] = Field(
         default_factory=list,
         description="Where the databases are backed up to. Without a target there is no backup.",

@@ -1,0 +1,117 @@
+//! The states that outlive the lines: daily, weekly and monthly ones, and named restore points.
+//!
+//! A *kept state* is a moment. Each database has a chain of *copies*, one for each kept state in which it differs from
+//! the one before. The first copy has all pages, and each later one those that have changed. When no state needs a copy
+//! any more, it is merged into the next one, so the target stores no page that nobody can restore.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::names::CATALOG_DIRECTORY;
+use litefs_py_base::Position;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stage {
+    /// Only the lines have it so far, and they do not expire meanwhile (Rule 173).
+    Pending,
+    Copied,
+    /// Its moment could not be read when it was to be copied.
+    Lost,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptState {
+    /// The time of its moment.
+    pub time_ms: i64,
+    /// The cluster is known to have had this state until then.
+    pub until_ms: i64,
+    pub index: u64,
+    pub exclude: Vec<String>,
+    /// A state with a name never expires.
+    pub names: BTreeSet<String>,
+    pub stage: Stage,
+}
+
+impl KeptState {
+    pub fn covers(&self, at_ms: i64) -> bool {
+        (self.time_ms..=self.until_ms).contains(&at_ms)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptCopy {
+    /// The states from this time on have the database at this position, and those from `until_ms` on do not.
+    pub from_ms: i64,
+    pub until_ms: Option<i64>,
+    pub position: Position,
+    /// `None`: its line was damaged when it was to be copied.
+    pub content: Option<CopyContent>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a field of the catalog")]
+pub struct CopyContent {
+    /// The name of the files with the checksums of its pages, and with the ids of its blocks.
+    pub id: String,
+    /// The name of the file with its pages, which changes with each merge.
+    pub file: String,
+    pub is_whole: bool,
+    /// It could not be read, or builds on a copy that could not. Its files stay, because the storage may get them back.
+    pub is_damaged: bool,
+    pub page_size: u32,
+    pub pages: u32,
+    pub has_blocks: bool,
+    /// A drill has missed some of them. Its other files can still be restored.
+    pub lacks_blocks: bool,
+}
+
+impl KeptCopy {
+    pub fn sound_content(&self) -> Option<&CopyContent> {
+        self.content.as_ref().filter(|content| !content.is_damaged)
+    }
+
+    pub fn is_of(&self, state: &KeptState) -> bool {
+        self.from_ms <= state.time_ms && self.until_ms.is_none_or(|ms| state.time_ms < ms)
+    }
+}
+
+impl CopyContent {
+    pub fn pages_path(&self) -> String {
+        format!("{}/{}.ltx", kept_directory(), self.file)
+    }
+
+    pub fn sums_path(&self) -> String {
+        format!("{}/{}.sums", kept_directory(), self.id)
+    }
+
+    pub fn blocks_path(&self) -> Option<String> {
+        self.has_blocks.then(|| format!("{}/{}.blocks", kept_directory(), self.id))
+    }
+
+    pub fn paths(&self) -> impl Iterator<Item = String> + use<> {
+        [self.pages_path(), self.sums_path()].into_iter().chain(self.blocks_path())
+    }
+}
+
+pub fn kept_directory() -> String {
+    format!("{CATALOG_DIRECTORY}/kept")
+}
+
+/// Marks the copy with this file, and those that build on it. The next copy then has all pages.
+pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
+    let mut is_base_damaged = false;
+    for content in chain.iter_mut().filter_map(|copy| copy.content.as_mut()) {
+        content.is_damaged |= content.file == file || (is_base_damaged && !content.is_whole);
+        is_base_damaged = content.is_damaged;
+    }
+}
+
+/// The place of a copy that no state needs, and that can leave its chain. One that a damaged copy builds on cannot.
+pub fn find_unneeded(chain: &[KeptCopy], states: &[KeptState]) -> Option<usize> {
+    (0..chain.len()).find(|at| {
+        let next = chain.get(at + 1).and_then(|next| next.content.as_ref());
+        !states.iter().any(|state| chain[*at].is_of(state))
+            && next.is_none_or(|next| next.is_whole || !next.is_damaged)
+    })
+}
