@@ -6,7 +6,7 @@ use std::path::Path;
 use super::add::{check_command, check_ports, launch, settings_here};
 use super::cluster::Cluster;
 use super::{neighbours, plan, settings};
-use crate::backup::{Rewind, TIME_HELP, back_up_now, read_time};
+use crate::backup::{Rewind, TIME_HELP, back_up_now, read_at_of};
 use crate::output::{print, show_progress, tell, utc};
 use crate::progress::while_showing;
 use crate::run::application_name;
@@ -141,7 +141,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let why = format!("{} exists; remove it, or choose another name", data.display());
         return Err(Failure::new(Exit::CannotCreate, why));
     }
-    let at_ms = args.at.as_deref().map(|text| read_time(text, false)).transpose()?;
+    let at_ms = args.at.as_deref().map(|text| read_at_of(text, &args.target)).transpose()?;
     let source = Source::choose(&original, at_ms)?;
     let definition = definition_at(&original, at_ms)?;
     let directory =

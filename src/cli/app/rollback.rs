@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::cluster::Cluster;
 use super::deployment::Deployment;
 use super::{add, plan, settings};
-use crate::backup::{Discarded, Rewind, read_time, restore_copy};
+use crate::backup::{Discarded, Rewind, read_at_of, restore_copy};
 use crate::operation::Operation;
 use crate::output::{print, utc};
 use crate::run::application_name;
@@ -23,7 +23,7 @@ pub struct Args {
     /// The number of the release, as litefs-py app history shows it. By default, it is the one before the present one.
     #[arg(conflicts_with = "at")]
     release: Option<u64>,
-    /// Go back to the release and the data of this time, which is written as for litefs-py restore.
+    /// Go back to the release and the data of this time or named restore point, which is written as for litefs-py restore.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     at: Option<String>,
     /// Take back only the definition, and keep all that was written since.
@@ -107,7 +107,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let name = cluster.name;
     let (approval, present) = cluster.present()?;
     let destination = match (&args.at, args.release) {
-        (Some(text), _) => Destination::Time { unix_ms: read_time(text, false)? },
+        (Some(text), _) => Destination::Time { unix_ms: read_at_of(text, &args.target)? },
         (None, Some(number)) => Destination::Release(number),
         (None, None) => Destination::Previous,
     };

@@ -16,4 +16,4 @@ mod zone;
 
 pub use live_mount::back_up_now;
 pub use rewind::{Discarded, Rewind, restore_copy, revert};
-pub use time::{HELP as TIME_HELP, read_time};
+pub use time::{HELP as TIME_HELP, read_at_of};

@@ -5,12 +5,15 @@ use std::io::IsTerminal;
 use jiff::SignedDuration;
 use jiff::tz::Offset;
 
+use super::source::SourceArgs;
 use super::zone::Zone;
 use crate::output::{print, tell, utc};
+use crate::target::Target;
 use crate::{Exit, Failure};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::config::parse_duration;
 use litefs_py_base::date::{clock_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset};
+use litefs_py_base::engine::PointName;
 use litefs_py_restore::Source;
 
 const DAY_MS: i64 = 86_400_000;
@@ -58,6 +61,14 @@ pub fn read_at(text: &str, source: &Source, is_json: bool) -> Result<i64, Failur
         ))?;
     }
     Ok(state.until_ms)
+}
+
+/// The same for a command that has not opened the backup. The node's backup is opened only for a name.
+pub fn read_at_of(text: &str, node: &Target) -> Result<i64, Failure> {
+    if PointName::try_from(text.to_owned()).is_err() {
+        return read_time(text, false);
+    }
+    read_at(text, &SourceArgs::of(node.clone()).open()?, false)
 }
 
 fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
