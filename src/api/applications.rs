@@ -90,11 +90,13 @@ pub trait Applications: Send + Sync {
         time: Duration,
     ) -> Outcome<'a, ReleaseHistory>;
 
-    /// Moves all applications and the leadership off a member, or lets it run applications again.
-    fn drain<'a>(
+    /// Moves all applications and the leadership off a member.
+    fn drain<'a>(&'a self, member: &'a str, time: Duration) -> Outcome<'a, Vec<ApplicationStatus>>;
+
+    /// Lets a drained member run applications again.
+    fn undrain<'a>(
         &'a self,
         member: &'a str,
-        is_drained: bool,
         time: Duration,
     ) -> Outcome<'a, Vec<ApplicationStatus>>;
 
@@ -284,7 +286,7 @@ pub(super) async fn drain(
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Vec<ApplicationStatus>> {
     let time = query.read()?;
-    Ok(Json(supported(service)?.drain(&member, true, time).await?))
+    Ok(Json(supported(service)?.drain(&member, time).await?))
 }
 
 pub(super) async fn undrain(
@@ -293,7 +295,7 @@ pub(super) async fn undrain(
     QueryParams(query): QueryParams<TimeoutQuery>,
 ) -> Answer<Vec<ApplicationStatus>> {
     let time = query.read()?;
-    Ok(Json(supported(service)?.drain(&member, false, time).await?))
+    Ok(Json(supported(service)?.undrain(&member, time).await?))
 }
 
 pub(super) async fn report(

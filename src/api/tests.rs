@@ -15,6 +15,11 @@ use litefs_py_base::engine::{Copy, Role, Switchover, SwitchoverError, Unavailabl
 mod console;
 mod transfer;
 
+const WITH_TOKEN: bool = true;
+const WITHOUT_TOKEN: bool = false;
+const EXPOSED_METRICS: bool = true;
+const PRIVATE_METRICS: bool = false;
+
 const TOKEN: &str = "correct-horse";
 
 struct Answer {
@@ -73,7 +78,7 @@ impl Api {
     }
 
     async fn loopback() -> Self {
-        Self::new("127.0.0.1:0", true, false).await
+        Self::new("127.0.0.1:0", WITH_TOKEN, PRIVATE_METRICS).await
     }
 
     fn socket(&self) -> PathBuf {
@@ -326,7 +331,7 @@ async fn data_and_metrics() {
 
 #[tokio::test]
 async fn requests_from_the_network_need_the_token() {
-    let api = Api::new("0.0.0.0:0", true, false).await;
+    let api = Api::new("0.0.0.0:0", WITH_TOKEN, PRIVATE_METRICS).await;
     for path in HEALTH {
         assert_ne!(api.get(path).await.code, 401, "{path}");
         let text = api.get(path).await.body;
@@ -347,7 +352,7 @@ async fn requests_from_the_network_need_the_token() {
     assert_eq!(api.post("/switchover", None, "").await.code, 401);
     assert!(api.engine.asked.lock().unwrap().is_empty());
 
-    let api = Api::new("0.0.0.0:0", false, true).await;
+    let api = Api::new("0.0.0.0:0", WITHOUT_TOKEN, EXPOSED_METRICS).await;
     assert_eq!(api.get("/metrics").await.code, 200, "by setting");
     assert_eq!(api.get("/cluster").await.code, 403, "there is no token to show");
     let with = "authorization: Bearer \r\n\r\n";
@@ -378,7 +383,7 @@ async fn only_the_token_or_the_socket_change_anything() {
     assert_eq!(api.by_socket("GET", "/cluster").await.code, 200);
     assert_eq!(api.engine.asked.lock().unwrap().len(), 3);
 
-    let api = Api::new("127.0.0.1:0", false, false).await;
+    let api = Api::new("127.0.0.1:0", WITHOUT_TOKEN, PRIVATE_METRICS).await;
     assert_eq!(api.post("/switchover", Some("Bearer correct-horse"), "").await.code, 403);
     assert_eq!(api.by_socket("POST", "/switchover").await.code, 200);
 }

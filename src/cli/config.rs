@@ -173,7 +173,8 @@ pub async fn ask(args: &Args) -> Result<String, Failure> {
         What::Set { target, key, value, local } => {
             set(target, key, value, !local && is_shared(key)).await
         }
-        What::Diff { target, json } => diff(target, *json).await,
+        What::Diff { target, json: true } => json(&differences(target).await?),
+        What::Diff { target, json: false } => diff(target).await,
         _ => Ok(String::new()),
     }
 }
@@ -212,7 +213,7 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
             tell(&format!("warning: {difference}; see the log there"));
         }
     }
-    diff(target, false).await
+    diff(target).await
 }
 
 /// The value of `notify` for a single URL, if its host says which format it takes.
@@ -247,7 +248,7 @@ struct Differing {
 }
 
 /// Compares the running configuration with the file, as it is now if it can be read here.
-async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
+async fn differences(target: &Target) -> Result<Vec<Differing>, Failure> {
     let view: ConfigView = target.client().await?.get("/config").await?;
     let file = match target.file().await? {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
@@ -273,9 +274,11 @@ async fn diff(target: &Target, as_json: bool) -> Result<String, Failure> {
         // `mount.files` has no effect.
         .filter(|one| one.key != "mount.files")
         .collect();
-    if as_json {
-        return json(&differing);
-    }
+    Ok(differing)
+}
+
+async fn diff(target: &Target) -> Result<String, Failure> {
+    let differing = differences(target).await?;
     if differing.is_empty() {
         return Ok("the running settings match the file\n".to_owned());
     }

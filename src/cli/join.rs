@@ -437,6 +437,9 @@ fn certificate(error: &CaError) -> Failure {
 mod tests {
     use super::*;
 
+    const FILE: bool = false;
+    const TERMINAL: bool = true;
+
     #[test]
     fn a_token_in_a_file_may_be_broken_and_in_utf_16() {
         let ca = Ca::create("test").unwrap();
@@ -449,9 +452,9 @@ mod tests {
             .flat_map(u16::to_le_bytes)
             .collect();
         for file in [text.as_bytes(), broken.as_bytes(), &utf16] {
-            assert_eq!(typed_token(file, false).unwrap().parse::<JoinToken>().unwrap(), token);
+            assert_eq!(typed_token(file, FILE).unwrap().parse::<JoinToken>().unwrap(), token);
         }
         let typed = format!("{text}\nnot read");
-        assert_eq!(typed_token(typed.as_bytes(), true).unwrap(), format!("{text}\n"));
+        assert_eq!(typed_token(typed.as_bytes(), TERMINAL).unwrap(), format!("{text}\n"));
     }
 }

@@ -10,7 +10,7 @@ use super::output::{json, or_dash, print, size, table, tell};
 use super::target::ConfigFile;
 use super::{Exit, Failure, block_on};
 use litefs_py_base::config::Config;
-use litefs_py_node::{BlockCount, DataDirectory, Recovered, recover, who_answers};
+use litefs_py_node::{BlockCount, DataDirectory, Recovered, Recovery, recover, who_answers};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -43,7 +43,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
-        let look = || recover(&config, &directory, false, now).map_err(|error| failed(&error));
+        let look =
+            || recover(&config, &directory, Recovery::Preview, now).map_err(|error| failed(&error));
         if !answer.is_empty() && look()?.witness.is_some() {
             let why = format!(
                 "{} answers, and may go on with the witness's vote. Start this node; or, if that one has lost its data, \
@@ -53,8 +54,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Unavailable, why));
         }
     }
-    let recovered = recover(&config, &directory, args.i_accept_data_loss, now)
-        .map_err(|error| failed(&error))?;
+    let recovery = if args.i_accept_data_loss { Recovery::CarryOut } else { Recovery::Preview };
+    let recovered = recover(&config, &directory, recovery, now).map_err(|error| failed(&error))?;
     print(&if args.json { json(&recovered)? } else { shown(&config, &recovered) })?;
     if args.i_accept_data_loss {
         if let Err(error) = block_on(async { Ok(recovered.release_witness().await) })? {

@@ -148,8 +148,12 @@ impl AllDatabases {
 
     /// While a node catches up, it does not yet show everything that was committed when it started. A program may then
     /// see older data than it saw on this node before.
-    pub fn set_catching_up(&self, catching_up: bool) {
-        self.catching_up.store(catching_up, Ordering::Release);
+    pub fn begin_catching_up(&self) {
+        self.catching_up.store(true, Ordering::Release);
+    }
+
+    pub fn end_catching_up(&self) {
+        self.catching_up.store(false, Ordering::Release);
     }
 
     pub fn is_catching_up(&self) -> bool {

@@ -102,6 +102,8 @@ fn kill(group: &Path) {
 mod tests {
     use super::*;
 
+    const SYSTEMD_DRIVER: bool = true;
+
     /// Rule 81: a container that is just being started must not survive the kill. This test uses plain directories, and
     /// `vm-tests/applications/compose_trials.py` has the race with a real engine.
     #[test]
@@ -116,7 +118,8 @@ mod tests {
 
     #[test]
     fn each_application_has_a_slice_of_its_own_at_the_top() {
-        let parents = ["a-b", "a_b", "a.b", "a_db"].map(|name| Cgroup::new(name, true).parent);
+        let parents =
+            ["a-b", "a_b", "a.b", "a_db"].map(|name| Cgroup::new(name, SYSTEMD_DRIVER).parent);
         assert!(parents.iter().all(|parent| !parent.contains('-')));
         assert_eq!(std::collections::BTreeSet::from(parents).len(), 4);
     }

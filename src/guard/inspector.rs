@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::address::{FloatingAddress, Vacancy};
 use super::blocking;
+use super::compose::Retire;
 use super::compose::images;
 use super::compose::layer::Layers;
 use super::definition::editable;
@@ -164,7 +165,8 @@ impl<'a> Inspector<'a> {
         let payload = self.payload;
         let is_active = matches!(instance, InstanceReport::Running { .. });
         if let Some(project) = payload.project() {
-            let stopped = project.retire_unguarded(false, payload.installation.is_some()).await?;
+            let stopped =
+                project.retire_unguarded(Retire::Running, payload.installation.is_some()).await?;
             if !stopped.is_empty() {
                 let text = format!(
                     "Compose has started {} without the guard, which has stopped that",

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::address::{FloatingAddress, Sources};
 use super::blocking;
+use super::compose::Retire;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
 use super::heartbeat::{Heartbeat, Renewal, one_line};
@@ -298,7 +299,8 @@ impl Guard {
             }
         }
         if let Some(project) = payload.project()
-            && let Err(error) = project.retire_unguarded(true, payload.installation.is_some()).await
+            && let Err(error) =
+                project.retire_unguarded(Retire::All, payload.installation.is_some()).await
         {
             tracing::warn!("cannot stop the project's earlier containers: {error}");
         }

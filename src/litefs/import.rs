@@ -175,6 +175,9 @@ mod tests {
     use super::*;
     use litefs_py_base::{Checksum, Txid};
 
+    const JOURNAL: bool = false;
+    const WAL: bool = true;
+
     #[test]
     fn unused_and_deleted_names_are_free() {
         let name = DatabaseName::new("a.db").unwrap();
@@ -194,11 +197,11 @@ mod tests {
     #[test]
     fn size_and_journal_mode_are_set_in_the_header() {
         let mut first = vec![1; 100];
-        patch(&mut first, 0x0102_0304, true);
+        patch(&mut first, 0x0102_0304, WAL);
         assert_eq!((&first[18..20], &first[28..32]), (&[2, 2][..], &[1, 2, 3, 4][..]));
         let mut first = vec![1; 100];
-        patch(&mut first, 7, false);
+        patch(&mut first, 7, JOURNAL);
         assert_eq!((&first[18..20], &first[28..32]), (&[1, 1][..], &[0, 0, 0, 7][..]));
-        patch(&mut [0; 10], 7, true);
+        patch(&mut [0; 10], 7, WAL);
     }
 }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         HelloCall::assert_wire(90, br#""Hello""#, b"null");
         let change = br#"{"Change":{"Identify":{"cluster_id":"c"}}}"#;
         ChangeCall::assert_wire(90, change, br#"{"Err":"LeaseHeld"}"#);

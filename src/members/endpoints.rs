@@ -64,7 +64,7 @@ mod tests {
     use litefs_py_mesh::Call;
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         SwitchoverCall::assert_wire(65, b"\x01\x02\x02me", &[2]);
         AdministerCall::assert_wire(
             67,

@@ -125,6 +125,12 @@ mod tests {
     use super::*;
     use litefs_py_base::config::example;
 
+    const CONFIGURED: bool = true;
+    const FOUNDED: bool = true;
+    const NOT_CONFIGURED: bool = false;
+    const NOT_FOUNDED: bool = false;
+    const NO_LOG: bool = false;
+
     /// one-history: no combination of lost data, restored data and restarts founds a second cluster.
     #[test]
     fn a_cluster_is_founded_once() {
@@ -138,9 +144,9 @@ mod tests {
             assert_eq!(step == FirstStep::Found, may_found, "{bits:04b}");
             assert_eq!(step == FirstStep::Continue, bit(0), "{bits:04b}");
         }
-        assert_eq!(all(false, true, true, 2), FirstStep::Fetch, "a disk was wiped");
-        assert_eq!(all(false, true, true, 0), FirstStep::Stop, "it was the only one");
-        assert_eq!(all(false, false, false, 2), FirstStep::Wait, "a new member");
+        assert_eq!(all(NO_LOG, CONFIGURED, FOUNDED, 2), FirstStep::Fetch, "a disk was wiped");
+        assert_eq!(all(NO_LOG, CONFIGURED, FOUNDED, 0), FirstStep::Stop, "it was the only one");
+        assert_eq!(all(NO_LOG, NOT_CONFIGURED, NOT_FOUNDED, 2), FirstStep::Wait, "a new member");
     }
 
     #[test]

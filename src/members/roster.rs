@@ -214,6 +214,9 @@ fn read_known(path: &Path) -> Option<Known> {
 mod tests {
     use super::*;
 
+    const BEHIND: bool = false;
+    const CURRENT: bool = true;
+
     fn config() -> Config {
         let member = |id: u64| litefs_py_base::config::Member {
             id,
@@ -243,11 +246,11 @@ mod tests {
         let roster = Roster::open(&config(), path.clone(), None);
         assert_eq!(roster.others(NodeId(1)), [NodeId(2)]);
         assert!(
-            !roster.follow(&Membership::default(), BTreeMap::new(), true),
+            !roster.follow(&Membership::default(), BTreeMap::new(), CURRENT),
             "the log says nothing yet"
         );
-        assert!(roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), true));
-        assert!(!roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), true));
+        assert!(roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), CURRENT));
+        assert!(!roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), CURRENT));
         for roster in [roster, Roster::open(&config(), path.clone(), None)] {
             let known = roster.now();
             assert_eq!(known.members[&NodeId(2)].address, "log2:1");
@@ -267,7 +270,7 @@ mod tests {
         if let Some(member) = before.members.get_mut(&NodeId(7)) {
             member.name = "n2".into();
         }
-        assert!(roster.follow(&before, BTreeMap::new(), false));
+        assert!(roster.follow(&before, BTreeMap::new(), BEHIND));
         assert_eq!(roster.others(NodeId(9)), [1, 2, 8].map(NodeId));
     }
 
@@ -276,22 +279,22 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("members");
         let roster = Roster::open(&config(), path.clone(), None);
-        assert!(roster.follow(&membership(0, &[3]), BTreeMap::new(), false));
+        assert!(roster.follow(&membership(0, &[3]), BTreeMap::new(), BEHIND));
         assert_eq!(
             roster.others(NodeId(9)),
             [1, 2, 3].map(NodeId),
             "the leader may be any of them"
         );
         assert!(!path.exists());
-        assert!(roster.follow(&membership(9, &[1, 4]), BTreeMap::new(), true));
+        assert!(roster.follow(&membership(9, &[1, 4]), BTreeMap::new(), CURRENT));
         assert_eq!(roster.others(NodeId(9)), [1, 4].map(NodeId));
         let again = Roster::open(&config(), path, None);
         assert!(
-            !again.follow(&membership(0, &[3]), BTreeMap::new(), false),
+            !again.follow(&membership(0, &[3]), BTreeMap::new(), BEHIND),
             "it is older than what is kept"
         );
         assert!(
-            again.follow(&membership(8, &[1, 2]), BTreeMap::new(), true),
+            again.follow(&membership(8, &[1, 2]), BTreeMap::new(), CURRENT),
             "what came after it was truncated"
         );
     }

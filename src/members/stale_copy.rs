@@ -135,17 +135,25 @@ impl Membership {
 mod tests {
     use super::*;
 
+    const FOLLOWS: bool = false;
+    const HAS_ENTRY: bool = false;
+    const LACKS_ENTRY: bool = true;
+    const LEADS: bool = true;
+
     #[test]
     fn a_leader_that_lacks_a_committed_entry_has_a_stale_log() {
         let ms = Duration::from_millis;
-        assert!(has_stale_log(true, true, ms(5), ms(0)), "alone it is its own majority");
-        assert!(!has_stale_log(false, true, ms(900), ms(0)), "it lags, and will get the entry");
+        assert!(has_stale_log(LEADS, LACKS_ENTRY, ms(5), ms(0)), "alone it is its own majority");
         assert!(
-            !has_stale_log(true, false, ms(900), ms(0)),
+            !has_stale_log(FOLLOWS, LACKS_ENTRY, ms(900), ms(0)),
+            "it lags, and will get the entry"
+        );
+        assert!(
+            !has_stale_log(LEADS, HAS_ENTRY, ms(900), ms(0)),
             "a member that is being added or removed"
         );
         assert!(
-            !has_stale_log(true, true, ms(5), ms(900)),
+            !has_stale_log(LEADS, LACKS_ENTRY, ms(5), ms(900)),
             "a leader that was cut off, and steps down soon"
         );
     }

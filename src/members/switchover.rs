@@ -94,7 +94,7 @@ fn to_message(error: SwitchoverError) -> String {
     }
 }
 
-/// Decodes the error that another node sent. A failed call carries only a text, so all released versions mark a refusal by
+/// Decodes the error that another node sent. A failed call carries only a text, so the wire format marks a refusal by
 /// its prefix.
 fn from_message(error: &CallError) -> SwitchoverError {
     match error {

@@ -68,7 +68,7 @@ impl Process {
         bytes.into()
     }
 
-    /// Release 0.4.0 names no version.
+    /// A node of [`ClusterVersion::V4`] names no version.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let number = bytes.try_get_u64().ok()?;
         Some(Self {

@@ -13,7 +13,7 @@ use litefs_py_base::NodeId;
 /// Why a handler did not answer a call. The mesh sends the text of the error to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum HandlerError {
-    /// The caller gets [`super::CallError::UnknownMethod`]. All versions recognise it by this exact text.
+    /// The caller gets [`super::CallError::UnknownMethod`]. This text is part of the wire format.
     #[error("there is no method {0}")]
     UnknownMethod(u8),
 

@@ -60,7 +60,7 @@ use engines::{Ended, embedded, litefs};
 pub use error::{Blame, NodeError};
 pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
 use parts::Parts;
-pub use recovery::{Recovered, recover, who_answers};
+pub use recovery::{Recovered, Recovery, recover, who_answers};
 pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
 use scrub::Scrubber;

@@ -55,7 +55,14 @@ impl Recovered {
     }
 }
 
-/// Reports what a stopped node holds. With `go`, also makes it the only member, and records that in `recoveries`,
+/// Whether [`recover`] changes anything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Recovery {
+    Preview,
+    CarryOut,
+}
+
+/// Reports what a stopped node holds. With [`Recovery::CarryOut`], also makes it the only member, and records that in `recoveries`,
 /// a file of the data directory.
 ///
 /// # Errors
@@ -63,7 +70,7 @@ impl Recovered {
 pub fn recover(
     config: &Config,
     directory: &DataDirectory,
-    go: bool,
+    recovery: Recovery,
     now: SystemTime,
 ) -> Result<Recovered, NodeError> {
     let staged = StagedDirectory::open(&directory.part("staged"))
@@ -71,7 +78,7 @@ pub fn recover(
     let staged = Arc::new(staged);
     let raft = directory.part("raft");
     let me = NodeId(config.node.id);
-    let survivor = if go {
+    let survivor = if recovery == Recovery::CarryOut {
         let own = config.members.iter().find(|member| member.id == config.node.id);
         let address = own.map(|member| member.address.clone()).unwrap_or_default();
         go_on_alone(&raft, staged, me, Member { name: config.node.name.clone(), address })?
@@ -90,10 +97,10 @@ pub fn recover(
         databases: databases.collect(),
         blocks: tree.map(|tree| count_blocks(directory, tree.position.checksum)),
         lost: lost.map(|(_, member)| member.name.clone()).collect(),
-        done: go,
+        done: recovery == Recovery::CarryOut,
         witness: survivor.witness.clone(),
     };
-    if go {
+    if recovery == Recovery::CarryOut {
         let known = known_alone(config, &survivor);
         record(directory, &recovered, &known).map_err(NodeError::io("record the recovery"))?;
         members::remember(config, &known);

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         CheckCall::assert_wire(66, b"\x04a.db\xf4\x03", br#"{"state":"missing"}"#);
         PageCall::assert_wire(72, br#"{"name":"a.db","incarnation":3,"pgno":2}"#, &[0, 255, 7]);
         EventsCall::assert_wire(83, &[0, 0, 0, 0, 0, 0, 1, 2], &[1, 5, 6, 0]);

@@ -26,7 +26,7 @@ mod tests {
     use litefs_py_mesh::Call;
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         AppendCall::assert_wire(1, &[1, 3, 2, 1, 0, 1, 3, 9, 0, 0], &[1, 3, 4, 2, 1]);
         VoteCall::assert_wire(2, &[1, 3, 2, 0, 1, 2, 9, 1], &[1, 3, 2, 0, 0, 1]);
         PreVoteCall::assert_wire(3, &[1, 3, 2, 0, 1, 2, 9, 0], &[1, 3, 2, 0, 0, 1]);

@@ -22,11 +22,15 @@ fn both_u16(value: usize) -> Vec<u8> {
     [(value as u16).to_le_bytes(), (value as u16).to_be_bytes()].concat()
 }
 
+/// The flags of a directory record (9.1.6).
+const FILE: u8 = 0;
+const DIRECTORY: u8 = 2;
+
 /// A directory record (9.1), dated 1 January 1970.
-fn record(name: &[u8], sector: usize, bytes: usize, is_directory: bool) -> Vec<u8> {
+fn record(name: &[u8], sector: usize, bytes: usize, flags: u8) -> Vec<u8> {
     let mut record =
         [&[0, 0], &both_u32(sector)[..], &both_u32(bytes), &[70, 1, 1, 0, 0, 0, 0]].concat();
-    record.extend([if is_directory { 2 } else { 0 }, 0, 0]);
+    record.extend([flags, 0, 0]);
     record.extend([&both_u16(1), &[name.len() as u8][..], name].concat());
     record.resize(record.len().next_multiple_of(2), 0);
     record[0] = record.len() as u8;
@@ -36,12 +40,12 @@ fn record(name: &[u8], sector: usize, bytes: usize, is_directory: bool) -> Vec<u
 /// The names have to be sorted, and their records have to fit into one sector.
 pub fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut image = vec![0; (ROOT_SECTOR + 1) * SECTOR_BYTES];
-    let root = |name| record(&[name], ROOT_SECTOR, SECTOR_BYTES, true);
+    let root = |name| record(&[name], ROOT_SECTOR, SECTOR_BYTES, DIRECTORY);
     let mut directory = [root(0), root(1)].concat();
     for (name, content) in files {
         let name =
             format!("{}{};1", name.to_ascii_uppercase(), if name.contains('.') { "" } else { "." });
-        directory.extend(record(name.as_bytes(), image.len() / SECTOR_BYTES, content.len(), false));
+        directory.extend(record(name.as_bytes(), image.len() / SECTOR_BYTES, content.len(), FILE));
         image.extend(*content);
         image.resize(image.len().next_multiple_of(SECTOR_BYTES), 0);
     }

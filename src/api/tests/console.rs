@@ -39,7 +39,7 @@ async fn a_browser_gets_the_page_and_a_load_balancer_its_answer() {
 /// authenticated-access.
 #[tokio::test]
 async fn off_loopback_only_the_empty_page_comes_without_the_token() {
-    let api = Api::new("0.0.0.0:0", true, false).await;
+    let api = Api::new("0.0.0.0:0", WITH_TOKEN, PRIVATE_METRICS).await;
     let page = api.get("/ui").await;
     assert!(page.code == 200 && page.head.contains("content-security-policy: default-src 'none'"));
     for path in ["/events", "/nodes", "/doctor", "/restore"] {

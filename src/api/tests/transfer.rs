@@ -28,7 +28,7 @@ async fn imports_and_exports_need_the_token() {
         assert_eq!(answer.code, 401, "{method} {path}");
     }
     assert_eq!(api.get("/diverged").await.code, 200, "as /databases");
-    let network = Api::new("0.0.0.0:0", true, false).await;
+    let network = Api::new("0.0.0.0:0", WITH_TOKEN, PRIVATE_METRICS).await;
     assert_eq!(network.get("/diverged").await.code, 401);
 
     let answer = api.send("PUT", &piece, &with_token("content-length: 3\r\n\r\nabc")).await;

@@ -72,8 +72,12 @@ struct Problems(Vec<Problem>);
 impl Problems {
     fn unless(&mut self, fulfilled: bool, message: impl Into<String>) {
         if !fulfilled {
-            self.0.push(Problem { at: None, message: message.into() });
+            self.add(message);
         }
+    }
+
+    fn add(&mut self, message: impl Into<String>) {
+        self.0.push(Problem { at: None, message: message.into() });
     }
 }
 
@@ -126,7 +130,7 @@ fn check_members(config: &Config, problems: &mut Problems) {
             format!("members: the address {:?} appears twice", member.address),
         );
         if let Err(why) = check_address(&member.address) {
-            problems.unless(false, format!("members: {why}"));
+            problems.add(format!("members: {why}"));
         }
     }
 }
@@ -303,7 +307,7 @@ fn check_webhooks(config: &Config, problems: &mut Problems) {
         let uri = url.parse::<hyper::Uri>().unwrap_or_default();
         if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             let why = "a URL is shown in logs and metrics; use secret_file in place of a password";
-            problems.unless(false, format!("webhooks: {why}"));
+            problems.add(format!("webhooks: {why}"));
             continue;
         }
         problems.unless(
@@ -320,10 +324,8 @@ fn check_notify(config: &Config, problems: &mut Problems) {
     let mut ids = BTreeSet::new();
     for receiver in &config.notify {
         let Some(channel) = receiver.channel() else {
-            problems.unless(
-                false,
-                "notify: each receiver needs exactly one of ntfy, slack, json and command",
-            );
+            problems
+                .add("notify: each receiver needs exactly one of ntfy, slack, json and command");
             continue;
         };
         problems.unless(ids.insert(channel.id()), format!("notify: {channel} is named twice"));

@@ -291,8 +291,7 @@ fn make_node(
         Failure::new(Exit::Usage, format!("{}: {error}", node.config().display()))
     })?;
     let text = show(&config).map_err(|error| file_failure("write", &node.config(), &error))?;
-    // A node may be restarted with version 0.1.0, which refuses a key that it does not know.
-    replace(&node.config(), &text.replace("  exec: true\n", ""))
+    replace(&node.config(), &text)
 }
 
 fn make_directory(path: &Path) -> Result<(), Failure> {

@@ -90,6 +90,9 @@ mod tests {
     use super::*;
     use litefs_py_base::report::doctor::State;
 
+    const MOUNTS_ITSELF: bool = false;
+    const NEEDS_FUSERMOUNT: bool = true;
+
     const RULES: &str = "profile fusermount3 /usr/bin/fusermount3 {
   mount fstype=@{fuse_types} options=(nosuid,nodev) -> @{HOME}/**/,
   mount fstype=@{fuse_types} options=(nosuid,nodev) -> /mnt/{,**/},
@@ -104,7 +107,7 @@ mod tests {
     }
 
     fn state(root: &TempDir, mount: &str) -> Option<State> {
-        apparmor(root.path(), Path::new(mount), true).map(|check| check.state)
+        apparmor(root.path(), Path::new(mount), NEEDS_FUSERMOUNT).map(|check| check.state)
     }
 
     #[test]
@@ -119,9 +122,13 @@ mod tests {
         for mount in ["/litefs", "/mnt2", "/srv/litefs"] {
             assert_eq!(state(&root, mount), Some(State::Warning), "{mount}");
         }
-        assert_eq!(apparmor(root.path(), Path::new("/litefs"), false).unwrap().state, State::Fine);
+        assert_eq!(
+            apparmor(root.path(), Path::new("/litefs"), MOUNTS_ITSELF).unwrap().state,
+            State::Fine
+        );
 
-        let advice = apparmor(root.path(), Path::new("/srv/my data"), true).unwrap().advice;
+        let advice =
+            apparmor(root.path(), Path::new("/srv/my data"), NEEDS_FUSERMOUNT).unwrap().advice;
         write(&root, LOCAL_RULES, &advice.unwrap().replace('\'', "\n"));
         assert_eq!(state(&root, "/srv/my data"), Some(State::Fine));
 

@@ -43,7 +43,9 @@ pub fn inspect(data: &Path) -> Vec<Check> {
         Ok(Measured { sync, reserves }) => {
             vec![kind(&directory, shown, reserves), space(&directory), speed(sync)]
         }
-        Err(error) if is_full(&error) => vec![kind(&directory, shown, true), full(&directory)],
+        Err(error) if is_full(&error) => {
+            vec![kind(&directory, shown, Fallocate::Untested), full(&directory)]
+        }
         Err(error) => {
             let found = format!("{}: {error}", directory.display());
             vec![Check::wrong(name, found, "the node's user has to be able to write there")]
@@ -60,8 +62,17 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Checks the type of the file system. `reserves` says whether it supports `fallocate`.
-fn kind(directory: &Path, shown: String, reserves: bool) -> Check {
+/// Whether a file system can reserve space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fallocate {
+    Works,
+    Unsupported,
+    /// The disk is too full to try.
+    Untested,
+}
+
+/// Checks the type of the file system.
+fn kind(directory: &Path, shown: String, reserves: Fallocate) -> Check {
     // The number is 32 bits wide, in a field that is wider on most machines.
     let number =
         rustix::fs::statfs(directory).map_or(0, |stat| u32::try_from(stat.f_type).unwrap_or(0));
@@ -74,7 +85,7 @@ fn is_overwritten(directory: &Path) -> bool {
     opened.and_then(ioctl_getflags).is_ok_and(|flags| flags.contains(IFlags::NOCOW))
 }
 
-pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool) -> Check {
+pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: Fallocate) -> Check {
     let name = "data directory";
     if number == TMPFS {
         return Check::warning(
@@ -93,7 +104,7 @@ pub fn about_kind(number: u32, overwritten: bool, shown: String, reserves: bool)
              chattr +C on the empty directory helps, too",
         );
     }
-    if !reserves {
+    if reserves == Fallocate::Unsupported {
         return Check::warning(
             name,
             format!("{shown} is on a file system that cannot reserve space (fallocate)"),
@@ -181,7 +192,7 @@ fn speed(sync: Duration) -> Check {
 struct Measured {
     /// The median time of a write with its sync.
     sync: Duration,
-    reserves: bool,
+    reserves: Fallocate,
 }
 
 /// Measures with a file that is used like those of the Raft log: its space is reserved first, and then written.
@@ -192,11 +203,11 @@ fn measure(directory: &Path) -> io::Result<Measured> {
     std::fs::remove_file(&path)?;
     let len = (SYNC_COUNT * WRITTEN.len()) as u64;
     let reserves = match fallocate(&file, FallocateFlags::empty(), 0, len) {
-        Ok(()) => true,
+        Ok(()) => Fallocate::Works,
         Err(rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT) => {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Err(_) => false,
+        Err(_) => Fallocate::Unsupported,
     };
     let mut times = Vec::with_capacity(SYNC_COUNT);
     for _ in 0..SYNC_COUNT {

@@ -119,17 +119,22 @@ fn judge(time: Duration, machine: Machine) -> Check {
 mod tests {
     use super::*;
 
+    const CANNOT_POLL: bool = false;
+    const COULD_POLL: bool = true;
+
     #[test]
     fn only_a_slow_request_gets_the_remedies_that_this_machine_has() {
         let advice = |micros, uses_io_uring, offers_io_uring, could_poll| {
             let machine = Machine { uses_io_uring, offers_io_uring, could_poll };
             judge(Duration::from_micros(micros), machine).advice.unwrap_or_default()
         };
-        assert_eq!(advice(15, Some(false), Some(false), true), "");
-        assert_eq!(advice(90, Some(true), Some(true), false), "");
-        assert!(advice(90, Some(false), None, false).starts_with("Linux 6.14"));
-        assert!(advice(90, Some(false), Some(false), false).ends_with("fuse.enable_uring=1"));
-        assert!(advice(90, None, Some(true), false).contains("start it again"));
-        assert!(advice(90, Some(true), Some(true), true).starts_with("modprobe cpuidle-haltpoll"));
+        assert_eq!(advice(15, Some(false), Some(false), COULD_POLL), "");
+        assert_eq!(advice(90, Some(true), Some(true), CANNOT_POLL), "");
+        assert!(advice(90, Some(false), None, CANNOT_POLL).starts_with("Linux 6.14"));
+        assert!(advice(90, Some(false), Some(false), CANNOT_POLL).ends_with("fuse.enable_uring=1"));
+        assert!(advice(90, None, Some(true), CANNOT_POLL).contains("start it again"));
+        assert!(
+            advice(90, Some(true), Some(true), COULD_POLL).starts_with("modprobe cpuidle-haltpoll")
+        );
     }
 }

@@ -8,6 +8,15 @@ use std::path::Path;
 use super::*;
 use litefs_py_base::config::{Immutable, example};
 
+const NODE_IS_STOPPED: bool = false;
+const NODE_RUNS: bool = true;
+
+const HAS_INODES: bool = false;
+const LACKS_INODES: bool = true;
+
+const DOES_NOT_OVERWRITE: bool = false;
+const OVERWRITES: bool = true;
+
 fn of<'a>(checks: &'a [Check], name: &str) -> &'a Check {
     checks.iter().find(|check| check.name == name).unwrap()
 }
@@ -70,18 +79,22 @@ fn what_is_missing_is_named() {
 fn a_database_in_the_bare_mount_point_is_named() {
     let directory = tempfile::tempdir().unwrap();
     let config = config(directory.path());
-    assert_eq!(mount_point::inspect(&config, false).state, State::Fine, "it will be made");
+    assert_eq!(
+        mount_point::inspect(&config, NODE_IS_STOPPED).state,
+        State::Fine,
+        "it will be made"
+    );
     fs::create_dir(&config.mount.path).unwrap();
     assert_eq!(
-        mount_point::inspect(&config, false).state,
+        mount_point::inspect(&config, NODE_IS_STOPPED).state,
         State::Warning,
         "anybody may write there"
     );
     fs::write(config.mount.path.join("app.db"), "").unwrap();
-    let found = mount_point::inspect(&config, false);
+    let found = mount_point::inspect(&config, NODE_IS_STOPPED);
     assert_eq!(found.state, State::Warning, "the node takes it away");
     fs::write(config.mount.path.join("app.db"), "precious").unwrap();
-    let found = mount_point::inspect(&config, false);
+    let found = mount_point::inspect(&config, NODE_IS_STOPPED);
     assert_eq!(found.state, State::Wrong);
     assert!(found.found.contains("app.db"), "{found:?}");
 }
@@ -96,14 +109,17 @@ fn ports_and_members() {
         ("there".to_owned(), taken.local_addr().unwrap().to_string()),
         ("nowhere".to_owned(), "no-such-machine.invalid:4321".to_owned()),
     ];
-    let checks = network::inspect(&config, false, &others);
+    let checks = network::inspect(&config, NODE_IS_STOPPED, &others);
     assert_eq!(of(&checks, "port of the mesh").state, State::Wrong);
     let members: Vec<_> = checks.iter().filter(|check| check.name == "member").collect();
     assert_eq!(
         members.iter().map(|check| check.state).collect::<Vec<_>>(),
         [State::Fine, State::Wrong]
     );
-    assert_eq!(of(&network::inspect(&config, true, &[]), "port of the mesh").state, State::Fine);
+    assert_eq!(
+        of(&network::inspect(&config, NODE_RUNS, &[]), "port of the mesh").state,
+        State::Fine
+    );
 }
 
 #[test]
@@ -170,24 +186,35 @@ fn file_systems_without_reliable_reservation_get_a_warning() {
     let about = |number, overwritten, reserves| {
         disk::about_kind(number, overwritten, "/data".to_owned(), reserves)
     };
-    assert_eq!(about(0xef53, false, true).state, State::Fine, "ext4");
+    assert_eq!(
+        about(0xef53, DOES_NOT_OVERWRITE, disk::Fallocate::Works).state,
+        State::Fine,
+        "ext4"
+    );
     for (number, name) in [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS"), (0xca45_1a4e, "bcachefs")]
     {
-        let check = about(number, false, true);
+        let check = about(number, DOES_NOT_OVERWRITE, disk::Fallocate::Works);
         assert!(check.state == State::Warning && check.found.contains(name), "{check:?}");
         assert!(check.advice.unwrap().contains("SIGBUS"));
-        assert_eq!(about(number, true, true).state, State::Fine, "chattr +C");
+        assert_eq!(
+            about(number, OVERWRITES, disk::Fallocate::Works).state,
+            State::Fine,
+            "chattr +C"
+        );
     }
-    assert!(about(0x6969, false, false).found.contains("fallocate"), "an old NFS");
+    assert!(
+        about(0x6969, DOES_NOT_OVERWRITE, disk::Fallocate::Unsupported).found.contains("fallocate"),
+        "an old NFS"
+    );
 }
 
 #[test]
 fn a_full_disk_fails_the_check() {
     let state = |free, no_files| disk::about_space(free, 100 << 30, no_files).state;
-    assert_eq!(state(50 << 30, false), State::Fine);
-    assert_eq!(state(2 << 30, false), State::Warning);
-    assert_eq!(state(1 << 20, false), State::Wrong);
-    assert_eq!(state(50 << 30, true), State::Wrong, "no inodes");
+    assert_eq!(state(50 << 30, HAS_INODES), State::Fine);
+    assert_eq!(state(2 << 30, HAS_INODES), State::Warning);
+    assert_eq!(state(1 << 20, HAS_INODES), State::Wrong);
+    assert_eq!(state(50 << 30, LACKS_INODES), State::Wrong, "no inodes");
 }
 
 #[test]

@@ -70,8 +70,15 @@ impl Machine {
         self.get(&format!("/members/{}/can-stop", self.name))
     }
 
-    fn set_drained(&self, is_drained: bool) -> Result<(), Failure> {
-        let method = if is_drained { Method::POST } else { Method::DELETE };
+    fn ask_to_drain(&self) -> Result<(), Failure> {
+        self.change_drain(Method::POST)
+    }
+
+    fn ask_to_undrain(&self) -> Result<(), Failure> {
+        self.change_drain(Method::DELETE)
+    }
+
+    fn change_drain(&self, method: Method) -> Result<(), Failure> {
         let path = format!("/members/{}/drain?timeout=60s", self.name);
         block_on(async { self.target.client().await?.change::<Value>(method, &path, None).await })
             .map(drop)
@@ -251,7 +258,7 @@ impl Machine {
             own.filter(|it| it.node.as_ref() == Some(&self.name)).map(|it| it.name).collect();
         tell(&format!("draining {}", self.name));
         let drained = self.wait_for(|| {
-            let mut obstacle = passing(self.set_drained(true))?.err();
+            let mut obstacle = passing(self.ask_to_drain())?.err();
             for ApplicationStatus { name, state, .. } in
                 applications()?.iter().filter(|it| own.contains(&it.name))
             {
@@ -270,7 +277,7 @@ impl Machine {
         });
         if drained.is_err() && !claim.was_drained {
             // The first failure is the one to report.
-            if let Err(failure) = self.wait_for(|| self.set_drained(false).map(|()| None)) {
+            if let Err(failure) = self.wait_for(|| self.ask_to_undrain().map(|()| None)) {
                 tell(&format!("{} is still drained: {}", self.name, failure.message));
             }
         }
@@ -293,7 +300,7 @@ impl Machine {
                 )));
             }
             if status.drained.contains(&self.name) && !claim.was_drained {
-                self.set_drained(false)?;
+                self.ask_to_undrain()?;
             }
             Ok(None)
         })?;

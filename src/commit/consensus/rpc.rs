@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         let done = &[1, 0];
         let id = litefs_py_base::TransactionId {
             node: NodeId(1),

@@ -208,8 +208,10 @@ impl Address {
     /// An IPv4 address always gets a network of its own. Among the addresses of one network, the first is the primary
     /// one: only it has a route, and the others are deleted with it (`__inet_del_ifa`, `net/ipv4/devinet.c`).
     pub fn add(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
-        let IpAddr::V4(ip) = self.ip else { return self.put(valid_seconds, adds_route) };
-        Self { prefix_len: 32, ..*self }.put(valid_seconds, false)?;
+        let IpAddr::V4(ip) = self.ip else {
+            return self.put(valid_seconds, if adds_route { 0 } else { IFA_F_NOPREFIXROUTE });
+        };
+        Self { prefix_len: 32, ..*self }.put(valid_seconds, IFA_F_NOPREFIXROUTE)?;
         if adds_route && self.prefix_len < 32 { self.add_route(ip) } else { Ok(()) }
     }
 
@@ -230,9 +232,9 @@ impl Address {
         done_despite(&[libc::EEXIST], request(libc::RTM_NEWROUTE, flags, &body.concat()))
     }
 
-    fn put(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
+    fn put(&self, valid_seconds: u32, flags: u32) -> io::Result<()> {
         let lifetimes = [0, valid_seconds, 0, 0].map(u32::to_ne_bytes).concat();
-        let flags = IFA_F_NODAD | if adds_route { 0 } else { IFA_F_NOPREFIXROUTE };
+        let flags = IFA_F_NODAD | flags;
         let body = [
             self.message(),
             attribute(libc::IFA_CACHEINFO, &lifetimes),

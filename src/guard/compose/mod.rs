@@ -28,7 +28,7 @@ pub(crate) use layout::PROJECT_DIRECTORY;
 pub use layout::{Layout, choose_written_files};
 pub(crate) use model::override_link;
 pub use model::{Invocation, Model};
-pub(crate) use project::{Project, shows};
+pub(crate) use project::{Project, Retire, shows};
 pub use requirements::needs_of;
 pub(crate) use requirements::observe_needs;
 pub(crate) use started::Started;

@@ -29,6 +29,13 @@ use crate::tool::{self, docker};
 const PERMIT_FILE: &str = "only-litefs-py-starts-this-application";
 const PERMIT_TARGET: &str = "/.litefs-py-permit";
 
+/// Which unguarded containers are stopped, and lose their restart policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retire {
+    Running,
+    All,
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Project {
     pub docker: Docker,
@@ -341,12 +348,12 @@ impl Project {
         Ok(self.unguarded().await?.iter().any(Container::is_running))
     }
 
-    /// Stops the unguarded containers, and returns the services of those that ran. With `even_stopped`, the others also
-    /// lose their restart policy. Where the usual paths are taken, other containers than those of the guard's own
+    /// Stops the unguarded containers, and returns the services of those that ran.
+    /// Where the usual paths are taken, other containers than those of the guard's own
     /// services cannot reach old data, so they may run.
     pub async fn retire_unguarded(
         &self,
-        even_stopped: bool,
+        which: Retire,
         has_taken_paths: bool,
     ) -> Result<Vec<String>, GuardError> {
         let is_harmless = |one: &Container| {
@@ -354,7 +361,7 @@ impl Project {
         };
         let mut ran = Vec::new();
         for container in self.unguarded().await?.iter().filter(|one| !is_harmless(one)) {
-            if container.is_running() || even_stopped {
+            if container.is_running() || which == Retire::All {
                 container.retire(&self.docker).await?;
             }
             ran.extend(container.is_running().then(|| container.service().to_owned()));

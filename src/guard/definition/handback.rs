@@ -15,7 +15,7 @@ use crate::places::Place;
 use crate::settings::Settings;
 use crate::tool::{self, shell_word};
 use crate::tree::{join, remove_all, remove_tree};
-use crate::usual_paths::{self, free_name_beside};
+use crate::usual_paths::{self, OwnFiles, free_name_beside};
 
 /// While the copy is incomplete, the directory has this file, and a repetition may empty it.
 const MARKER: &str = "litefs-py-app-remove-is-incomplete";
@@ -109,7 +109,7 @@ impl Handback {
         }
         copy_all(&self.settings.name, &data, &self.directory, progress)?;
         if let Some(installation) = &self.payload.installation {
-            usual_paths::give_back(installation, false)?;
+            usual_paths::give_back(installation, OwnFiles::LeaveAside)?;
         }
         for (place, original) in self.replaced() {
             let copy = self.directory.join(&place.directory);

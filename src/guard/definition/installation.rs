@@ -14,7 +14,7 @@ use crate::isolation;
 use crate::paths::guard_directory;
 use crate::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use crate::tree::{remove_tree, walk};
-use crate::usual_paths::{self, UsualPaths};
+use crate::usual_paths::{self, OwnFiles, UsualPaths};
 use litefs_py_base::applications::INSTALLATIONS_DIRECTORY;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::durable;
@@ -219,7 +219,7 @@ impl Installation {
             }
         }
         if new.as_ref().is_none_or(|new| !new.mode().policy().replaces_original) {
-            usual_paths::give_back(&self.directory, true)?;
+            usual_paths::give_back(&self.directory, OwnFiles::PutBack)?;
         }
         let Some((new, bytes)) = new.zip(bytes) else {
             if self.has_service {

@@ -139,11 +139,18 @@ pub fn unbind(place: &Place) {
     }
 }
 
-/// Gives all paths of an installation back to the machine, with its own files if `puts_back`.
-pub fn give_back(installation: &Path, puts_back: bool) -> Result<(), GuardError> {
+/// What becomes of the machine's own files, which were set aside, when it gets a path back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnFiles {
+    PutBack,
+    LeaveAside,
+}
+
+/// Gives all paths of an installation back to the machine.
+pub fn give_back(installation: &Path, own_files: OwnFiles) -> Result<(), GuardError> {
     let failed = GuardError::system("give the usual paths back");
     let mut paths = UsualPaths::of(installation).map_err(&failed)?;
-    paths.release(puts_back).map_err(failed)
+    paths.release(own_files).map_err(failed)
 }
 
 fn has_content(path: &Path) -> bool {
@@ -268,7 +275,7 @@ impl UsualPaths {
 
     /// Makes these places, and no others, belong to the application. Nothing may be running on their files.
     pub fn take(&mut self, places: &[Place]) -> io::Result<()> {
-        self.release_where(|one| !places.iter().any(|place| one.is(place)), true)?;
+        self.release_where(|one| !places.iter().any(|place| one.is(place)), OwnFiles::PutBack)?;
         for place in places {
             let Some(original) = &place.original else { continue };
             if !self.taken.iter().any(|one| one.is(place)) {
@@ -292,20 +299,20 @@ impl UsualPaths {
         self.cover()
     }
 
-    /// Gives all paths back to the machine, with its own files if `puts_back`.
-    pub fn release(&mut self, puts_back: bool) -> io::Result<()> {
-        self.release_where(|_| true, puts_back)
+    /// Gives all paths back to the machine.
+    pub fn release(&mut self, own_files: OwnFiles) -> io::Result<()> {
+        self.release_where(|_| true, own_files)
     }
 
     fn release_where(
         &mut self,
         is_released: impl Fn(&Taken) -> bool,
-        puts_back: bool,
+        own_files: OwnFiles,
     ) -> io::Result<()> {
         while let Some(at) = self.taken.iter().position(&is_released) {
             let released = self.taken.remove(at);
             released.uncover()?;
-            if puts_back {
+            if own_files == OwnFiles::PutBack {
                 released.put_back()?;
             }
             self.store()?;

@@ -26,7 +26,7 @@ fn a_backup_fails_instead_of_saving_the_original_until_that_is_put_back() {
     let saved = [&directory, &file].map(is_saved);
     let is_written = fs::write(directory.join("new"), "").is_ok();
     let aside = fs::read_to_string(top.path().join("data.before-litefs-py/rows"));
-    UsualPaths::of(top.path()).unwrap().release(true).unwrap();
+    UsualPaths::of(top.path()).unwrap().release(OwnFiles::PutBack).unwrap();
 
     assert_eq!(saved, [false, false]);
     assert!(!is_written);

@@ -41,13 +41,14 @@ pub enum Request {
 pub enum Reply {
     /// The request was carried out.
     Done,
-    /// Whether the lease was granted or released.
-    Granted(bool),
+    /// The lease was not granted, or not released.
+    Refused,
     /// A value of the key-value store, if it exists.
     Value(Option<String>),
     Session(String),
-    /// Whether the session is still valid. If not, LiteFS stops being primary at once.
-    Renewed(bool),
+    Renewed,
+    /// LiteFS stops being primary at once.
+    SessionEnded,
     /// The token is wrong.
     Forbidden,
     /// The request is unknown.
@@ -120,14 +121,14 @@ impl Reply {
     fn write(self) -> (StatusCode, String) {
         match self {
             Reply::Done => (StatusCode::OK, "true".into()),
-            Reply::Granted(yes) => (StatusCode::OK, yes.to_string()),
+            Reply::Refused => (StatusCode::OK, "false".into()),
             Reply::Value(Some(value)) => {
                 (StatusCode::OK, json!([{"Value": BASE64_STANDARD.encode(value)}]).to_string())
             }
             Reply::Value(None) => (StatusCode::NOT_FOUND, String::new()),
             Reply::Session(id) => (StatusCode::OK, json!({"ID": id}).to_string()),
-            Reply::Renewed(true) => (StatusCode::OK, "[{}]".into()),
-            Reply::Renewed(false) => (StatusCode::NOT_FOUND, "the session has ended".into()),
+            Reply::Renewed => (StatusCode::OK, "[{}]".into()),
+            Reply::SessionEnded => (StatusCode::NOT_FOUND, "the session has ended".into()),
             Reply::Forbidden => (StatusCode::FORBIDDEN, "the token is not this node's".into()),
             Reply::NotFound => {
                 (StatusCode::NOT_FOUND, "litefs-py answers only what LiteFS asks of Consul".into())
@@ -187,9 +188,9 @@ mod tests {
         let kept = Reply::Value(Some("LFSC".into()));
         assert_eq!(kept.write(), (StatusCode::OK, r#"[{"Value":"TEZTQw=="}]"#.into()));
         assert_eq!(Reply::Session("x".into()).write(), (StatusCode::OK, r#"{"ID":"x"}"#.into()));
-        assert_eq!(Reply::Granted(false).write(), (StatusCode::OK, "false".into()));
-        assert_eq!(Reply::Renewed(true).write(), (StatusCode::OK, "[{}]".into()));
-        assert_eq!(Reply::Renewed(false).write().0, 404);
+        assert_eq!(Reply::Refused.write(), (StatusCode::OK, "false".into()));
+        assert_eq!(Reply::Renewed.write(), (StatusCode::OK, "[{}]".into()));
+        assert_eq!(Reply::SessionEnded.write().0, 404);
         assert_eq!(Reply::Value(None).write().0, 404);
         assert_eq!(Reply::Unavailable(String::new()).write().0, 500);
     }

@@ -160,11 +160,11 @@ impl Litefs {
         let ended =
             self.lease.confirmation.lock().has_ended(&session) && lease.holder().is_some_and(holds);
         if ended || !lease.is_free_for(self.me, &session) || self.is_retiring() {
-            return Reply::Granted(false);
+            return Reply::Refused;
         }
         if lease.holder().is_some_and(holds) {
             // LiteFS asks again for a lease that it has. Nothing changes in the log.
-            return Reply::Granted(true);
+            return Reply::Done;
         }
         let requested = session.clone();
         let asked = Instant::now();
@@ -176,16 +176,16 @@ impl Litefs {
         match self.propose(change, within).await {
             Ok(Ok(())) => {
                 self.lease.confirmation.lock().grant(&requested, asked);
-                Reply::Granted(true)
+                Reply::Done
             }
             Ok(Err(_)) => {
                 self.lease.requested.lock().remove(&requested);
-                Reply::Granted(false)
+                Reply::Refused
             }
             Err(error) => {
                 let why = error.to_string();
                 tracing::debug!(why, "refusing a lease request whose outcome is unknown");
-                Reply::Granted(false)
+                Reply::Refused
             }
         }
     }
@@ -200,7 +200,7 @@ impl Litefs {
         // After a switchover, another node has it.
         let others = holder.is_some_and(|holder| holder.node != self.me);
         if others || (!requested && holder.is_none()) {
-            return Reply::Granted(false);
+            return Reply::Refused;
         }
         let node = self.me;
         let now_ms = unix_ms();
@@ -210,13 +210,13 @@ impl Litefs {
         if done.is_ok() {
             self.lease.requested.lock().remove(&session);
         }
-        Reply::Granted(matches!(done, Ok(Ok(()))))
+        if matches!(done, Ok(Ok(()))) { Reply::Done } else { Reply::Refused }
     }
 
     /// The safe answer to a request that took too long.
     fn late_reply(&self, request: &Request) -> Reply {
         match request {
-            Request::Acquire { .. } | Request::Release { .. } => Reply::Granted(false),
+            Request::Acquire { .. } | Request::Release { .. } => Reply::Refused,
             Request::Renew { session } => self.end_holding(session),
             _ => Reply::Unavailable("no answer in time".to_owned()),
         }

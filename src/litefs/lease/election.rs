@@ -84,6 +84,9 @@ mod tests {
     use super::*;
     use litefs_py_base::{Checksum, Position, Txid};
 
+    const AFTER_WAITING: bool = true;
+    const AT_ONCE: bool = false;
+
     fn seen(positions: &[(&str, u64)]) -> LitefsStatus {
         let at = |txid| Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG) };
         LitefsStatus {
@@ -106,20 +109,20 @@ mod tests {
     fn the_most_advanced_voter_of_a_quorum_is_chosen() {
         let behind = seen(&[("a", 4)]);
         let ahead = seen(&[("a", 5), ("b", 1)]);
-        assert_eq!(ask(&[(2, ahead.clone())], true, None), Choice::NoMajority);
+        assert_eq!(ask(&[(2, ahead.clone())], AFTER_WAITING, None), Choice::NoMajority);
         let two = [(1, behind.clone()), (2, ahead.clone())];
-        assert_eq!(ask(&two, false, None), Choice::Node(NodeId(2)));
+        assert_eq!(ask(&two, AT_ONCE, None), Choice::Node(NodeId(2)));
         assert_eq!(
-            ask(&two, false, Some(1)),
+            ask(&two, AT_ONCE, Some(1)),
             Choice::Node(NodeId(2)),
             "even if another node is preferred"
         );
         let same = [(1, ahead.clone()), (3, ahead.clone())];
-        assert_eq!(ask(&same, false, Some(3)), Choice::Node(NodeId(3)));
+        assert_eq!(ask(&same, AT_ONCE, Some(3)), Choice::Node(NodeId(3)));
         // A learner is never chosen, but its positions count.
         let learner = [(1, behind.clone()), (2, behind.clone()), (9, ahead.clone())];
-        assert_eq!(ask(&learner, false, None), Choice::Nobody);
-        assert!(matches!(ask(&learner, true, None), Choice::Node(NodeId(1 | 2))));
+        assert_eq!(ask(&learner, AT_ONCE, None), Choice::Nobody);
+        assert!(matches!(ask(&learner, AFTER_WAITING, None), Choice::Node(NodeId(1 | 2))));
     }
 
     #[test]
@@ -128,13 +131,13 @@ mod tests {
         stopped.running = false;
         let behind = seen(&[("a", 4)]);
         let asked = [(1, stopped.clone()), (2, behind.clone())];
-        assert_eq!(ask(&asked, false, None), Choice::Nobody, "it may come back");
-        assert_eq!(ask(&asked, true, None), Choice::Node(NodeId(2)));
+        assert_eq!(ask(&asked, AT_ONCE, None), Choice::Nobody, "it may come back");
+        assert_eq!(ask(&asked, AFTER_WAITING, None), Choice::Node(NodeId(2)));
         let mut foreign = seen(&[("a", 9)]);
         foreign.cluster_id = "other".into();
         let mut empty = seen(&[]);
         empty.cluster_id = String::new();
-        assert_eq!(ask(&[(1, foreign), (2, empty)], true, None), Choice::Nobody);
+        assert_eq!(ask(&[(1, foreign), (2, empty)], AFTER_WAITING, None), Choice::Nobody);
     }
 
     /// caught-up: a partitioned primary wrote more than the new primary. The new primary's history
@@ -146,21 +149,21 @@ mod tests {
         let new_primary = of(2, 5);
         let behind = of(2, 4);
         let two = [(1, cut_off.clone()), (2, new_primary.clone())];
-        assert_eq!(ask(&two, false, Some(1)), Choice::Node(NodeId(2)));
+        assert_eq!(ask(&two, AT_ONCE, Some(1)), Choice::Node(NodeId(2)));
         let other = [(1, cut_off.clone()), (3, behind.clone())];
-        assert_eq!(ask(&other, false, Some(1)), Choice::Node(NodeId(3)));
+        assert_eq!(ask(&other, AT_ONCE, Some(1)), Choice::Node(NodeId(3)));
         let mut stopped = new_primary;
         stopped.running = false;
         let all = [(1, cut_off), (2, stopped), (3, behind)];
-        assert_eq!(ask(&all, false, None), Choice::Nobody, "it may come back");
-        assert_eq!(ask(&all, true, None), Choice::Node(NodeId(3)));
+        assert_eq!(ask(&all, AT_ONCE, None), Choice::Nobody, "it may come back");
+        assert_eq!(ask(&all, AFTER_WAITING, None), Choice::Node(NodeId(3)));
     }
 
     #[test]
     fn the_election_waits_if_no_node_has_all_transactions() {
         let split = [(1, seen(&[("a", 5), ("b", 1)])), (2, seen(&[("a", 3), ("b", 2)]))];
-        assert_eq!(ask(&split, false, None), Choice::Nobody);
-        assert_eq!(ask(&split, true, None), Choice::Node(NodeId(1)));
+        assert_eq!(ask(&split, AT_ONCE, None), Choice::Nobody);
+        assert_eq!(ask(&split, AFTER_WAITING, None), Choice::Node(NodeId(1)));
     }
 
     proptest! {
@@ -177,7 +180,7 @@ mod tests {
                     Some((id, LitefsStatus { running, ..seen(&[("a", a), ("b", b)]) }))
                 })
                 .collect();
-            match ask(&answers, false, preferred) {
+            match ask(&answers, AT_ONCE, preferred) {
                 Choice::Node(NodeId(chosen)) => {
                     let ours = &answers.iter().find(|(id, _)| *id == chosen).unwrap().1;
                     prop_assert!(ours.running && answers.len() >= 2);

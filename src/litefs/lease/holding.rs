@@ -37,21 +37,22 @@ impl Litefs {
         if state.lease().holder().is_none_or(|holder| holder.node != self.me) {
             // After a switchover, LiteFS renews the session before it acquires the lease.
             return match self.renew(session, within).await {
-                Ok(renewed) => Reply::Renewed(renewed),
+                Ok(true) => Reply::Renewed,
+                Ok(false) => Reply::SessionEnded,
                 // It has lost the lease, and must stop writing now, not only when its own timeout
                 // is over.
-                Err(_) if self.seen().primary => Reply::Renewed(false),
+                Err(_) if self.seen().primary => Reply::SessionEnded,
                 Err(error) => Reply::Unavailable(error.to_string()),
             };
         }
         if self.lease.confirmation.lock().has_ended(session) {
-            return Reply::Renewed(false);
+            return Reply::SessionEnded;
         }
         if self.lease.confirmation.lock().is_fresh(session, fresh, Instant::now()) {
-            return Reply::Renewed(true);
+            return Reply::Renewed;
         }
         match self.renew_and_note(session, within).await {
-            Ok(true) => return Reply::Renewed(true),
+            Ok(true) => return Reply::Renewed,
             Ok(false) => tracing::warn!("the lease has ended: LiteFS must stop being primary"),
             Err(error) => tracing::warn!(
                 why = error.to_string(),
@@ -64,7 +65,7 @@ impl Litefs {
     /// Tells LiteFS that the session has ended. From now on it is told nothing else.
     pub(crate) fn end_holding(&self, session: &str) -> Reply {
         self.lease.confirmation.lock().end(session);
-        Reply::Renewed(false)
+        Reply::SessionEnded
     }
 
     async fn renew_and_note(&self, session: &str, within: Duration) -> Result<bool, LeaseError> {

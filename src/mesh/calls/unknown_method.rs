@@ -1,6 +1,6 @@
-//! The answer of a node that does not know a method: it runs an earlier version, or another engine.
+//! The answer of a node that does not know a method: it runs another release or engine.
 //!
-//! A failed call is answered with a text. All released versions use these words for this case, so
+//! A failed call is answered with a text. These words are part of the wire format, so
 //! that the caller can tell it from other failures.
 
 use crate::HandlerError;
@@ -21,9 +21,8 @@ pub fn is_unknown_method(answer: &str, method: u8) -> bool {
 mod tests {
     use super::*;
 
-    /// Word for word what earlier versions answer.
     #[test]
-    fn the_answers_of_earlier_versions_are_recognised() {
+    fn only_the_answer_about_this_method_is_recognised() {
         assert!(is_unknown_method("there is no method 68", 68));
         assert!(is_unknown_method("there is no method 74: the engine is embedded", 74));
         assert!(!is_unknown_method("there is no method 68", 6));

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         let done = br#"{"Ok":{"Done":{"index":9}}}"#;
         IsSupportedCall::assert_wire(87, br#""IsSupported""#, done);
         ActCall::assert_wire(87, br#"{"Act":{"name":"web","action":"Stop"}}"#, done);

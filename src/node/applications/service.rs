@@ -225,26 +225,27 @@ impl ApplicationService {
         Ok(api::Applications::history(self, name))
     }
 
-    async fn set_drained(
-        &self,
-        member: &str,
-        is_drained: bool,
-        time: Duration,
-    ) -> Result<Vec<ApplicationStatus>> {
+    async fn drain_member(&self, member: &str, time: Duration) -> Result<Vec<ApplicationStatus>> {
         let node = self.leader.member(member)?;
         let deadline = Instant::now() + time;
-        let logged = self.leader.ask_to_drain(&Drain { node, is_drained }).await?;
+        let logged = self.leader.ask_to_drain(&Drain { node, is_drained: true }).await?;
         self.catch_up(logged, deadline).await?;
-        if is_drained {
-            let is_empty = |all: &Applications| {
-                all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(one))
-            };
-            let emptied = timeout_at(deadline, self.leader.until(is_empty)).await;
-            emptied.map_err(|_| {
-                unavailable("the applications are still moving; litefs-py app list shows them")
-            })?;
-            self.take_leadership_from(node, time).await?;
-        }
+        let is_empty = |all: &Applications| {
+            all.all().all(|(_, one)| one.holder() != Some(node) && is_settled(one))
+        };
+        let emptied = timeout_at(deadline, self.leader.until(is_empty)).await;
+        emptied.map_err(|_| {
+            unavailable("the applications are still moving; litefs-py app list shows them")
+        })?;
+        self.take_leadership_from(node, time).await?;
+        Ok(self.list())
+    }
+
+    async fn undrain_member(&self, member: &str, time: Duration) -> Result<Vec<ApplicationStatus>> {
+        let node = self.leader.member(member)?;
+        let deadline = Instant::now() + time;
+        let logged = self.leader.ask_to_drain(&Drain { node, is_drained: false }).await?;
+        self.catch_up(logged, deadline).await?;
         Ok(self.list())
     }
 
@@ -311,10 +312,17 @@ impl api::Applications for ApplicationService {
     fn drain<'a>(
         &'a self,
         member: &'a str,
-        is_drained: bool,
         time: Duration,
     ) -> BoxedFuture<'a, Result<Vec<ApplicationStatus>>> {
-        Box::pin(self.set_drained(member, is_drained, time))
+        Box::pin(self.drain_member(member, time))
+    }
+
+    fn undrain<'a>(
+        &'a self,
+        member: &'a str,
+        time: Duration,
+    ) -> BoxedFuture<'a, Result<Vec<ApplicationStatus>>> {
+        Box::pin(self.undrain_member(member, time))
     }
 
     fn report<'a>(

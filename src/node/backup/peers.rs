@@ -27,7 +27,7 @@ calls! {
 /// The timeout of calls that another node can answer at once.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A target as the leader reports it to a follower. Only release 0.4.0 reads the claim.
+/// A target as the leader reports it to a follower. Only a node of cluster version 4 reads the claim.
 pub type Report = (BackupStatus, Option<Claim>);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wire_format_is_that_of_earlier_versions() {
+    fn the_wire_format_is_unchanged() {
         StatusCall::assert_wire(82, br#""Status""#, b"[]");
         let now =
             br#"{"Now":{"takes_over":true,"timeout":{"secs":5,"nanos":0},"any_target":false}}"#;

@@ -39,6 +39,13 @@ calls! {
     pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<Records>>;
 }
 
+/// Whether a subscriber gets the state in place of events that are no longer there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missed {
+    Nothing,
+    Events,
+}
+
 pub struct EventSource {
     pub(super) engine: EngineKind,
     peers: Peers,
@@ -68,7 +75,7 @@ impl EventSource {
     }
 
     /// The present state as an event.
-    pub fn state(&self, filter: &EventFilter, missed: bool) -> EventBatch {
+    pub fn state(&self, filter: &EventFilter, missed: Missed) -> EventBatch {
         let state = self.raft.state();
         let known = self.peers.known();
         let databases = state.databases().filter(|(name, _)| filter.has_database(name));
@@ -87,7 +94,7 @@ impl EventSource {
         let id = Some(state.applied().index);
         let term = state.applied().term;
         let data = EventData::State(ClusterState {
-            missed,
+            missed: missed == Missed::Events,
             databases: databases.collect(),
             term,
             leader: self.leader_of(term),

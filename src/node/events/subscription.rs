@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 
-use super::source::EventSource;
+use super::source::{EventSource, Missed};
 use super::{incidents, polling};
 use litefs_py_base::config::EngineKind;
 use litefs_py_base::console::{EventBatch, EventFilter, EventStart, EventStream, EventType};
@@ -43,7 +43,8 @@ async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilt
         EventStart::AfterId(id) => Some(*id),
         EventStart::AfterPosition(name, position) => source.id_of(name, *position).await,
     };
-    let first = cursor.is_none().then(|| source.state(&filter, start != EventStart::Now));
+    let missed = if start == EventStart::Now { Missed::Nothing } else { Missed::Events };
+    let first = cursor.is_none().then(|| source.state(&filter, missed));
     let subscription = Subscription { source, filter, cursor: cursor.unwrap_or_default(), first };
     let next =
         async |mut subscription: Subscription| Some((subscription.next().await, subscription));
@@ -76,7 +77,7 @@ impl Subscription {
         let Self { source, filter, .. } = self;
         tokio::time::sleep(BATCH_INTERVAL).await;
         let Some(records) = source.records_after(self.cursor).await else {
-            return source.state(filter, true);
+            return source.state(filter, Missed::Events);
         };
         let mut events = Vec::new();
         for record in records.records {

@@ -39,6 +39,15 @@ const LITEFS_RESERVE_BYTES: u64 = 128 << 20;
 #[repr(align(4096))]
 struct Sector([u8; 4096]);
 
+/// How far a node goes to learn its condition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effort {
+    /// It does only what is cheap, or overdue.
+    Routine,
+    /// It does what the stop of another node would demand of it (Rule 113).
+    Exercise,
+}
+
 pub struct DiskWatch {
     /// A file of the data directory that is not empty.
     path: PathBuf,
@@ -144,15 +153,15 @@ impl DiskWatch {
     /// Runs until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            self.inspect(false).await;
+            self.inspect(Effort::Routine).await;
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Updates the condition. If the disk hangs, this keeps one thread waiting.
-    pub(super) async fn inspect(self: &Arc<Self>, writes: bool) {
+    pub(super) async fn inspect(self: &Arc<Self>, effort: Effort) {
         let mut must_write = Arc::clone(&self.must_write).lock_owned().await;
-        *must_write |= writes;
+        *must_write |= effort == Effort::Exercise;
         let this = Arc::clone(self);
         let inspect = move || {
             let fault = this.find_fault(&mut must_write);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::disk::Effort;
 use super::messages::{Answer, HOLD_TIME, Health, Question};
 use super::room::{MemberRoom, RoomMeter, size_limit};
 use super::targets::{NO_ANSWER, TargetWatch};
@@ -162,8 +163,8 @@ impl OwnHealth {
         let (barrier, witness, targets, _slow_disk_has_a_fault) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
             timeout(STEP_TIMEOUT, self.raft.refresh_witness()),
-            timeout(STEP_TIMEOUT, self.targets.inspect(true)),
-            timeout(STEP_TIMEOUT, self.view.disk.inspect(true)),
+            timeout(STEP_TIMEOUT, self.targets.inspect(Effort::Exercise)),
+            timeout(STEP_TIMEOUT, self.view.disk.inspect(Effort::Exercise)),
         );
         let mut condition = self.measure().await?;
         condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));

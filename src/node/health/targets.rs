@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::disk::Effort;
 use crate::parts::Parts;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_backup::{BackupError, Catalog, Target};
@@ -46,17 +47,17 @@ impl TargetWatch {
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         loop {
-            self.inspect(false).await;
+            self.inspect(Effort::Routine).await;
             tokio::time::sleep(INSPECT_INTERVAL).await;
         }
     }
 
     /// Updates the obstacle, and returns it. If a target hangs, this keeps one thread waiting.
-    pub async fn inspect(self: &Arc<Self>, must_read: bool) -> Option<String> {
+    pub async fn inspect(self: &Arc<Self>, effort: Effort) -> Option<String> {
         let mut readable = Arc::clone(&self.readable).lock_owned().await;
         let this = Arc::clone(self);
         let inspect = move || {
-            let found = this.find_obstacle(&mut readable, must_read);
+            let found = this.find_obstacle(&mut readable, effort);
             this.obstacle.lock().clone_from(&found);
             found
         };
@@ -64,7 +65,7 @@ impl TargetWatch {
         found.unwrap_or_else(|error| Some(error.to_string()))
     }
 
-    fn find_obstacle(&self, readable: &mut Vec<BackupTarget>, must_read: bool) -> Option<String> {
+    fn find_obstacle(&self, readable: &mut Vec<BackupTarget>, effort: Effort) -> Option<String> {
         let targets = self.config.running().backup.targets;
         if targets.is_empty() {
             readable.clear();
@@ -72,7 +73,7 @@ impl TargetWatch {
         }
         let is_new = *readable != targets;
         // The leader's own backup shows whether it can use them.
-        let reads = must_read || (is_new && !self.membership.leads());
+        let reads = effort == Effort::Exercise || (is_new && !self.membership.leads());
         if reads && is_new {
             self.obstacle.lock().get_or_insert_with(|| NO_ANSWER.to_owned());
         }

@@ -13,6 +13,8 @@ use litefs_py_base::engine::{
     WitnessStatus,
 };
 
+const KEEPS_DATA: bool = false;
+
 struct Cluster {
     status: Status,
     conditions: Conditions,
@@ -67,7 +69,7 @@ impl Cluster {
     }
 
     fn reasons(&self, name: &str) -> Vec<String> {
-        check_stop(&self.status, &self.conditions, name, false).reasons
+        check_stop(&self.status, &self.conditions, name, KEEPS_DATA).reasons
     }
 
     fn silence(&mut self, name: &str, why: NoCondition) {
@@ -179,7 +181,7 @@ fn the_advice_about_an_application_names_a_drained_machine() {
     let web = &mut cluster.status.applications[0];
     web.guards = vec!["n1".into(), "n2".into()];
     web.standbys.clear();
-    let reasons = check_stop(&cluster.status, &cluster.conditions, "n1", false).reasons;
+    let reasons = check_stop(&cluster.status, &cluster.conditions, "n1", KEEPS_DATA).reasons;
     assert!(reasons[0].contains("app undrain n2"), "{reasons:?}");
     cluster.status.applications[0].state = ApplicationState::Failed;
     let problems = assess(&cluster.status, &cluster.conditions).problems;
@@ -189,7 +191,7 @@ fn the_advice_about_an_application_names_a_drained_machine() {
 #[test]
 fn of_two_members_only_a_learner_may_stop() {
     let mut cluster = Cluster::of(2);
-    assert!(check_stop(&cluster.status, &cluster.conditions, "n2", false).needs_more_members);
+    assert!(check_stop(&cluster.status, &cluster.conditions, "n2", KEEPS_DATA).needs_more_members);
     assert_eq!(cluster.can_stop("n2"), [false, false]);
     cluster.status.members[1].role = MemberRole::Learner;
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false, false], [true, true]]);
@@ -203,7 +205,7 @@ fn a_stop_check_reports_upgrades_and_silent_members() {
     assert_eq!(cluster.can_stop("n3"), [true, true]);
     assert_eq!(cluster.can_stop("n4"), [false, false]);
     cluster.silence("n3", NoCondition::Unreachable);
-    let check = check_stop(&cluster.status, &cluster.conditions, "n4", false);
+    let check = check_stop(&cluster.status, &cluster.conditions, "n4", KEEPS_DATA);
     assert_eq!((check.can_stop, check.unknown), (true, vec!["n3".to_owned()]));
 }
 
@@ -246,7 +248,7 @@ fn either_of_two_nodes_may_stop_only_if_the_other_can_borrow_the_vote() {
     cluster.witness_of("n2").problem = Some("no answer".into());
     assert_eq!(cluster.verdict(), (AtRisk, "n2 cannot borrow a vote: no answer".into(), false));
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n2")], [[false; 2], [true; 2]]);
-    assert!(!check_stop(&cluster.status, &cluster.conditions, "n1", false).needs_more_members);
+    assert!(!check_stop(&cluster.status, &cluster.conditions, "n1", KEEPS_DATA).needs_more_members);
 }
 
 #[test]

@@ -297,7 +297,7 @@ fn a_machine_that_joins_is_tried_at_once_and_then_takes_turns() {
 }
 
 #[test]
-fn an_application_that_an_earlier_version_gave_up_is_tried_again() {
+fn an_application_that_was_given_up_is_tried_again() {
     let mut leader = Leader::new();
     leader.hear(Report { is_fit: false, ..idle(1) });
     leader.take(Step::GiveUp);

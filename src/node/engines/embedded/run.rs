@@ -55,7 +55,7 @@ pub async fn run(
     set_level: fn(LogLevel),
 ) -> Result<Ended, NodeError> {
     let databases = &parts.databases;
-    databases.set_catching_up(true);
+    databases.begin_catching_up();
     // A node that was just let in is mounted first, and shows its progress while it fetches the databases.
     let newcomer = parts.directory.is_newcomer();
     if !newcomer && !open_unless_stopped(parts, signals).await? {
@@ -232,7 +232,7 @@ async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
         open(parts).await?;
     }
     databases.visibility().until_all_show(committed).await;
-    databases.set_catching_up(false);
+    databases.end_catching_up();
     std::future::pending().await
 }
 
