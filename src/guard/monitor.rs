@@ -29,6 +29,13 @@ const STOP_TIME_MAX: Duration = Duration::from_mins(15);
 /// An instance is looked at this often until it is steady, but only for the time of a start.
 const PROOF_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Whether an instance can serve clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    Ready,
+    NotReady,
+}
+
 pub struct Monitor<'a> {
     pub settings: &'a Arc<Settings>,
     pub payload: &'a Payload,
@@ -42,10 +49,10 @@ pub struct Monitor<'a> {
 }
 
 impl Monitor<'_> {
-    /// Returns why the instance has to be given up. It tells `set_ready` whenever that changes.
-    pub async fn run(&self, stage: Stage, set_ready: impl FnMut(bool)) -> String {
+    /// Returns why the instance has to be given up. It tells `set_readiness` whenever that changes.
+    pub async fn run(&self, stage: Stage, set_readiness: impl FnMut(Readiness)) -> String {
         tokio::select! {
-            why = self.watch(stage, set_ready) => why,
+            why = self.watch(stage, set_readiness) => why,
             never = self.refusal.follow(|| self.set_trouble(None)) => match never {},
         }
     }
@@ -63,13 +70,13 @@ impl Monitor<'_> {
             && !has_observed_ports
     }
 
-    async fn watch(&self, mut stage: Stage, mut set_ready: impl FnMut(bool)) -> String {
+    async fn watch(&self, mut stage: Stage, mut set_readiness: impl FnMut(Readiness)) -> String {
         loop {
             if let Err(why) = self.until_ready(stage).await {
                 return why;
             }
             self.set_trouble(None);
-            set_ready(true);
+            set_readiness(Readiness::Ready);
             tracing::info!(epoch = self.epoch, "the application is ready");
             let interrupted = tokio::select! {
                 interrupted = self.until_interrupted() => interrupted,
@@ -79,7 +86,7 @@ impl Monitor<'_> {
             if let Err(why) = interrupted {
                 return why;
             }
-            set_ready(false);
+            set_readiness(Readiness::NotReady);
             stage = Stage::Returning;
         }
     }

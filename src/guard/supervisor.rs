@@ -21,7 +21,7 @@ use super::heartbeat::{Heartbeat, Renewal, one_line};
 use super::holding::holds_clients;
 use super::inspector::check_start;
 use super::instance::{self, Instance};
-use super::monitor::Monitor;
+use super::monitor::{Monitor, Readiness};
 use super::payload::Payload;
 use super::restarts::Restarts;
 use super::settings::Settings;
@@ -146,7 +146,7 @@ impl Supervisor<'_> {
                 .is_failing()
                 .then(|| one_line(&format!("it had to be started again ({how})")));
             self.heartbeat.note(|findings| findings.trouble.clone_from(&last_failure));
-            self.set_ready(false);
+            self.set_readiness(Readiness::NotReady);
             if let Err(end) = self.while_granted(None, sleep(delay)).await {
                 return end;
             }
@@ -162,7 +162,7 @@ impl Supervisor<'_> {
             let obstacle = self.heartbeat.until(|_| true).await.answer.obstacle;
             return Err(End::Failed(obstacle.unwrap_or_default()));
         }
-        self.set_ready(false);
+        self.set_readiness(Readiness::NotReady);
         self.while_granted(None, self.until_partners_run()).await?;
         // Otherwise the clients would be sent to whatever listens there.
         match first_in_use(&self.settings.to).await {
@@ -215,8 +215,9 @@ impl Supervisor<'_> {
                 last_failure,
             };
             let stage = if self.is_on_trial() { Stage::Trial } else { Stage::Starting };
-            let mut unhealthy = pin!(monitor.run(stage, |is_ready| {
-                self.set_ready(is_ready);
+            let mut unhealthy = pin!(monitor.run(stage, |readiness| {
+                self.set_readiness(readiness);
+                let is_ready = readiness == Readiness::Ready;
                 ready_since = ready_since.or(is_ready.then(Instant::now));
             }));
             let mut journal = pin!(self.watch_journal(&instance.refusal, started_ms));
@@ -342,7 +343,7 @@ impl Supervisor<'_> {
             let _ = timeout(DRAIN_TIME, open.wait_for(|open| *open == 0)).await;
             self.remove_address();
         }
-        self.set_ready(false);
+        self.set_readiness(Readiness::NotReady);
         sleep(DRAIN_TIME).await;
         instance.terminate();
         let deadline = Instant::now() + self.payload.stop_timeout(&self.settings, was_ready);
@@ -441,7 +442,8 @@ impl Supervisor<'_> {
         (is_ending || *self.is_stopping.borrow()).then_some(End::Requested)
     }
 
-    fn set_ready(&self, is_ready: bool) {
+    fn set_readiness(&self, readiness: Readiness) {
+        let is_ready = readiness == Readiness::Ready;
         self.heartbeat.set_instance(InstanceReport::Running { epoch: self.epoch, is_ready });
         self.admit_clients();
     }

@@ -165,8 +165,12 @@ pub fn ask(question: &str) -> Result<bool, Failure> {
 
 /// Prints the plan, and fails unless the user agrees.
 pub fn confirm(plan: &str, is_agreed: bool) -> Result<(), Failure> {
+    if is_agreed { print(plan) } else { ask_to_confirm(plan) }
+}
+
+pub fn ask_to_confirm(plan: &str) -> Result<(), Failure> {
     print(plan)?;
-    if is_agreed || ask("Continue?")? {
+    if ask("Continue?")? {
         return Ok(());
     }
     Err(Failure::new(Exit::Usage, "nothing was changed; answer yes, or give --yes"))

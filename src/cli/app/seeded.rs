@@ -10,7 +10,7 @@ use crate::{Failure, block_on};
 use litefs_py_base::config::Config;
 use litefs_py_guard::OptionsError;
 use litefs_py_guard::compose::Invocation;
-use litefs_py_guard::definition::provide_images;
+use litefs_py_guard::definition::{Pull, provide_images};
 use litefs_py_seed::{Application, Seed};
 
 /// The machines keep the projects here, for `litefs-py app update`.
@@ -55,7 +55,7 @@ pub fn add(
     let options = application.unpack(&Path::new(PROJECTS).join(name), seed)?;
     if !options.compose.is_empty() {
         let invocation = Invocation::of(options.compose.clone(), options.env_file.clone());
-        block_on(async { Ok(provide_images(&invocation, false).await?) })?;
+        block_on(async { Ok(provide_images(&invocation, Pull::Missing).await?) })?;
     }
     add::run(&add::Args {
         name: name.to_owned(),

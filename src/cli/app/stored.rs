@@ -77,7 +77,7 @@ pub fn choose(
     }
     // It has the application's secrets, so it is printed only for somebody to read.
     if !choice.yes {
-        plan::confirm(&plan::of_definition(id, &definition), false)?;
+        plan::ask_to_confirm(&plan::of_definition(id, &definition))?;
     }
     let id =
         if definition == stored { id.to_owned() } else { cluster.store().write(&definition)? };

@@ -13,7 +13,7 @@ use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{OperationAction, ReleaseKind};
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::definition::{
-    Adoption, Capture, Definition, ProjectCopy, Wishes, provide_images,
+    Adoption, Capture, Definition, ProjectCopy, Pull, Wishes, provide_images,
 };
 use litefs_py_guard::{Workload, check_address, list};
 
@@ -130,7 +130,8 @@ fn observe(
                 .try_for_each(|project| inherit(cluster, args, project, invocation))?;
             if !args.as_started {
                 let _progress = Progress::start("pulling and building the images");
-                block_on(async { Ok(provide_images(invocation, args.pull).await?) })?;
+                let which = if args.pull { Pull::Newest } else { Pull::Missing };
+                block_on(async { Ok(provide_images(invocation, which).await?) })?;
             }
         }
         _ => {}

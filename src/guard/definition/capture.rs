@@ -69,9 +69,17 @@ async fn public_digest(docker: &Docker, image: &Image) -> Option<String> {
     None
 }
 
+/// Which images are pulled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pull {
+    Missing,
+    Newest,
+}
+
 /// Pulls the images of the user's project that this machine lacks, and builds those whose sources it has. With
-/// `takes_newest`, it also pulls newer versions.
-pub async fn provide_images(given: &Invocation, takes_newest: bool) -> Result<(), GuardError> {
+/// [`Pull::Newest`], it also pulls newer versions.
+pub async fn provide_images(given: &Invocation, which: Pull) -> Result<(), GuardError> {
+    let takes_newest = which == Pull::Newest;
     let Model { invocation, config, .. } = Model::read(given).await?;
     let has_sources = |context: PathBuf| context.is_relative() || context.is_dir();
     let built = config

@@ -33,7 +33,7 @@ mod way_back;
 
 pub use crate::tool::shell_word;
 pub use adoption::{Adoption, Content, Wishes};
-pub use capture::{Capture, provide_images};
+pub use capture::{Capture, Pull, provide_images};
 pub use claims::Claims;
 pub use cloning::{CloneWishes, Cloning, Pair};
 pub use content::Definition;
