@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+import tomllib
 
 import pytest
 
@@ -41,6 +42,21 @@ def test_every_link_has_a_target():
         if not target.exists() or (anchor and anchor not in anchors(target))
     ]
     assert not broken
+
+
+def test_only_the_page_about_them_and_the_changelog_name_earlier_versions():
+    older = ROOT / "docs/reference/older-versions.md"
+    present = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    earlier = set(re.findall(r"(?m)^\| (\d+\.\d+\.\d+)", older.read_text())) - {present}
+    assert earlier
+    numbers = "|".join(map(re.escape, earlier))
+    mention = re.compile(rf"(?<![\d.])({numbers})(?!\.?\d)|\b[Ee]arlier\s+(versions|releases)\b")
+    found = [
+        f"{page.relative_to(ROOT)}: {match[0]}"
+        for page in set(PAGES) - {older, ROOT / "CHANGELOG.md"}
+        for match in mention.finditer(page.read_text())
+    ]
+    assert not found
 
 
 @pytest.mark.parametrize(
