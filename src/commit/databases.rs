@@ -26,7 +26,7 @@ use super::own_proposals::OwnProposals;
 use super::transfer::check::check;
 use super::transfer::diverged::DivergedData;
 use super::transfer::export::export;
-use super::transfer::import::{Import, look_through, prepare_file};
+use super::transfer::import::{Import, ImportedFrom, look_through, prepare_file};
 use super::transfer::lost::LostDatabases;
 use super::transfer::repair::PageRepair;
 use super::transfer::snapshot_source::SnapshotSource;
@@ -358,7 +358,7 @@ impl Intake for AllDatabases {
             let what = upload.clone();
             let prepared = tokio::task::spawn_blocking(move || {
                 let file = look_through(&what, &data)?;
-                prepare_file(me.shared(), &what.database, &file, id.as_str(), false)
+                prepare_file(me.shared(), &what.database, &file, id.as_str(), ImportedFrom::Upload)
             });
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let prepared = prepared.await.map_err(stopped).flatten()?;

@@ -33,6 +33,19 @@ pub enum FileKind {
     Shm,
 }
 
+/// What a program may do through a handle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+impl Access {
+    pub fn writing_if(writes: bool) -> Self {
+        if writes { Self::Write } else { Self::Read }
+    }
+}
+
 /// The origin of a write. The kernel names the owner of the process's own locks. A lock of an open file description
 /// (`F_OFD_SETLK`) has another owner.
 #[derive(Clone, Copy)]
@@ -92,8 +105,8 @@ pub trait DatabaseFiles: Send + Sync {
     /// An application creates the journal, the WAL or the shm. The daemon has already made the last two.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno>;
 
-    /// An application has opened a file. `write` is false if it is read-only.
-    fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno>;
+    /// An application has opened a file.
+    fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno>;
 
     /// Rule 138: the processes that have locked the database in WAL mode, and have not looked into its directory since.
     fn unproven_processes(&self) -> Vec<u32> {

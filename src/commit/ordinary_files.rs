@@ -7,7 +7,7 @@ use super::consensus::rpc::Usage;
 use super::file_api::DatabaseFiles;
 use super::member_survey::MemberSurvey;
 use super::own_proposals::OwnProposals;
-use super::transfer::import::{Import, prepare_file};
+use super::transfer::import::{Import, ImportedFrom, prepare_file};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Incarnation, Position};
 use litefs_py_logic::cluster::{Command, Verdict};
@@ -78,8 +78,13 @@ impl OrdinaryFiles {
     /// Makes a database of a file that the caller has checked. Its bytes stay as they are, and so does its journal mode.
     pub fn import_file(&self, name: &DatabaseName, file: &SqliteFile) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
-        let prepared =
-            prepare_file(shared, name, file, &format!("{:016x}", rand::random::<u64>()), true)?;
+        let prepared = prepare_file(
+            shared,
+            name,
+            file,
+            &format!("{:016x}", rand::random::<u64>()),
+            ImportedFrom::Mount,
+        )?;
         let catalog = Arc::clone(&self.catalog);
         let name = name.clone();
         shared.wait_for(
@@ -131,7 +136,7 @@ impl OrdinaryFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::file_api::{FileKind, Handle};
+    use crate::file_api::{Access, FileKind, Handle};
     use crate::testing::TestNode;
 
     #[test]
@@ -140,7 +145,7 @@ mod tests {
         let files = node.databases.ordinary_files();
         assert!(!files.discard_empty(&committed.name, Except::Nobody));
         let empty = node.create("empty.db");
-        empty.open(FileKind::Database, Handle(1), true).unwrap();
+        empty.open(FileKind::Database, Handle(1), Access::Write).unwrap();
         let user = |except| files.user_of(&empty.name, |usage| usage.is_open, except).unwrap();
         assert_eq!(user(Except::Nobody).as_deref(), Some("n1"));
         assert_eq!(user(Except::PlainHandles), None);

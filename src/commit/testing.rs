@@ -21,7 +21,9 @@ use crate::consensus::group::{Group, GroupError, Leadership};
 use crate::consensus::rpc::ProposeCall;
 use crate::database::{Database, Shared};
 use crate::databases::AllDatabases;
-use crate::file_api::{DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
+use crate::file_api::{
+    Access, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer,
+};
 use crate::service::{Fetching, Service};
 use crate::settings::Settings;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
@@ -434,7 +436,7 @@ impl<'a> JournalWriter<'a> {
 
     /// Opens the database, and takes SHARED.
     pub fn open(database: &'a Database) -> Self {
-        database.open(FileKind::Database, Self::HANDLE, true).unwrap();
+        database.open(FileKind::Database, Self::HANDLE, Access::Write).unwrap();
         let writer = Self(database);
         writer.lock(LockKind::Shared, SHARED_FIRST, SHARED_FIRST + SHARED_SIZE - 1).unwrap();
         writer

@@ -104,11 +104,12 @@ mod tests {
         let instance = Instance { file: 5, number: 0 };
         let named = |name: &[u8]| Entry { id: 5, name: name.to_vec(), ..Entry::default() };
         let name_until = || cached.0.lock().all[&instance].name_until;
-        cached.add(instance, named(b"old"), Revision::empty(0), true);
+        let has_name = true;
+        cached.add(instance, named(b"old"), Revision::empty(0), has_name);
         let until = name_until();
-        cached.add(instance, named(b"old"), Revision::empty(0), false);
+        cached.add(instance, named(b"old"), Revision::empty(0), !has_name);
         assert!(until.is_some() && name_until() == until && cached.outdated_until().is_none());
-        cached.add(instance, named(b"new"), Revision::empty(0), false);
+        cached.add(instance, named(b"new"), Revision::empty(0), !has_name);
         assert_eq!((name_until(), cached.outdated_until()), (None, until));
     }
 }

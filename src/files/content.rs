@@ -23,6 +23,7 @@ use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId, check_size};
 use super::tree::Tree;
 use super::writeback::Writeback;
 use litefs_py_base::procfs::process_and_parent;
+use litefs_py_commit::file_api::Access;
 
 /// The unit in which the kernel splits writes. Larger pages end at multiples of it, too.
 const PAGE_BYTES: u64 = 4096;
@@ -89,9 +90,10 @@ impl FileContent {
         &self,
         instance: Instance,
         handle: u64,
-        writes: bool,
+        access: Access,
         opener: Opener,
     ) -> Result<()> {
+        let writes = access == Access::Write;
         if writes {
             self.tree.check_writable()?;
         }

@@ -139,11 +139,12 @@ fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::start::Start;
 
     #[test]
     fn only_a_resent_request_finds_the_file_that_has_its_handle() {
         let directory = tempfile::tempdir().unwrap();
-        let open_files = OpenFiles::load(directory.path(), false).unwrap();
+        let open_files = OpenFiles::load(directory.path(), Start::NewMount).unwrap();
         let instance = Instance { file: 5, number: 0 };
         let mut draft = open_files.new_draft(instance, Entry { id: 5, ..Entry::default() });
         draft.state.handles.insert(7, true);

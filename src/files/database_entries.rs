@@ -9,6 +9,7 @@ use super::error::Result;
 use super::queue::{CommitQueue, Kind};
 use super::tables::{Entry, FileId, Permissions, Tables};
 use super::tree::Tree;
+use crate::tables::Expected;
 use litefs_py_base::DatabaseName;
 
 /// How long a lookup waits until a new database has its content.
@@ -83,7 +84,7 @@ impl DatabaseEntries {
             }
             tree.check_grant(database.as_str().as_bytes())?;
             if let Some(deleted) = part(tables, &database, "")?.filter(Entry::is_tombstone) {
-                tables.entries().remove(&deleted, false)?;
+                tables.entries().remove(&deleted, Expected::File)?;
             }
             let is_new = part(tables, &database, "")?.is_none();
             let mut entry =
@@ -104,7 +105,7 @@ impl DatabaseEntries {
                     && entry.size == 0
                     && tree.databases.find(&database).is_none() =>
             {
-                tables.entries().remove(&entry, false)
+                tables.entries().remove(&entry, Expected::File)
             }
             _ => Ok(()),
         };

@@ -4,6 +4,7 @@ use super::error::Result;
 use super::hiding::COMPANIONS;
 use super::tables::{Action, Entry, FileId, Name, Tables, join};
 use super::tree::Tree;
+use crate::tables::Expected;
 use litefs_py_base::DatabaseName;
 
 /// The mount shows a database's position under this name, unless an ordinary file has it.
@@ -64,7 +65,7 @@ pub fn find_to_change(
     match find_in(tree, tables, parent, name)? {
         Found::Nothing | Found::Companion(_, POSITION) => {
             if let Some(tombstone) = tables.entries().child(parent, name)? {
-                remove_entry(tables, &tombstone, false)?;
+                remove_entry(tables, &tombstone, Expected::File)?;
             }
             Ok(Found::Nothing)
         }
@@ -77,12 +78,8 @@ pub fn last_name_of(entry: &Entry) -> Option<FileId> {
     (entry.hard_links == 0).then_some(entry.id)
 }
 
-pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, as_directory: bool) -> Result<()> {
-    tables.perform(Action::Remove {
-        name: Name::of(entry),
-        as_directory,
-        last_of: last_name_of(entry),
-    })
+pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: Expected) -> Result<()> {
+    tables.perform(Action::Remove { name: Name::of(entry), expected, last_of: last_name_of(entry) })
 }
 
 #[cfg(test)]
@@ -105,10 +102,11 @@ mod tests {
         tables.entries().link(&file, tables.next_number().unwrap(), ROOT, b"b").unwrap();
         for (name, last_of) in [(b"a", None), (b"b", Some(file.id))] {
             let name = Name::new(ROOT, name);
-            remove_entry(&tables, &tables.entries().existing(&name).unwrap(), false).unwrap();
+            remove_entry(&tables, &tables.entries().existing(&name).unwrap(), Expected::File)
+                .unwrap();
             assert_eq!(
                 tables.take_performed(),
-                [Action::Remove { name, as_directory: false, last_of }]
+                [Action::Remove { name, expected: Expected::File, last_of }]
             );
         }
     }

@@ -6,6 +6,14 @@ use super::tree::Tree;
 use litefs_py_base::applications::is_within;
 use litefs_py_logic::cluster::applications::Grant;
 
+/// What a change at a path touches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Entry,
+    /// The entry moves, with all that lies below it.
+    Subtree,
+}
+
 impl Tree {
     /// Rule 55: fails if `path` lies in the directory of an application that this node may not write, so that an old
     /// instance changes no files. `moves`: the change also affects everything below the path. The path is only looked up
@@ -13,7 +21,7 @@ impl Tree {
     fn check_grants<P: AsRef<[u8]>>(
         &self,
         path: impl FnOnce() -> Result<P>,
-        moves: bool,
+        extent: Extent,
     ) -> Result<()> {
         let cluster = self.databases.cluster();
         if cluster.applications().is_empty() {
@@ -24,7 +32,8 @@ impl Tree {
         let path = path.as_ref();
         for (name, application) in applications.all() {
             let directory = application.options.directory.as_bytes();
-            let is_touched = is_within(path, directory) || (moves && is_within(directory, path));
+            let is_touched = is_within(path, directory)
+                || (extent == Extent::Subtree && is_within(directory, path));
             if is_touched && !application.may_write(cluster.me()) {
                 let why = format!(
                     "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
@@ -36,7 +45,7 @@ impl Tree {
     }
 
     pub fn check_grant(&self, path: &[u8]) -> Result<()> {
-        self.check_grants(|| Ok(path), false)
+        self.check_grants(|| Ok(path), Extent::Entry)
     }
 
     /// Like [`Self::check_grant`], for a change of an entry. That shows under each of its names, so all of them count. One
@@ -108,7 +117,7 @@ impl Tree {
         parent: FileId,
         name: &[u8],
     ) -> Result<()> {
-        self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), true)
+        self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), Extent::Subtree)
     }
 
     /// The grant of the directory in which this path lies, as far as this node has applied the log.

@@ -11,6 +11,7 @@ use super::holdings::{Holder, Holdings, Lease};
 use super::instance::inode_of;
 use super::open::Draft;
 use super::process::Lineage;
+use super::start::Start;
 use super::tables::{FileId, Locker};
 use litefs_py_commit::LOST_LOCK;
 
@@ -23,9 +24,8 @@ pub struct HeldLocks {
 }
 
 impl HeldLocks {
-    /// `is_resumed` says that programs still use the mount of the previous daemon.
-    pub fn load(directory: &Path, lease: Lease, is_resumed: bool) -> Self {
-        let mut holdings = Holdings::load(directory, is_resumed);
+    pub fn load(directory: &Path, lease: Lease, start: Start) -> Self {
+        let mut holdings = Holdings::load(directory, start);
         holdings.confirmed = (lease.clock)();
         Self { directory: directory.to_owned(), lease, holdings: Mutex::new(holdings) }
     }
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn a_holder_writes_nothing_while_its_lease_has_run_out() {
         let directory = tempfile::tempdir().unwrap();
-        let held = HeldLocks::load(directory.path(), LEASE, false);
+        let held = HeldLocks::load(directory.path(), LEASE, Start::NewMount);
         held.renew(
             (Duration::from_secs(84), true),
             Some((LOCKER, Holder::new(1, std::process::id()))),
@@ -192,7 +192,7 @@ mod tests {
         let holder = Holder::new(1, child.id());
         child.wait().unwrap();
         let directory = tempfile::tempdir().unwrap();
-        let next_daemon = || HeldLocks::load(directory.path(), LEASE, true);
+        let next_daemon = || HeldLocks::load(directory.path(), LEASE, Start::ResumedMount);
         next_daemon().renew((NOW, true), Some((LOCKER, holder)));
         assert_eq!(guards(&next_daemon()), Ok(vec![LOCKER]));
         next_daemon().lose_all_but(&BTreeSet::new());

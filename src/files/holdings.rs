@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::process::{Lineage, parent_and_start_ticks};
+use super::start::Start;
 use super::tables::{FileId, Locker};
 use litefs_py_base::clock::since_boot;
 
@@ -121,10 +122,9 @@ fn write(path: &Path, value: &impl Serialize) {
 }
 
 impl Holdings {
-    /// `is_resumed` says that programs still use the mount of the previous daemon.
-    pub fn load(directory: &Path, is_resumed: bool) -> Self {
+    pub fn load(directory: &Path, start: Start) -> Self {
         let mut holdings: Self = read(&directory.join(HOLDERS_FILE));
-        if is_resumed {
+        if start == Start::ResumedMount {
             holdings.lost = read(&directory.join(LOST_FILE));
         } else {
             holdings.holders.values_mut().for_each(|holder| holder.handle = None);

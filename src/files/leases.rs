@@ -18,6 +18,7 @@ use super::instance::Instance;
 use super::open::OpenFile;
 use super::open_files::OpenFiles;
 use super::queue::{CommitQueue, Kind};
+use super::start::Start;
 use super::tables::{Locker, Tables};
 use super::tree::Tree;
 
@@ -40,20 +41,19 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// `is_resumed` says that programs still use the mount of the previous daemon.
     pub fn load(
         tree: &Arc<Tree>,
         queue: &Arc<CommitQueue>,
         open_files: &Arc<OpenFiles>,
         lease: Lease,
-        is_resumed: bool,
+        start: Start,
     ) -> Self {
         Self {
             tree: Arc::clone(tree),
             queue: Arc::clone(queue),
             open_files: Arc::clone(open_files),
             lease,
-            held: Arc::new(HeldLocks::load(&tree.directory, lease, is_resumed)),
+            held: Arc::new(HeldLocks::load(&tree.directory, lease, start)),
             last_renewal: tokio::sync::Mutex::default(),
         }
     }

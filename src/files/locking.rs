@@ -208,7 +208,7 @@ impl FileLocks {
             if request.waits && error.errno() == libc::EINTR {
                 // Nobody needs the answer: a place that stays is skipped after a moment.
                 drop(self.queue.submit(Kind::Small, move |tables| {
-                    tables.lock_waiters().leave(request.wanted(), false)
+                    tables.lock_waiters().leave(request.wanted())
                 }));
             }
             return Err(error);
@@ -412,7 +412,11 @@ fn attempt(
     } else {
         tables.locks().lock(locker, holder.pid, range, kind)?;
         if joins_line {
-            tables.lock_waiters().leave(wanted, overtakes)?;
+            if overtakes {
+                tables.lock_waiters().overtake(wanted)?;
+            } else {
+                tables.lock_waiters().leave(wanted)?;
+            }
         }
         return Ok(LockChange { value: Attempt::Granted, granted: Some((locker, holder)) });
     };

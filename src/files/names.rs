@@ -17,6 +17,7 @@ use super::revision::Revision;
 use super::tables::{Action, Entry, FileId, Name, Permissions, Tables, join};
 use super::to_file::ToFile;
 use super::tree::Tree;
+use crate::tables::Expected;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
 
@@ -132,13 +133,13 @@ impl Names {
         }
     }
 
-    pub async fn remove(&self, parent: FileId, name: &[u8], as_directory: bool) -> Result<()> {
+    pub async fn remove(&self, parent: FileId, name: &[u8], expected: Expected) -> Result<()> {
         let name = name.to_vec();
         let tree = Arc::clone(&self.tree);
         let remove = move |tables: &Tables<'_>| {
             let entry = movable(&tree, tables, parent, &name, libc::ENOTEMPTY)?
                 .ok_or(Errno(libc::ENOENT))?;
-            remove_entry(tables, &entry, as_directory).map(|()| last_name_of(&entry))
+            remove_entry(tables, &entry, expected).map(|()| last_name_of(&entry))
         };
         if let Some(removed) =
             self.recorder.change(Scope::of(&[parent], Kind::Small), remove).await?
@@ -229,7 +230,7 @@ impl Names {
                     Ok(None)
                 }
                 (Renaming::Replace, Some(other)) => {
-                    remove_entry(tables, &other, entry.is_directory())?;
+                    remove_entry(tables, &other, Expected::of(&entry))?;
                     tables.perform(rename).map(|()| last_name_of(&other))
                 }
                 _ => tables.perform(rename).map(|()| None),

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener, Sharing};
+use super::start::Start;
 use super::tables::{Entry, FileId, PieceId};
 
 /// The newest version of a file that is being opened.
@@ -33,10 +34,10 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    /// Loads what the previous daemon left in `directory`. `is_resumed` says that programs still use its mount.
-    pub(crate) fn load(directory: &Path, is_resumed: bool) -> io::Result<Self> {
-        let (directory, mut drafts) = Draft::load_all(directory, is_resumed)?;
-        if !is_resumed {
+    /// Loads what the previous daemon left in `directory`.
+    pub(crate) fn load(directory: &Path, start: Start) -> io::Result<Self> {
+        let (directory, mut drafts) = Draft::load_all(directory, start)?;
+        if start == Start::NewMount {
             for draft in &mut drafts {
                 draft.state.handles.clear();
                 draft.state.users.openers.clear();
@@ -225,7 +226,8 @@ mod tests {
 
     fn open(files: &OpenFiles, version: i64) -> Arc<OpenFile> {
         let found = InTree { entry: entry(version), pieces: Vec::new(), path: None };
-        files.open(FIRST, 1, false, Opener::default(), || Ok(Some(found))).unwrap();
+        let writes = false;
+        files.open(FIRST, 1, writes, Opener::default(), || Ok(Some(found))).unwrap();
         files.get(FIRST).unwrap()
     }
 
@@ -238,7 +240,7 @@ mod tests {
     #[test]
     fn a_newer_version_gets_another_instance_while_the_older_one_is_open() {
         let directory = tempfile::tempdir().unwrap();
-        let files = OpenFiles::load(directory.path(), false).unwrap();
+        let files = OpenFiles::load(directory.path(), Start::NewMount).unwrap();
         let older = open(&files, 1);
         let number = |version| files.instance_of(&entry(version), |_| false).unwrap().number;
         files.close_if_unused(FIRST);
@@ -250,7 +252,7 @@ mod tests {
     #[test]
     fn the_kernel_keeps_its_pages_only_for_the_same_version_and_inode() {
         let directory = tempfile::tempdir().unwrap();
-        let files = OpenFiles::load(directory.path(), false).unwrap();
+        let files = OpenFiles::load(directory.path(), Start::NewMount).unwrap();
         let keeps_pages = |version| {
             let opened = open(&files, version);
             let keeps = opened.cache.lock().may_be_kept();
@@ -265,11 +267,11 @@ mod tests {
     #[test]
     fn the_next_daemon_has_the_handles_only_if_it_resumes_the_mount() {
         let directory = tempfile::tempdir().unwrap();
-        open(&OpenFiles::load(directory.path(), false).unwrap(), 1);
-        let handles = |is_resumed| -> usize {
-            let all = OpenFiles::load(directory.path(), is_resumed).unwrap().all();
+        open(&OpenFiles::load(directory.path(), Start::NewMount).unwrap(), 1);
+        let handles = |start| -> usize {
+            let all = OpenFiles::load(directory.path(), start).unwrap().all();
             all.iter().map(|open| open.draft.lock().state.handles.len()).sum()
         };
-        assert_eq!([true, false].map(handles), [1, 0]);
+        assert_eq!([Start::ResumedMount, Start::NewMount].map(handles), [1, 0]);
     }
 }

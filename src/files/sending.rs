@@ -22,6 +22,13 @@ use super::tables::{
 use super::tree::Tree;
 use litefs_py_blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
 
+/// When a range is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Moment {
+    WhileWriting,
+    BeforePublishing,
+}
+
 /// A writer waits while this many ranges of its file are being sent.
 pub const WINDOW_RANGES: usize = 4;
 
@@ -116,7 +123,7 @@ impl Sender {
         self.queue.submit(Kind::Small, renew).await
     }
 
-    fn start_range(self: &Arc<Self>, open: &Arc<OpenFile>, range: usize, is_early: bool) {
+    fn start_range(self: &Arc<Self>, open: &Arc<OpenFile>, range: usize, moment: Moment) {
         let mut draft = open.draft.lock();
         let start = range as u64 * BLOCK_BYTES;
         let end = draft.state.entry.size.min(start + BLOCK_BYTES);
@@ -133,7 +140,12 @@ impl Sender {
             chunks.collect::<Result<_>>().map(Content::new)
         });
         draft.sent.unsent_bytes = draft.sent.unsent_bytes.saturating_sub(end - start);
-        draft.sent.sending.push_back(Sending { range, outdated: 0, is_early, task });
+        draft.sent.sending.push_back(Sending {
+            range,
+            outdated: 0,
+            is_early: moment == Moment::WhileWriting,
+            task,
+        });
     }
 
     /// Waits until at most this many ranges are on their way. One that began early and has failed is simply unsent
@@ -169,7 +181,7 @@ impl Sender {
             };
             if is_ready {
                 self.finish_ranges(open, WINDOW_RANGES - 1).await?;
-                self.start_range(open, range, true);
+                self.start_range(open, range, Moment::WhileWriting);
             }
         }
         Ok(())
@@ -187,7 +199,7 @@ impl Sender {
                 };
                 if is_due {
                     self.finish_ranges(open, WINDOW_RANGES).await?;
-                    self.start_range(open, range, false);
+                    self.start_range(open, range, Moment::BeforePublishing);
                 }
             }
             self.finish_ranges(open, 0).await?;

@@ -31,6 +31,7 @@ use super::retention::Retention;
 use super::revision::Revision;
 use super::sending::Sender;
 use super::space::SizeLimit;
+use super::start::Start;
 use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject};
 use super::to_database::ToDatabase;
 use super::to_file::ToFile;
@@ -121,18 +122,18 @@ fn empty_scratch(tree: &Tree) -> io::Result<()> {
 }
 
 impl Files {
-    /// Loads what the previous daemon left in `directory`. `is_resumed` says that programs still use its mount.
+    /// Loads what the previous daemon left in `directory`.
     pub fn load(
         databases: Arc<AllDatabases>,
         blocks: Arc<Blocks>,
         directory: PathBuf,
         defaults: Permissions,
         Timing { lease, expiry }: Timing,
-        is_resumed: bool,
+        start: Start,
     ) -> io::Result<Arc<Self>> {
         make_private_directory(&directory)?;
         let runtime = databases.cluster().runtime().clone();
-        let open_files = Arc::new(OpenFiles::load(&directory, is_resumed)?);
+        let open_files = Arc::new(OpenFiles::load(&directory, start)?);
         old_formats::remove_leftovers(&directory);
         let own_records = OwnRecords::load(&directory)?;
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
@@ -143,7 +144,7 @@ impl Files {
         let notifier = Arc::new(Notifier::new(Pool::new(&runtime)));
         let cache = Arc::new(KernelCache::new(&tree, &open_files, &notifier));
         let sender = Arc::new(Sender::new(&tree, &queue));
-        let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, is_resumed));
+        let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, start));
         let held = Arc::clone(leases.held());
         tree.databases.cluster().find_lost_locks_by(Box::new(move |pid| held.check(pid).is_err()));
         let publisher = Arc::new(Publisher::new(

@@ -26,6 +26,7 @@ use super::to_file::{POLL_INTERVAL, lasting_user};
 use super::tree::Tree;
 use super::tree_copy::write_out;
 use super::unfit::LastUnfit;
+use crate::tables::Expected;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
 use litefs_py_commit::{Except, Usage};
@@ -459,7 +460,8 @@ impl ToDatabase {
                 let why = UNEVEN_END.to_owned();
                 return Err(SqliteFileError::Damaged { path: path.to_owned(), why });
             }
-            file.copy_to(&whole, file.checksum()?, false)?;
+            let checks_structure = false;
+            file.copy_to(&whole, file.checksum()?, checks_structure)?;
             read_schema(&whole)?;
             SqliteFile::open(&whole)
         };
@@ -509,7 +511,7 @@ fn drop_parts(
             tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
         }
         if !suffix.is_empty() {
-            tables.entries().remove(&entry, false)?;
+            tables.entries().remove(&entry, Expected::File)?;
         } else if entry.size > 0 {
             if let Some(import) = last_commit.filter(|time| time.is_copy) {
                 entry.stamp = import.unix_ms;
@@ -530,7 +532,7 @@ fn drop_parts(
         Some(entry)
             if is_own && Some(entry.permissions.uid) == owner && is_position(tables, &entry)? =>
         {
-            tables.entries().remove(&entry, false)
+            tables.entries().remove(&entry, Expected::File)
         }
         _ => Ok(()),
     }
@@ -563,7 +565,8 @@ mod tests {
     fn only_an_empty_file_or_one_of_sqlite_becomes_a_database() {
         let sql = tree();
         let tables = on(&sql, 1, 0);
-        let fits = |name, bytes| is_fit(&tables, &file_with(&tables, name, bytes), true);
+        let writes = true;
+        let fits = |name, bytes| is_fit(&tables, &file_with(&tables, name, bytes), writes);
         assert!(fits(b"empty", b"") && fits(b"db", SQLITE_MAGIC));
         assert!(!fits(b"text", b"text") && !fits(b"\xff", SQLITE_MAGIC));
     }
@@ -573,7 +576,8 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let main = file_with(&tables, b"db", SQLITE_MAGIC);
-        assert!(is_fit(&tables, &main, false));
+        let writes = false;
+        assert!(is_fit(&tables, &main, writes));
         file_with(&tables, b"db-wal", b"frames");
         assert_eq!([true, false].map(|writes| is_fit(&tables, &main, writes)), [true, false]);
     }

@@ -21,6 +21,7 @@ use super::sending::Sender;
 use super::tables::{Entry, TOMBSTONE, Tables, check_size};
 use super::tree::Tree;
 use super::verdict_wait::calling_thread;
+use crate::tables::Expected;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
@@ -228,7 +229,7 @@ impl ToFile {
         let tree = Arc::clone(&self.tree);
         let remove = move |tables: &Tables<'_>| match entry(&removed, tables)? {
             Some(entry) if tree.is_deleted(tables, &entry)? => {
-                tables.entries().remove(&entry, false)
+                tables.entries().remove(&entry, Expected::File)
             }
             _ => Ok(()),
         };
@@ -248,7 +249,7 @@ fn reset_companions(
 ) -> Result<()> {
     for suffix in COMPANIONS {
         if let Some(hidden) = tables.entries().file_at(format!("{name}{suffix}").as_bytes())? {
-            tables.entries().remove(&hidden, false)?;
+            tables.entries().remove(&hidden, Expected::File)?;
         }
         if companions.contains(&suffix) {
             tables.entries().insert(

@@ -317,7 +317,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         9 => make(libc::S_IFDIR, 4, fields)?,
         10 => Operation::Unlink { name: fields.name()? },
         11 => Operation::RemoveDirectory { name: fields.name()? },
-        12 => rename(false, fields)?,
+        12 => rename(fields, |_| Some(0))?,
         13 => Operation::Link { file: INodeNo(fields.u64()?), name: fields.name()? },
         14 => Operation::Open { flags: OpenFlags(fields.u32()?) },
         15 => {
@@ -341,9 +341,9 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             Operation::ReadDirectory { handle, offset, len, is_plus: opcode == 44 }
         }
         29 => Operation::ReleaseDirectory { handle: FileHandle(fields.u64()?) },
-        31 => Operation::GetLock(lock(false, fields)?),
-        32 => Operation::SetLock(lock(false, fields)?),
-        33 => Operation::SetLock(lock(true, fields)?),
+        31 => Operation::GetLock(lock(fields)?),
+        32 => Operation::SetLock(lock(fields)?),
+        33 => Operation::SetLock(Lock { wait: true, ..lock(fields)? }),
         35 => {
             let flags = OpenFlags(fields.u32()?);
             let mode = fields.u32()?;
@@ -358,7 +358,9 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             fields.skip(8)?;
             Operation::Allocate { offset: fields.u64()?, len: fields.u64()?, mode: fields.u32()? }
         }
-        45 => rename(true, fields)?,
+        45 => {
+            rename(fields, |fields| fields.u32().zip(fields.u32()).map(|(flags, _padding)| flags))?
+        }
         46 => {
             fields.skip(8)?;
             Operation::Seek {
@@ -392,9 +394,12 @@ fn make<'a>(kind: u32, between: usize, fields: &mut Fields<'a>) -> Option<Operat
     Some(Operation::Make { name: fields.name()?, mode, target: "".as_ref() })
 }
 
-fn rename<'a>(has_flags: bool, fields: &mut Fields<'a>) -> Option<Operation<'a>> {
+fn rename<'a>(
+    fields: &mut Fields<'a>,
+    flags: fn(&mut Fields<'a>) -> Option<u32>,
+) -> Option<Operation<'a>> {
     let directory = INodeNo(fields.u64()?);
-    let (flags, _padding) = if has_flags { (fields.u32()?, fields.u32()?) } else { (0, 0) };
+    let flags = flags(fields)?;
     Some(Operation::Rename { from: fields.name()?, directory, to: fields.name()?, flags })
 }
 
@@ -464,7 +469,7 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     })
 }
 
-fn lock(wait: bool, fields: &mut Fields<'_>) -> Option<Lock> {
+fn lock(fields: &mut Fields<'_>) -> Option<Lock> {
     Some(Lock {
         handle: FileHandle(fields.u64()?),
         owner: LockOwner(fields.u64()?),
@@ -472,7 +477,7 @@ fn lock(wait: bool, fields: &mut Fields<'_>) -> Option<Lock> {
         end: fields.u64()?,
         kind: fields.u32()?.cast_signed(),
         pid: fields.u32()?,
-        wait,
+        wait: false,
         is_flock: fields.u32()? & IS_FLOCK != 0,
     })
 }

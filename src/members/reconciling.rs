@@ -12,7 +12,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::members::{MemberRefusal, WaitingChange};
 use litefs_py_logic::cluster::{Change, Node, Part};
 use litefs_py_mesh::Call;
-use litefs_py_raft::{self as raft, RaftError};
+use litefs_py_raft::{self as raft, FormerVoters, RaftError};
 
 /// How long one change of Raft's membership may take.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +70,10 @@ impl Membership {
         match step {
             Step::AddLearner(id, member) => in_time(self.raft.add_learner(id, member)).await,
             Step::Move(id, member) => in_time(self.raft.set_member(id, member)).await,
-            Step::Voters { voters, keep } => in_time(self.raft.set_voters(voters, keep)).await,
+            Step::Voters { voters, keep } => {
+                let former = if keep { FormerVoters::Learners } else { FormerVoters::Removed };
+                in_time(self.raft.set_voters(voters, former)).await
+            }
             Step::RemoveLearner(id) => {
                 self.make_removal_final(id).await?;
                 in_time(self.raft.remove_learner(id)).await

@@ -152,7 +152,7 @@ fn protect(path: &Path) -> Protection {
     if is_covered(path) {
         return Protection::Covered;
     }
-    let Err(error) = set_immutable(path, true) else { return Protection::Immutable };
+    let Err(error) = set_immutable(path, IFlags::IMMUTABLE) else { return Protection::Immutable };
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     if rustix::mount::mount(COVER, path, "tmpfs", flags, c"mode=755,size=4k").is_ok() {
         tracing::warn!(
@@ -169,10 +169,11 @@ fn protect(path: &Path) -> Protection {
     Protection::None
 }
 
-fn set_immutable(path: &Path, is_immutable: bool) -> io::Result<()> {
+/// `wanted` is that flag, or none.
+fn set_immutable(path: &Path, wanted: IFlags) -> io::Result<()> {
     let directory = File::open(path)?;
     let flags = ioctl_getflags(&directory)?;
-    if flags.contains(IFlags::IMMUTABLE) != is_immutable {
+    if flags & IFlags::IMMUTABLE != wanted {
         ioctl_setflags(&directory, flags ^ IFlags::IMMUTABLE)?;
     }
     Ok(())
@@ -208,7 +209,7 @@ fn empty_new(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, Mount
 fn empty_own(path: &Path) -> io::Result<Option<String>> {
     let Some(found) = content(path)? else { return Ok(None) };
     // If this fails and matters, the move fails too.
-    let _ = set_immutable(path, false);
+    let _ = set_immutable(path, IFlags::empty());
     allow_owner(path);
     if !matches!(bare::clear(path), Ok(Left::Nothing)) {
         match set_aside(path) {
@@ -267,12 +268,15 @@ fn shown(names: &[String]) -> String {
 mod tests {
     use super::*;
 
+    /// An immutable directory could not be removed after the test.
+    const PROTECTS: bool = false;
+
     #[test]
     fn only_a_directory_that_was_empty_once_is_set_aside() {
         let directory = tempfile::tempdir().unwrap();
         let [own, other] = ["own", "other"].map(|name| directory.path().join(name));
         let prepare =
-            |path, foreign| BareDirectory::prepare(path, directory.path(), false, foreign);
+            |path, foreign| BareDirectory::prepare(path, directory.path(), PROTECTS, foreign);
         fs::create_dir(&own).unwrap();
         prepare(&own, IfForeign::Refuse).unwrap();
         for count in 1..=2 {
@@ -295,10 +299,10 @@ mod tests {
         let data = directory.path();
         let path = directory.path().join("mount");
         fs::create_dir(&path).unwrap();
-        BareDirectory::prepare(&path, data, false, IfForeign::Refuse).unwrap();
+        BareDirectory::prepare(&path, data, PROTECTS, IfForeign::Refuse).unwrap();
         fs::write(aside_of(&path), "in the way").unwrap();
         fs::write(path.join("upload"), "stray").unwrap();
-        BareDirectory::prepare(&path, data, false, IfForeign::Refuse).unwrap();
+        BareDirectory::prepare(&path, data, PROTECTS, IfForeign::Refuse).unwrap();
         assert!(path.join("upload").exists());
         assert_eq!(BareRecord::read(data, &path).unwrap().hidden.unwrap(), "\"upload\"");
     }

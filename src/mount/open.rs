@@ -12,7 +12,7 @@ use crate::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{self, Name, Part};
 use crate::nodes::table::KnownDatabase;
-use litefs_py_commit::file_api::{FileKind, Handle, Owner};
+use litefs_py_commit::file_api::{Access, FileKind, Handle, Owner};
 use litefs_py_fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
@@ -106,7 +106,10 @@ impl Shared {
         write: bool,
     ) -> Result<FileHandle, Errno> {
         let handle = self.next_handle();
-        known.files.open(kind, Handle(handle.0), write).map_err(|e| Errno::from_i32(e.0))?;
+        known
+            .files
+            .open(kind, Handle(handle.0), Access::writing_if(write))
+            .map_err(|e| Errno::from_i32(e.0))?;
         Ok(handle)
     }
 

@@ -14,7 +14,7 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_commit::peers::Group;
 use litefs_py_commit::testing::TestNode;
-use litefs_py_files::{Files, Permissions, Timing};
+use litefs_py_files::{Files, Permissions, Start, Timing};
 use litefs_py_raft::testing::TestLinks;
 
 /// Loads the node's files, and returns the settings for a mount of them. No block reaches another node.
@@ -25,8 +25,14 @@ pub fn config(node: &TestNode, path: &Path) -> MountConfig {
         Blocks::new(node.group.me(), data.join("blocks"), Arc::new(TestLinks::default()), runtime);
     let defaults = Permissions { mode: libc::S_IFREG | 0o660, uid: 0, gid: 0 };
     let databases = Arc::clone(&node.databases);
-    let files =
-        Files::load(databases, blocks, data.join("files"), defaults, Timing::default(), false);
+    let files = Files::load(
+        databases,
+        blocks,
+        data.join("files"),
+        defaults,
+        Timing::default(),
+        Start::NewMount,
+    );
     MountConfig {
         path: path.to_owned(),
         owner: 0,

@@ -290,7 +290,13 @@ fn resume(
     inherited: Option<InheritedMount>,
 ) -> Result<Option<PausedMount>, NodeError> {
     let Some(inherited) = inherited else { return Ok(None) };
-    let mount_config = embedded::mount_config(config, directory, databases, blocks, true)?;
+    let mount_config = embedded::mount_config(
+        config,
+        directory,
+        databases,
+        blocks,
+        litefs_py_files::Start::ResumedMount,
+    )?;
     if let Err(error) = databases.resume() {
         // The next start then makes a new mount.
         fd_store::end_inherited_mount(&config.mount.path, &error);

@@ -55,6 +55,7 @@ mod witness;
 
 pub use config::{CheckRoom, Compaction, Dial, RaftConfig};
 pub use error::{ProposeError, RaftError};
+pub use group::members::FormerVoters;
 pub use group::status::{Leadership, Role};
 pub use log::LogConfig;
 use log::LogError;

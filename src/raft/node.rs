@@ -41,6 +41,7 @@ use super::wire::{WireEntry, WirePayload, encoded_body_len};
 use super::{ProposeError, RaftError};
 use crate::compaction::{Compactor, compact_by_size};
 use crate::endpoints::ReadIndexCall;
+use crate::group::members::FormerVoters;
 use crate::history::History;
 use crate::history::halt::Halt;
 use crate::links::Links;
@@ -544,7 +545,7 @@ impl RaftNode {
         member: Member,
     ) -> BoxFuture<'_, Result<(), RaftError>> {
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node.0, member)]));
-        members::change_membership(&self.inner.raft, change, true)
+        members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
     /// Makes exactly these members the voters; on the leader. `keep_others`: former voters stay as
@@ -555,13 +556,13 @@ impl RaftNode {
     pub fn set_voters(
         &self,
         voters: impl IntoIterator<Item = NodeId>,
-        keep_others: bool,
+        former: FormerVoters,
     ) -> BoxFuture<'_, Result<(), RaftError>> {
         let voters = voters.into_iter().map(|node| node.0).collect();
         members::change_membership(
             &self.inner.raft,
             ChangeMembers::ReplaceAllVoters(voters),
-            keep_others,
+            former,
         )
     }
 
@@ -571,7 +572,7 @@ impl RaftNode {
     /// This node does not lead, or another change of the members is not finished.
     pub fn set_member(&self, node: NodeId, member: Member) -> BoxFuture<'_, Result<(), RaftError>> {
         let change = ChangeMembers::SetNodes(BTreeMap::from([(node.0, member)]));
-        members::change_membership(&self.inner.raft, change, true)
+        members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
     /// Removes a learner; on the leader.
@@ -580,7 +581,7 @@ impl RaftNode {
     /// This node does not lead, the other one votes, or another change is not finished.
     pub fn remove_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-        members::change_membership(&self.inner.raft, change, true)
+        members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
     /// Rule 10: returns when the committed mark of the log is durable, at least up to the entries that were applied

@@ -425,7 +425,7 @@ impl Database {
     /// # Errors
     /// The file system reports an error. The files then stay open.
     pub fn close_files(&self) -> Result<Option<OpenFiles>, StoreError> {
-        if self.overlay.has_changes() || self.journal.file(false)?.is_some() {
+        if self.overlay.has_changes() || self.journal.file().is_some() {
             return Ok(None);
         }
         self.history.close_files()

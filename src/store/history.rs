@@ -23,6 +23,20 @@ use litefs_py_base::{Checksum, EntryId, Incarnation, Position, Txid};
 use litefs_py_logic::ltx::{Header, page_checksum};
 use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
 
+/// What an LTX header announces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Carried {
+    Transaction,
+    Snapshot,
+}
+
+/// Whether the database file is being written, as the next daemon has to know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MainFile {
+    Unchanged,
+    Changing,
+}
+
 /// The committed and the visible position of one database, with the checksum of every page.
 ///
 /// Only this type changes the [`State`]. Other parts can read it under its lock.
@@ -136,14 +150,14 @@ impl History {
     }
 
     /// Checks a transaction's header before anything is written.
-    pub(crate) fn check_header(&self, header: &Header, whole: bool) -> Result<(), StoreError> {
+    pub(crate) fn check_header(&self, header: &Header, carried: Carried) -> Result<(), StoreError> {
         let state = self.state.lock();
         self.check_published(&state)?;
         if header.is_deletion() {
             let reason = "this LTX file deletes the database; call Store::delete instead";
             return Err(self.location.invalid(reason));
         }
-        if !whole {
+        if carried != Carried::Snapshot {
             return self.check_base(&state, header.base());
         }
         if header.is_snapshot() {
@@ -219,7 +233,7 @@ impl History {
             pages: preview.pages,
             tip: Some(tip),
         };
-        self.write_progress(&state, false);
+        self.write_progress(&state, MainFile::Unchanged);
         Ok(())
     }
 
@@ -272,7 +286,7 @@ impl History {
         }
         state.head = HistoryPoint { entry, position: preview.position, pages: preview.pages, tip };
         state.visible = state.head;
-        self.write_progress(state, false);
+        self.write_progress(state, MainFile::Unchanged);
     }
 
     /// Updates the checksums for pages that were written to the file at a start. The position stays.
@@ -333,7 +347,7 @@ impl History {
         }
         let mut state = self.state.lock();
         state.visible = state.head;
-        self.write_progress(&state, false);
+        self.write_progress(&state, MainFile::Unchanged);
         Ok(())
     }
 
@@ -344,7 +358,7 @@ impl History {
         let live = self.wal().header_view().and_then(|view| self.wal().live_header(&view));
         if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {
             state.visible = state.head;
-            self.write_progress(state, false);
+            self.write_progress(state, MainFile::Unchanged);
         }
     }
 
@@ -416,7 +430,7 @@ impl History {
 
     /// Saves the progress for the next daemon.
     pub(crate) fn save_progress(&self) {
-        self.write_progress(&self.state.lock(), false);
+        self.write_progress(&self.state.lock(), MainFile::Unchanged);
     }
 
     /// Opens the files and saves the progress, so that the next daemon can resume. Call this before the database is
@@ -433,11 +447,11 @@ impl History {
     /// Saves that a committed transaction is about to be written into the database file. If the process is killed
     /// during that write, the file has only some of the pages. The next daemon then writes all of them from the log.
     pub(crate) fn save_pending_file_write(&self) {
-        self.write_progress(&self.state.lock(), true);
+        self.write_progress(&self.state.lock(), MainFile::Changing);
     }
 
-    fn write_progress(&self, state: &State, file_changes: bool) {
-        match postcard::to_allocvec(&(AppliedState::of(state), file_changes)) {
+    fn write_progress(&self, state: &State, file: MainFile) {
+        match postcard::to_allocvec(&(AppliedState::of(state), file == MainFile::Changing)) {
             Ok(progress) => self.handles.save_for_restart(RestartValue::Progress, &progress),
             Err(error) => {
                 tracing::error!(database = %self.location.name(), %error, "could not save the database's progress for the next daemon");

@@ -27,21 +27,21 @@ impl RollbackJournal {
         *self.file.lock() = journal.ok().map(Arc::new);
     }
 
-    /// The rollback journal. `create` makes it if it does not exist.
-    pub fn file(&self, create: bool) -> Result<Option<Arc<File>>, StoreError> {
+    /// The rollback journal, if there is one.
+    pub fn file(&self) -> Option<Arc<File>> {
+        self.file.lock().clone()
+    }
+
+    /// The rollback journal. It is made if it does not exist.
+    pub fn create(&self) -> Result<Arc<File>, StoreError> {
         let mut journal = self.file.lock();
-        if journal.is_none() && create {
-            let path = self.location.directory().join("journal");
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .open(&path)
-                .map_err(io_at("making the journal", &path))?;
-            *journal = Some(Arc::new(file));
+        if let Some(file) = &*journal {
+            return Ok(Arc::clone(file));
         }
-        Ok(journal.clone())
+        let path = self.location.directory().join("journal");
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
+        let file = file.map_err(io_at("making the journal", &path))?;
+        Ok(Arc::clone(journal.insert(Arc::new(file))))
     }
 
     /// Removes the rollback journal, if there is one.
@@ -71,13 +71,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let location = Location::new(DatabaseName::new("app.db").unwrap(), directory.path());
         let journal = RollbackJournal::new(Arc::new(location));
-        assert!(journal.file(false).unwrap().is_none());
-        journal.file(true).unwrap().unwrap().write_all_at(b"pages", 0).unwrap();
+        assert!(journal.file().is_none());
+        journal.create().unwrap().write_all_at(b"pages", 0).unwrap();
         journal.close();
         journal.reopen();
-        assert_eq!(journal.file(true).unwrap().unwrap().metadata().unwrap().len(), 5);
+        assert_eq!(journal.create().unwrap().metadata().unwrap().len(), 5);
         journal.remove().unwrap();
         journal.reopen();
-        assert!(journal.file(false).unwrap().is_none());
+        assert!(journal.file().is_none());
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use litefs_py_base::NodeId;
-use litefs_py_raft::{ProposeError, RaftError};
+use litefs_py_raft::{FormerVoters, ProposeError, RaftError};
 use tokio::time::{Instant, timeout};
 
 use crate::world::{SOON, World, until};
@@ -115,13 +115,13 @@ async fn members_are_added_and_removed() {
     world.start(NodeId(2)).await;
     world.node(leader).add_learner(NodeId(2), world.member(NodeId(2))).await.unwrap();
     world.converged(leader).await;
-    world.node(leader).set_voters([NodeId(1), NodeId(2)], true).await.unwrap();
+    world.node(leader).set_voters([NodeId(1), NodeId(2)], FormerVoters::Learners).await.unwrap();
     world.write("a.db", 100).await;
     world.converged(leader).await;
     // The status comes from openraft's metrics, which may follow a change only after its answer.
     let votes = || world.node(NodeId(2)).status().voters == [NodeId(1), NodeId(2)];
     until("two voters", || async { votes().then_some(()) }).await;
-    world.node(leader).set_voters([NodeId(1)], true).await.unwrap();
+    world.node(leader).set_voters([NodeId(1)], FormerVoters::Learners).await.unwrap();
     world.node(leader).remove_learner(NodeId(2)).await.unwrap();
     let is_alone = || world.node(leader).status().members.len() == 1;
     until("one member", || async { is_alone().then_some(()) }).await;

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::executor::block_on;
 use litefs_py_base::ports::{ByteRange, LockKind};
+use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     Entry, FileError, Files, Holder, Instance, Lease, LockRequest, Locker, NewEntry, Opener,
     Permissions, ROOT, Renaming, RequestId, Timing, Writing,
@@ -247,7 +248,7 @@ fn with_open<T>(
 ) -> Result<T> {
     let instance = files.open_files.instance_of(entry, |_| false)?;
     let handle = app::number();
-    files.content.open(instance, handle, writes, Opener::default())?;
+    files.content.open(instance, handle, Access::writing_if(writes), Opener::default())?;
     let done = work(instance);
     block_on(files.content.release(instance, handle)).and(done)
 }

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use futures::executor::block_on;
+use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Entry, FileError, FileId, Files, NewEntry, Opener, Renaming, RequestId, Writing,
+    Entry, Expected, FileError, FileId, Files, NewEntry, Opener, Renaming, RequestId, Writing,
 };
 use rusqlite::Connection;
 
@@ -122,7 +123,7 @@ impl History {
             self.finish_step(files).ok()?;
         }
         if found.has_new {
-            block_on(files.names.remove(self.directory, b"new", false)).ok()?;
+            block_on(files.names.remove(self.directory, b"new", Expected::File)).ok()?;
         }
         Some(())
     }
@@ -158,7 +159,11 @@ impl History {
         let slot = step.to_be_bytes().repeat(SLOT_BYTES as usize / 8);
         self.write(files, "slots", step % SLOTS * SLOT_BYTES, &slot)?;
         if step > 2 {
-            block_on(files.names.remove(self.directory, (step - 2).to_string().as_bytes(), false))?;
+            block_on(files.names.remove(
+                self.directory,
+                (step - 2).to_string().as_bytes(),
+                Expected::File,
+            ))?;
         }
         Ok(())
     }
@@ -198,7 +203,7 @@ fn with_open<T>(
 ) -> Result<T> {
     let instance = files.open_files.instance_of(entry, |_| false)?;
     let handle = app::number();
-    files.content.open(instance, handle, writes, Opener::default())?;
+    files.content.open(instance, handle, Access::writing_if(writes), Opener::default())?;
     close(files, instance, handle, work(instance))
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::executor::block_on;
 use litefs_py_base::applications::ApplicationOptions;
 use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     self as files, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId,
     Writing,
@@ -170,7 +171,7 @@ impl Guard {
         let directory = self.make(ROOT, NAME, libc::S_IFDIR)?;
         let entry = self.make(directory.id, "web/counts", libc::S_IFREG)?;
         let file = files.open_files.instance_of(&entry, |_| false).ok()?;
-        files.content.open(file, app::number(), true, Opener::default()).ok()?;
+        files.content.open(file, app::number(), Access::Write, Opener::default()).ok()?;
         let bytes = block_on(files.content.read(file, 0, u32::MAX)).ok()?;
         let numbers: Vec<u64> =
             bytes.as_chunks().0.iter().map(|one| u64::from_be_bytes(*one)).collect();

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use litefs_py_base::ports::{ByteRange, KernelCache, LockFile, LockKind};
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::{
-    Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
+    Access, Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply,
+    ShmBacking, Writer,
 };
 use litefs_py_logic::locks::CachedLock;
 use litefs_py_logic::sqlite::locks::READ0;
@@ -257,7 +258,7 @@ impl Process {
     pub fn opens(&self, kind: FileKind) -> Result<Handle, Errno> {
         self.step();
         let handle = self.kernel.handle();
-        self.gets(move |files| files.open(kind, handle, true))??;
+        self.gets(move |files| files.open(kind, handle, Access::Write))??;
         self.open().push((kind, handle));
         Ok(handle)
     }

@@ -450,7 +450,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         directory.join("files"),
         crate::files::PERMISSIONS,
         crate::files::TIMING,
-        false,
+        litefs_py_files::Start::NewMount,
     );
     let up = Up {
         files: files?,

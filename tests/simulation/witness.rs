@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_raft::FormerVoters;
 use litefs_py_raft::links::Links;
 use litefs_py_witness::{Answer, Question, Witness, WitnessError};
 use tokio::time::{sleep, timeout};
@@ -48,7 +49,8 @@ pub fn begin(up: &Up) {
             let step = async {
                 let membership = raft.membership().borrow().clone();
                 if membership.joint {
-                    let _finished = raft.set_voters(membership.next_voters, true).await;
+                    let _finished =
+                        raft.set_voters(membership.next_voters, FormerVoters::Learners).await;
                 } else if membership.witness.is_none() && raft.state().witness().is_none() {
                     let witness = Registration { id: 1, address: "w".into(), token: String::new() };
                     let _added = raft.change_registry(Change::Witness(Some(witness))).await;

@@ -34,6 +34,21 @@ use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Command, KEPT_VERDICTS, State, Verdict};
 use litefs_py_mesh::Call;
 
+/// Where the pages of a proposal come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// A program or the daemon has written them into the database.
+    Own,
+    Outside,
+}
+
+/// What has brought a verdict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Log,
+    Snapshot,
+}
+
 /// The delay before a retry, when the leader did not accept a proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -138,7 +153,7 @@ impl Proposer {
         mut on_event: OnEvent,
     ) {
         let Some(preparation) = preparation else {
-            return self.propose(make, limit, on_event, false);
+            return self.propose(make, limit, on_event, Origin::Own);
         };
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -150,7 +165,7 @@ impl Proposer {
                 () = limit.until_killed() => false,
             };
             if is_prepared {
-                proposer.propose(make, limit, on_event, false);
+                proposer.propose(make, limit, on_event, Origin::Own);
             } else {
                 on_event(proposer.next_id(), Event::NotProposed);
             }
@@ -165,7 +180,7 @@ impl Proposer {
         timeout: Duration,
         on_event: OnEvent,
     ) {
-        self.propose(make, WaitLimit::after(timeout), on_event, true);
+        self.propose(make, WaitLimit::after(timeout), on_event, Origin::Outside);
     }
 
     /// Asks the log what became of a transaction that this node proposed before it was restarted. If it is not in the
@@ -199,7 +214,7 @@ impl Proposer {
         make: impl FnOnce(TransactionId) -> Command,
         limit: WaitLimit,
         on_event: OnEvent,
-        from_outside: bool,
+        origin: Origin,
     ) {
         let id = self.next_id();
         let command = make(id);
@@ -210,7 +225,7 @@ impl Proposer {
             timed_out: false,
             begins: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
             database: command.database().cloned(),
-            from_outside,
+            from_outside: origin == Origin::Outside,
         };
         self.waiting.lock().insert(id, waiting);
         let proposer = Arc::clone(self);
@@ -228,15 +243,15 @@ impl Proposer {
     /// Delivers a verdict of the log. Returns whether a proposer was still waiting for it. In that case the
     /// transaction's pages are already in this node's files.
     pub fn decide(&self, id: TransactionId, verdict: Verdict, entry: EntryId) -> bool {
-        self.tell(id, verdict, entry, false)
+        self.tell(id, verdict, entry, Source::Log)
     }
 
     /// Delivers a verdict that came with a snapshot.
     pub fn decide_by_snapshot(&self, id: TransactionId, verdict: Verdict, entry: EntryId) {
-        self.tell(id, verdict, entry, true);
+        self.tell(id, verdict, entry, Source::Snapshot);
     }
 
-    fn tell(&self, id: TransactionId, verdict: Verdict, entry: EntryId, in_snapshot: bool) -> bool {
+    fn tell(&self, id: TransactionId, verdict: Verdict, entry: EntryId, source: Source) -> bool {
         if id.node != self.group.me() {
             return false;
         }
@@ -249,7 +264,10 @@ impl Proposer {
             self.note_outcome(id, verdict);
         }
         self.settled.notify_waiters();
-        (waiting.on_event.lock())(id, Event::Verdict { verdict, entry, late, in_snapshot });
+        (waiting.on_event.lock())(
+            id,
+            Event::Verdict { verdict, entry, late, in_snapshot: source == Source::Snapshot },
+        );
         !late && !waiting.from_outside
     }
 

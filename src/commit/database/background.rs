@@ -203,7 +203,7 @@ impl Database {
             let pid = std::process::id();
             self.is_writer_fenced.store(false, Ordering::SeqCst);
             self.step_in(state, Event::ConversionBegins { pid }, deferred);
-            let follow = Follow::journal(&self.storage, true);
+            let follow = Follow::journal(&self.storage);
             state.transaction = Some(OpenTransaction::new(self.store.head(), follow));
             match self.wal_switch.begin(&self.store) {
                 Ok(commit) => {

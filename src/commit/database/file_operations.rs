@@ -10,7 +10,8 @@ use super::lifecycle::Database;
 use super::monitor::StateMonitor;
 use super::{file_writes, lock_caches, locking, syncs};
 use crate::file_api::{
-    Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, ShmBacking, Writer,
+    Access, Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply,
+    ShmBacking, Writer,
 };
 use litefs_py_base::ports::{KernelCache, LockFile, LockKind};
 use litefs_py_base::{DatabaseName, Position};
@@ -145,9 +146,12 @@ impl DatabaseFiles for Database {
         self.plain_writes().create_companion(kind, pid)
     }
 
-    fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno> {
+    fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno> {
         // SQLite then opens the file read-only, and answers writes with SQLITE_READONLY.
-        if write && kind == FileKind::Database && self.shared.is_read_only_for(&self.name) {
+        if access == Access::Write
+            && kind == FileKind::Database
+            && self.shared.is_read_only_for(&self.name)
+        {
             return Err(Errno(libc::EROFS));
         }
         let mut state = self.state.lock();

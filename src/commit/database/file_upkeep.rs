@@ -109,13 +109,13 @@ impl<'a> FileUpkeep<'a> {
 
 #[cfg(test)]
 mod tests {
-    use crate::file_api::{DatabaseFiles, FileKind, Handle};
+    use crate::file_api::{Access, DatabaseFiles, FileKind, Handle};
     use crate::testing::TestNode;
 
     #[test]
     fn the_files_are_closed_only_when_nobody_has_them_open() {
         let (node, database) = TestNode::with_database();
-        database.open(FileKind::Database, Handle(1), false).unwrap();
+        database.open(FileKind::Database, Handle(1), Access::Read).unwrap();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");
         node.runtime.block_on(database.state.until_shown(2));
         let upkeep = database.file_upkeep();

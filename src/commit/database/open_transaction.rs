@@ -50,22 +50,28 @@ impl Follow {
                 let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
-            LockFile::Database => Self::journal(storage, storage.store().overlay().has_changes()),
+            LockFile::Database => Self::Journal(JournalFollow {
+                capture: Self::journal_capture(storage),
+                dirty: storage.store().overlay().has_changes(),
+            }),
         })
     }
 
-    /// Follows a rollback journal, starting from the files as they are now.
-    pub fn journal(storage: &Storage, dirty: bool) -> Self {
+    /// Follows a rollback journal whose transaction has changed pages, starting from the files as they are now.
+    pub fn journal(storage: &Storage) -> Self {
+        Self::Journal(JournalFollow { capture: Self::journal_capture(storage), dirty: true })
+    }
+
+    fn journal_capture(storage: &Storage) -> JournalCapture {
         let size = litefs_py_logic::sqlite::journal::HEADER_SIZE as u32;
         let head = storage.read_bytes(FileKind::Journal, 0, size);
-        let capture = JournalCapture::begin(storage.shape(), &head.unwrap_or_default());
-        Self::Journal(JournalFollow { capture, dirty })
+        JournalCapture::begin(storage.shape(), &head.unwrap_or_default())
     }
 
     /// Goes on following a writer that began under the previous daemon.
     pub fn resume(storage: &Storage, hold: &Hold) -> Result<Follow, Box<dyn std::error::Error>> {
         if hold.has_journal() {
-            return Ok(Self::journal(storage, true));
+            return Ok(Self::journal(storage));
         }
         let files = storage.store().files()?;
         let wal = Wal(files.wal());

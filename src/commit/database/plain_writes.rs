@@ -168,7 +168,7 @@ impl<'a> PlainWrites<'a> {
                 if exclusive_use::unasked_write_lock(&state).is_none() {
                     write_checks::journal_hold(&state)?;
                 }
-                let created = self.storage.store().rollback_journal().file(true);
+                let created = self.storage.store().rollback_journal().create();
                 created.map(drop).map_err(|error| self.storage.log().errno(&error))
             }
         }

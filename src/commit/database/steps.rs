@@ -50,7 +50,11 @@ impl Database {
             self.carry_out(state, effect, deferred);
         }
         if let Some(is_unshown) = state.take_change_of_unshown() {
-            self.unshown.set(self.slot, self, is_unshown);
+            if is_unshown {
+                self.unshown.add(self.slot, self);
+            } else {
+                self.unshown.remove(self.slot);
+            }
         }
         state.record_for_restart(&self.storage);
         self.settle_unless_awaited(state, deferred);

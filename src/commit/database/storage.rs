@@ -238,11 +238,11 @@ impl Storage {
     }
 
     fn journal_file(&self) -> Result<Option<Arc<File>>, Errno> {
-        self.store.rollback_journal().file(false).map_err(|error| self.log.errno(&error))
+        Ok(self.store.rollback_journal().file())
     }
 
     pub(super) fn journal_exists(&self) -> bool {
-        matches!(self.store.rollback_journal().file(false), Ok(Some(_)))
+        self.store.rollback_journal().file().is_some()
     }
 
     /// Whether there is a journal with a header that SQLite would play back.

@@ -18,14 +18,12 @@ impl<D> Unshown<D> {
         Self { databases: Mutex::default(), tree: Mutex::default() }
     }
 
-    /// Adds a database to the list, or removes it.
-    pub fn set(&self, slot: u64, database: &Arc<D>, is_unshown: bool) {
-        let mut databases = self.databases.lock();
-        if is_unshown {
-            databases.insert(slot, Arc::clone(database));
-        } else {
-            databases.remove(&slot);
-        }
+    pub fn add(&self, slot: u64, database: &Arc<D>) {
+        self.databases.lock().insert(slot, Arc::clone(database));
+    }
+
+    pub fn remove(&self, slot: u64) {
+        self.databases.lock().remove(&slot);
     }
 
     pub fn all(&self) -> Vec<Arc<D>> {
@@ -50,11 +48,11 @@ mod tests {
         let unshown = Unshown::new();
         let database = Arc::new("tree");
         unshown.set_tree(&database);
-        unshown.set(3, &database, true);
-        unshown.set(4, &Arc::new("other"), false);
+        unshown.add(3, &database);
+        unshown.remove(4);
         drop(database);
         assert_eq!(unshown.all(), [Arc::new("tree")]);
-        unshown.set(3, &unshown.tree().unwrap(), false);
+        unshown.remove(3);
         assert!(unshown.all().is_empty());
         assert_eq!(unshown.tree(), None);
     }

@@ -27,6 +27,14 @@ use litefs_py_base::{DatabaseName, Incarnation, Position, sha256_of};
 use litefs_py_logic::cluster::{Command, Commit, Payload, Refusal, Verdict};
 use litefs_py_store::{self as store, Encoded, SqliteFile, SqliteFileError, quick_check};
 
+/// Where an imported database comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ImportedFrom {
+    Upload,
+    /// An ordinary file, which keeps its journal mode until a program writes to it.
+    Mount,
+}
+
 /// The lowest disk speed that is assumed, in bytes per second. It extends the commit timeout for a large file.
 const SPEED_MIN: u64 = 8 << 20;
 
@@ -65,21 +73,20 @@ pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, Transfer
     Ok(outside)
 }
 
-/// Encodes the file as LTX. `id` must be unique among the running imports. `is_copy` says that it is an ordinary file
-/// of the mount, which keeps its journal mode until a program writes to it. Blocks without a timeout.
+/// Encodes the file as LTX. `id` must be unique among the running imports. Blocks without a timeout.
 pub(crate) fn prepare_file(
     shared: &Shared,
     database: &DatabaseName,
     outside: &SqliteFile,
     id: &str,
-    is_copy: bool,
+    from: ImportedFrom,
 ) -> Result<Prepared, TransferError> {
     let unfit = |error| unfit(database, error);
     let full = |error: io::Error| disk(database, &error);
     let name = format!("making-{id}");
     let target = Target::new(shared, outside.bytes(), &name).map_err(full)?;
-    let node = if is_copy { NO_WRITER } else { shared.group.me().0 };
-    let as_wal = !is_copy && shared.settings.now().turn_to_wal;
+    let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.me().0 };
+    let as_wal = from != ImportedFrom::Mount && shared.settings.now().turn_to_wal;
     let encoded = outside.encode(target, node, signed_unix_ms(), as_wal);
     let (target, encoded) = encoded.map_err(unfit)?;
     let payload = target.finish(shared).map_err(full)?;
@@ -283,7 +290,9 @@ mod tests {
         let file = SqliteFile::open(&path).unwrap();
         let app = name("app.db");
         let import = || {
-            let prepared = prepare_file(node.databases.shared(), &app, &file, "id", true).unwrap();
+            let prepared =
+                prepare_file(node.databases.shared(), &app, &file, "id", ImportedFrom::Mount)
+                    .unwrap();
             node.runtime.block_on(Import::new(node.databases.catalog(), &app).commit(prepared))
         };
         assert_eq!(import().unwrap().pages, 1);

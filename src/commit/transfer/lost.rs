@@ -266,7 +266,7 @@ fn put_in_place(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::file_api::{DatabaseFiles, Errno, FileKind, Handle};
+    use crate::file_api::{Access, DatabaseFiles, Errno, FileKind, Handle};
     use crate::testing::TestNode;
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
         lost.replay_begins(&source.group.state.lock()).unwrap();
         lost.serve_or_set_aside().unwrap();
         let [database] = &lost.list()[..] else { panic!("not one lost database") };
-        let open = || database.open(FileKind::Database, Handle(1), false);
+        let open = || database.open(FileKind::Database, Handle(1), Access::Read);
         assert_eq!(open(), Err(Errno(libc::EIO)));
         assert_eq!(database.size(FileKind::Database), Ok(2 * 4096));
 

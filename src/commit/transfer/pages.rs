@@ -9,6 +9,14 @@ use litefs_py_base::Incarnation;
 use litefs_py_raft::Pages;
 use litefs_py_store::{self as store, Snapshot};
 
+/// How a database with a rollback journal is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reading {
+    Locked,
+    /// Without a lock. The receiver compares each page with its checksum.
+    BesideWriter,
+}
+
 /// How long writers may block the start of a read transaction.
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -18,16 +26,15 @@ pub struct Live {
     incarnation: Option<Incarnation>,
     page_size: u32,
     held: Option<Snapshot>,
-    /// With a rollback journal, it is read without a lock. The receiver compares each page with its checksum.
-    is_beside_writer: bool,
+    reading: Reading,
 }
 
 impl Live {
     /// `held` is a read transaction of `database`.
-    pub fn new(database: Arc<store::Database>, held: Snapshot, is_beside_writer: bool) -> Self {
+    pub fn new(database: Arc<store::Database>, held: Snapshot, reading: Reading) -> Self {
         let incarnation = held.incarnation;
         let page_size = held.page_size();
-        Self { database, incarnation, page_size, held: Some(held), is_beside_writer }
+        Self { database, incarnation, page_size, held: Some(held), reading }
     }
 }
 
@@ -47,7 +54,7 @@ impl Pages for Live {
     fn hold(&mut self) -> io::Result<()> {
         self.held = None;
         let begin = || {
-            if self.is_beside_writer {
+            if self.reading == Reading::BesideWriter {
                 return self.database.readers().snapshot_beside_writers().map(|(held, _)| held);
             }
             self.database.readers().snapshot(0, 0)

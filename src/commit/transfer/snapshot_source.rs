@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::pages::{Aside, BUSY_TIMEOUT, Live};
+use super::pages::{Aside, BUSY_TIMEOUT, Live, Reading};
 use crate::catalog::Catalog;
 use crate::retry::{retry_while_busy, wait_until};
 use litefs_py_base::{DatabaseName, Incarnation};
@@ -42,13 +42,14 @@ impl<'a> SnapshotSource<'a> {
             database.state().shows(at_least)
         })?;
         let store = Arc::clone(database.store());
-        let mut is_beside_writer = false;
+        let mut reading = Reading::Locked;
         let found = retry_while_busy(BUSY_TIMEOUT, || {
             // converges: a program may keep its exclusive use for months.
-            is_beside_writer = database.state().has_lone_writer();
-            if is_beside_writer {
+            if database.state().has_lone_writer() {
+                reading = Reading::BesideWriter;
                 store.readers().snapshot_beside_writers()
             } else {
+                reading = Reading::Locked;
                 store.readers().snapshot_with_sums()
             }
         });
@@ -61,7 +62,7 @@ impl<'a> SnapshotSource<'a> {
         let position = held.position;
         let page_size = held.page_size();
 
-        let pages = Box::new(Live::new(store, held, is_beside_writer));
+        let pages = Box::new(Live::new(store, held, reading));
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
@@ -74,7 +75,7 @@ impl<'a> SnapshotSource<'a> {
             // Rule 102: a writer with a rollback journal may keep readers out until this snapshot brings its verdict.
             let begin = || store.readers().snapshot_beside_writers();
             let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
-            return Some(Box::new(Live::new(store, held, true)));
+            return Some(Box::new(Live::new(store, held, Reading::BesideWriter)));
         }
         let aside = self.catalog.store().pages_aside(name).ok().flatten()?;
         Some(Box::new(Aside::new(aside)))

@@ -21,6 +21,7 @@ use super::unseen::Unseen;
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
 use crate::space::check_reserve;
+use crate::start::Start;
 use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, check_size, is_patch, now_ns};
 use crate::tree::Tree;
 use litefs_py_blocks::BLOCK_BYTES;
@@ -94,9 +95,9 @@ impl Draft {
         }
     }
 
-    /// Loads the drafts that the previous daemon left. `is_resumed` says that programs still use its mount.
-    pub fn load_all(path: &Path, is_resumed: bool) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
-        let (slots, records) = Slots::load(path, is_resumed)?;
+    /// Loads the drafts that the previous daemon left.
+    pub fn load_all(path: &Path, start: Start) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
+        let (slots, records) = Slots::load(path, start)?;
         let directory = Arc::new(DraftDirectory { path: path.to_owned(), slots });
         let load = |instance, serial, state: DraftState, pieces: Vec<_>| Self {
             base: (state.change == Change::None && !pieces.contains(&LOCAL))

@@ -90,9 +90,10 @@ impl OpenFile {
 /// An empty file without handles, whose draft is kept in `directory`.
 #[cfg(test)]
 pub fn new_open_file(directory: &std::path::Path) -> OpenFile {
+    use crate::start::Start;
     use crate::tables::Entry;
 
-    let (drafts, _) = Draft::load_all(directory, false).unwrap();
+    let (drafts, _) = Draft::load_all(directory, Start::NewMount).unwrap();
     let instance = Instance { file: 5, number: 0 };
     let entry = Entry { id: instance.file, ..Entry::default() };
     OpenFile::new(Draft::new(&drafts, instance, entry, Vec::new()))

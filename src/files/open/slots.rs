@@ -12,6 +12,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::start::Start;
 use crate::tables::{FileId, PieceId};
 
 const NAME: &str = "open-files";
@@ -38,10 +39,10 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// With `is_resumed`, it also returns the records of the previous daemon, each with its slot.
-    pub fn load(directory: &Path, is_resumed: bool) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
+    /// For a resumed mount, it also returns the records of the previous daemon, each with its slot.
+    pub fn load(directory: &Path, start: Start) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
         let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(!is_resumed);
+        options.read(true).write(true).create(true).truncate(start == Start::NewMount);
         let mut file = options.open(directory.join(NAME))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;

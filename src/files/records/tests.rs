@@ -4,8 +4,8 @@ use rusqlite::Connection;
 
 use super::*;
 use crate::tables::{
-    Action, Entry, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT, Tables,
-    Transaction, in_block, patch_id,
+    Action, Entry, Expected, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT,
+    Tables, Transaction, in_block, patch_id,
 };
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Marks;
@@ -132,8 +132,11 @@ fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
 fn the_last_version_of_each_lost_file_is_set_aside() {
     let sql = Connection::open_in_memory().unwrap();
     let tables = tables(&sql);
-    let removal =
-        Action::Remove { name: Name::new(ROOT, b"g"), as_directory: false, last_of: Some(200) };
+    let removal = Action::Remove {
+        name: Name::new(ROOT, b"g"),
+        expected: Expected::File,
+        last_of: Some(200),
+    };
     let patch = NewPiece::Patch { id: patch_id(103, HOLE, 1), patch: Patch::between(b"a", b"ab") };
     let actions = [
         make(ID, "f"),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::contents::Contents;
 use super::entries::Entries;
-use super::entry::{Entry, FileId, Name, Permissions};
+use super::entry::{Entry, Expected, FileId, Name, Permissions};
 use super::layout::{HOLE, PieceId};
 use super::patches::Patch;
 use super::pieces::Pieces;
@@ -38,7 +38,7 @@ pub enum Action {
     /// `last_of` is the entry that has no other name.
     Remove {
         name: Name,
-        as_directory: bool,
+        expected: Expected,
         last_of: Option<FileId>,
     },
     /// The new name is free.
@@ -150,16 +150,16 @@ impl<'a> Actions<'a> {
                 let file = self.entries.named(*file)?.ok_or(Errno(libc::ENOENT))?;
                 self.entries.link(&file, *row, name.parent, &name.name).map(drop)
             }
-            Action::Remove { name, as_directory, .. } => {
+            Action::Remove { name, expected, .. } => {
                 let entry = self.entries.existing(name)?;
                 // Rule 50: a directory goes with the tombstones that deleted databases have left in it. No program sees
                 // them, so they must not keep it from being removed.
                 while let Some(tombstone) =
                     self.entries.any_child(entry.id)?.filter(Entry::is_tombstone)
                 {
-                    self.entries.remove(&tombstone, false)?;
+                    self.entries.remove(&tombstone, Expected::File)?;
                 }
-                self.entries.remove(&entry, *as_directory)
+                self.entries.remove(&entry, *expected)
             }
             Action::Rename { from, to } => {
                 self.entries.rename(&self.entries.existing(from)?, to.parent, &to.name)
@@ -232,13 +232,16 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let errno = |action| tables.perform(action).err().map(|error| error.errno());
-        let remove = |name, as_directory| Action::Remove { name, as_directory, last_of: None };
+        let remove = |name, expected| Action::Remove { name, expected, last_of: None };
         assert_eq!(errno(make(10, Name::new(ROOT, b"d"), DIRECTORY, 0)), None);
         assert_eq!(errno(make(11, Name::new(10, b"db"), FILE, TOMBSTONE)), None);
         assert_eq!(errno(make(12, Name::new(10, b"a"), FILE, 0)), None);
-        assert_eq!(errno(remove(Name::new(ROOT, b"d"), true)), Some(libc::ENOTEMPTY));
-        assert_eq!(errno(remove(Name::new(10, b"a"), false)), None);
-        assert_eq!(errno(remove(Name::new(ROOT, b"d"), true)), None);
+        assert_eq!(
+            errno(remove(Name::new(ROOT, b"d"), Expected::Directory)),
+            Some(libc::ENOTEMPTY)
+        );
+        assert_eq!(errno(remove(Name::new(10, b"a"), Expected::File)), None);
+        assert_eq!(errno(remove(Name::new(ROOT, b"d"), Expected::Directory)), None);
         assert_eq!(tables.take_performed().len(), 5, "the action that failed is in no record");
     }
 }

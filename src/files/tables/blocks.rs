@@ -141,6 +141,7 @@ impl<'a> BlockTable<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tables::Expected;
     use crate::tables::fixtures::{FILE, leader, on, tree};
     use crate::tables::{PIECE_BYTES, ROOT, in_block};
 
@@ -169,7 +170,7 @@ mod tests {
         };
         assert!(is_there_at(0) && is_there_at(5000));
         assert_eq!(tables.blocks().totals().unwrap().bytes, block.bytes);
-        tables.entries().remove(&a, false).unwrap();
+        tables.entries().remove(&a, Expected::File).unwrap();
         assert!(is_there_at(9990) && is_there_at(10_000));
         assert!(is_there_at(10_119) && !is_there_at(10_120));
         assert_eq!(tables.blocks().totals().unwrap().bytes, 0);

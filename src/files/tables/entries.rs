@@ -2,7 +2,7 @@
 
 use rusqlite::{Params, params};
 
-use super::entry::{Entry, FileId, Name, Permissions, REMOVED, ROOT, Subject, join};
+use super::entry::{Entry, Expected, FileId, Name, Permissions, REMOVED, ROOT, Subject, join};
 use super::layout::{PieceId, decode};
 use super::schema::FILE_BYTES_MAX;
 use super::transaction::Transaction;
@@ -357,10 +357,9 @@ impl<'a> Entries<'a> {
             .map(drop)
     }
 
-    /// `as_directory` is the kind that the caller expects. Its kernel may have cached another entry of that name.
-    pub fn remove(&self, entry: &Entry, as_directory: bool) -> Result<()> {
-        if entry.is_directory() != as_directory {
-            return Err(Errno(if as_directory { libc::ENOTDIR } else { libc::EISDIR }));
+    pub fn remove(&self, entry: &Entry, expected: Expected) -> Result<()> {
+        if Expected::of(entry) != expected {
+            return Err(Errno(if entry.is_directory() { libc::EISDIR } else { libc::ENOTDIR }));
         }
         if self.any_child(entry.id)?.is_some() {
             return Err(Errno(libc::ENOTEMPTY));
@@ -434,9 +433,12 @@ mod tests {
         );
         tables.entries().rename(&a, b.id, b"a").unwrap();
         assert_eq!(tables.entries().rename(&b, a.id, b"b").unwrap_err().errno(), libc::EINVAL);
-        assert_eq!(tables.entries().remove(&b, true).unwrap_err().errno(), libc::ENOTEMPTY);
-        assert_eq!(tables.entries().remove(&a, false).unwrap_err().errno(), libc::EISDIR);
-        tables.entries().remove(&a, true).unwrap();
+        assert_eq!(
+            tables.entries().remove(&b, Expected::Directory).unwrap_err().errno(),
+            libc::ENOTEMPTY
+        );
+        assert_eq!(tables.entries().remove(&a, Expected::File).unwrap_err().errno(), libc::EISDIR);
+        tables.entries().remove(&a, Expected::Directory).unwrap();
         assert_eq!(
             tables.entries().insert(a.id, b"new", FILE, b"").unwrap_err().errno(),
             libc::ENOENT
@@ -453,7 +455,7 @@ mod tests {
             tables.entries().insert(ROOT, b"more", FILE, b"").unwrap_err().errno(),
             libc::ENOSPC
         );
-        tables.entries().remove(&last, false).unwrap();
+        tables.entries().remove(&last, Expected::File).unwrap();
         tables.entries().insert(ROOT, b"more", FILE, b"").unwrap();
     }
 
@@ -476,7 +478,7 @@ mod tests {
             for (name, others) in order.into_iter().zip([2, 1, 0]) {
                 let found = tables.entries().child(ROOT, name).unwrap().unwrap();
                 assert_eq!((found.id, found.hard_links), (file.id, others));
-                tables.entries().remove(&found, false).unwrap();
+                tables.entries().remove(&found, Expected::File).unwrap();
                 assert_eq!(tables.entries().children(ROOT).unwrap().len(), others as usize);
                 assert_eq!(tables.entries().named(file.id).unwrap().is_some(), others > 0);
             }

@@ -89,6 +89,20 @@ impl Entry {
     }
 }
 
+/// The kind of entry that a removal is for. Its kernel may have cached another entry of that name. Records store it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expected {
+    /// Anything but a directory.
+    File,
+    Directory,
+}
+
+impl Expected {
+    pub fn of(entry: &Entry) -> Self {
+        if entry.is_directory() { Self::Directory } else { Self::File }
+    }
+}
+
 /// A name in a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Name {

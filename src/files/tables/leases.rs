@@ -68,7 +68,7 @@ impl<'a> LeaseTable<'a> {
 #[cfg(test)]
 mod tests {
     use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
-    use crate::tables::{Entry, Locker, ROOT, Tables};
+    use crate::tables::{Entry, Expected, Locker, ROOT, Tables};
     use litefs_py_base::ports::{ByteRange, LockKind};
 
     /// Rule 37: a node that still trusts its locks must not lose them.
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!([Some(1), Some(2), None].map(in_need), [vec![2], vec![1], vec![1, 2]]);
         lock(1, &outside);
         assert_eq!(in_need(Some(1)), [1, 2]);
-        tables.entries().remove(&inside, false).unwrap();
+        tables.entries().remove(&inside, Expected::File).unwrap();
         assert_eq!(in_need(Some(2)), [1, 2], "no epoch frees the lock of a removed file");
     }
 }

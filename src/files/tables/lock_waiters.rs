@@ -54,12 +54,17 @@ impl<'a> LockWaiters<'a> {
         Ok(self.transaction.value(&first, self.waiter(wanted))?.unwrap_or(false))
     }
 
-    /// Gives up this node's place. `overtakes`: the first node has not taken the lock, and loses its place, too.
-    pub fn leave(&self, wanted: Wanted, overtakes: bool) -> Result<()> {
+    /// Gives up this node's place.
+    pub fn leave(&self, wanted: Wanted) -> Result<()> {
+        let delete = format!("DELETE FROM lock_waiters WHERE {OF_WANTED} AND node = ?5");
+        self.transaction.run(&delete, self.waiter(wanted)).map(drop)
+    }
+
+    /// Like [`Self::leave`]. The first node has not taken the lock, and loses its place, too.
+    pub fn overtake(&self, wanted: Wanted) -> Result<()> {
         let first = format!("number = (SELECT min(number) FROM lock_waiters WHERE {OF_WANTED})");
-        let others = if overtakes { first.as_str() } else { "FALSE" };
         let delete =
-            format!("DELETE FROM lock_waiters WHERE {OF_WANTED} AND (node = ?5 OR {others})");
+            format!("DELETE FROM lock_waiters WHERE {OF_WANTED} AND (node = ?5 OR {first})");
         self.transaction.run(&delete, self.waiter(wanted)).map(drop)
     }
 }
@@ -79,7 +84,7 @@ mod tests {
         }
         let has_earlier = |node| on(&sql, node, 0).lock_waiters().has_earlier(wanted).unwrap();
         assert_eq!([1, 2, 3].map(has_earlier), [true, true, false]);
-        on(&sql, 1, 0).lock_waiters().leave(wanted, true).unwrap();
+        on(&sql, 1, 0).lock_waiters().overtake(wanted).unwrap();
         assert_eq!([1, 2, 3].map(has_earlier), [true, false, true]);
     }
 }

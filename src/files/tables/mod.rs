@@ -28,7 +28,7 @@ mod xattrs;
 
 pub use actions::{Action, NewAttributes, NewContent, NewPiece};
 pub use all::Tables;
-pub use entry::{Entry, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join};
+pub use entry::{Entry, Expected, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join};
 pub use expiry::ExpiryTimers;
 pub use layout::{
     HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, from_bytes, in_block, is_loose,

@@ -204,6 +204,7 @@ impl<'a> Pieces<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tables::Expected;
     use crate::tables::fixtures::{FILE, leader, on, tree};
     use crate::tables::{EXPIRY, ROOT, patch_id};
 
@@ -224,9 +225,9 @@ mod tests {
             tidy(seconds);
             tables.pieces().read(piece).is_ok()
         };
-        tables.entries().remove(&a, false).unwrap();
+        tables.entries().remove(&a, Expected::File).unwrap();
         assert!(is_there_at(0) && is_there_at(5000) && is_there_at(9000));
-        tables.entries().remove(&b, false).unwrap();
+        tables.entries().remove(&b, Expected::File).unwrap();
         assert!(is_there_at(9990) && is_there_at(10_000));
         assert!(is_there_at(10_119) && !is_there_at(10_120));
         assert!(matches!(tables.contents().set(&mut c, &[piece], 7), Err(FileError::PieceGone)));

@@ -22,6 +22,13 @@ use rustix::process::{Resource, getrlimit};
 use crate::body::header;
 use crate::request::RESENT;
 
+/// Whether a daemon has had a request before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    First,
+    Resent,
+}
+
 /// At 128 GiB. The smallest address space of aarch64 has 512 GiB, and neither the loader nor an allocator chooses this part.
 const ADDRESS: usize = 1 << 37;
 
@@ -200,7 +207,7 @@ impl<'a> Slot<'a> {
     }
 
     /// The request in one piece, as `/dev/fuse` would give it. Its headers are copied in front of its payload.
-    pub fn message(&mut self, is_resent: bool) -> &[u8] {
+    pub fn message(&mut self, delivery: Delivery) -> &[u8] {
         let len = self.len_at(0);
         let payload_len = self.len_at(PAYLOAD_LEN_AT);
         let argument_len =
@@ -209,7 +216,7 @@ impl<'a> Slot<'a> {
         self.bytes().copy_within(..IN_HEADER_BYTES, start);
         self.bytes()
             .copy_within(ARGUMENT_AT..ARGUMENT_AT + argument_len, HEAD_BYTES - argument_len);
-        if is_resent {
+        if delivery == Delivery::Resent {
             let unique = self.request_id() | RESENT;
             self.put(start + UNIQUE_AT, &unique.to_ne_bytes());
         }
@@ -280,7 +287,7 @@ mod tests {
         let next = Buffers::map(memory, 1 << 20).unwrap();
         let [mut waiting, mut answered] = next.take_inherited(1).try_into().ok().unwrap();
         assert!(!waiting.has_answer());
-        let request = parse(waiting.message(true)).unwrap();
+        let request = parse(waiting.message(Delivery::Resent)).unwrap();
         assert_eq!((request.number(), request.is_resent()), (10, true));
         let Operation::Make { name, mode, .. } = request.operation else { panic!() };
         assert_eq!((name.to_str(), mode), (Some("photos"), libc::S_IFDIR | 0o750));

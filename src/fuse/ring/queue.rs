@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use io_uring::opcode;
 use io_uring::types::Fd;
 
-use super::buffers::Slot;
+use super::buffers::{Delivery, Slot};
 use super::rings::{Mailbox, Rings};
 use super::uring::Uring;
 
@@ -113,7 +113,7 @@ impl<'a> Queue<'a> {
             } else if has_answer {
                 self.commit(number)?;
             } else {
-                self.hand_over(number, true, handle);
+                self.hand_over(number, Delivery::Resent, handle);
             }
         }
         self.may_have_backlog = true;
@@ -136,7 +136,7 @@ impl<'a> Queue<'a> {
         } else if tag != ANCHOR {
             self.available -= 1;
             match -result {
-                0 => self.hand_over(tag as usize, false, handle),
+                0 => self.hand_over(tag as usize, Delivery::First, handle),
                 // The previous daemon has given this answer already, and the kernel has dropped the slot since.
                 libc::ENOENT => self.register(tag as usize)?,
                 libc::ENOTCONN | libc::ECONNABORTED => return Ok(false),
@@ -146,9 +146,9 @@ impl<'a> Queue<'a> {
         Ok(true)
     }
 
-    fn hand_over(&mut self, number: usize, is_resent: bool, handle: &impl Fn(usize, &[u8])) {
+    fn hand_over(&mut self, number: usize, delivery: Delivery, handle: &impl Fn(usize, &[u8])) {
         let Some(slot) = self.slots.get_mut(&number) else { return };
-        handle(number, slot.message(is_resent));
+        handle(number, slot.message(delivery));
     }
 
     fn give_answers(&mut self) -> io::Result<()> {

@@ -177,7 +177,10 @@ impl Gate {
     pub fn lock_for_work(&mut self, mode: Mode) -> bool {
         // With a rollback journal, the program that asks is a reader, and nothing is applied beneath it.
         let is_free = match mode {
-            Mode::Wal => self.lock_to_apply(mode, false),
+            Mode::Wal => {
+                let resizes = false;
+                self.lock_to_apply(mode, resizes)
+            }
             _ => self.applying.is_none() && self.hold.is_none(),
         };
         if is_free {

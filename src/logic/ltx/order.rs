@@ -70,13 +70,13 @@ mod tests {
     use super::*;
 
     /// A database with its lock page where a test can reach it.
-    fn order(snapshot: bool, commit: u32, lock_page: u32) -> PageOrder {
-        PageOrder { commit, lock_page, snapshot, previous: 0 }
+    fn snapshot(commit: u32, lock_page: u32) -> PageOrder {
+        PageOrder { commit, lock_page, snapshot: true, previous: 0 }
     }
 
     #[test]
     fn a_snapshot_steps_over_the_lock_page_only() {
-        let mut pages = order(true, 5, 3);
+        let mut pages = snapshot(5, 3);
         assert!(matches!(pages.next(2), Err(LtxError::SnapshotGap { found: 2, expected: 1 })));
         pages.next(1).unwrap();
         pages.next(2).unwrap();
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn a_snapshot_may_end_at_the_lock_page() {
         for commit in [2, 3] {
-            let mut pages = order(true, commit, 3);
+            let mut pages = snapshot(commit, 3);
             pages.next(1).unwrap();
             pages.next(2).unwrap();
             pages.end().unwrap();
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_file_that_is_not_a_snapshot_may_skip_any_page() {
-        let mut pages = order(false, u32::MAX, 3);
+        let mut pages = PageOrder { snapshot: false, ..snapshot(u32::MAX, 3) };
         assert!(matches!(pages.next(0), Err(LtxError::PageZero)));
         pages.next(2).unwrap();
         assert!(matches!(pages.next(2), Err(LtxError::PageOrder { pgno: 2, previous: 2 })));

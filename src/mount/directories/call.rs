@@ -87,8 +87,10 @@ pub enum Answer {
     Entry(FileAttr, CacheTimes),
     /// The name does not exist, and the kernel may remember that for this time.
     Absent(Duration),
-    /// The flag says whether the kernel may keep its cached pages.
-    Opened(FileHandle, bool),
+    Opened {
+        handle: FileHandle,
+        keeps_cache: bool,
+    },
     /// The number is the size of the caller's buffer.
     Xattr(Vec<u8>, u32),
     Created(FileAttr, FileHandle),

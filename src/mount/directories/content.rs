@@ -6,8 +6,16 @@ use super::call::{Answer, Call, Result, errno};
 use crate::nodes::attributes::of_entry;
 use crate::nodes::inodes::node_of;
 use crate::open::is_like_sqlite;
+use litefs_py_commit::file_api::Access;
 use litefs_py_files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
 use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
+
+/// Whether the kernel would look the name of an `open` up once more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    First,
+    Last,
+}
 
 impl Call<'_> {
     pub async fn on_content(&self, instance: Instance) -> Result<Answer> {
@@ -16,11 +24,12 @@ impl Call<'_> {
         let done = match self.request.operation {
             Operation::SetAttributes(wanted) => return self.set_attributes(instance, wanted).await,
             Operation::Open { flags } => {
-                let handle = self.open_instance(instance, flags, self.is_retry()).await?;
+                let attempt = if self.is_retry() { Attempt::Last } else { Attempt::First };
+                let handle = self.open_instance(instance, flags, attempt).await?;
                 // An inode that was made for a database has its own pages.
                 let keeps =
                     files.cache.keeps_cache(instance) && self.request.node == node_of(instance);
-                return Ok(Answer::Opened(handle, keeps));
+                return Ok(Answer::Opened { handle, keeps_cache: keeps });
             }
             Operation::Write { handle, offset, data, flags, is_mapped, clears_set_id, .. } => {
                 if clears_set_id {
@@ -87,12 +96,11 @@ impl Call<'_> {
         }
     }
 
-    /// `is_retry` says that the kernel would not look the name up once more.
     pub async fn open_instance(
         &self,
         instance: Instance,
         flags: OpenFlags,
-        is_retry: bool,
+        attempt: Attempt,
     ) -> Result<FileHandle> {
         let files = self.files;
         let writes = flags.writes() || flags.truncates();
@@ -117,10 +125,10 @@ impl Call<'_> {
         }
         // file-before-row: a node that catches up has missed the announcements that end cached names.
         let checks_name = flags.writes() || files.cache.has_older_name_cached(instance.file);
-        if checks_name && !is_retry && files.content.is_superseded(instance)? {
+        if checks_name && attempt != Attempt::Last && files.content.is_superseded(instance)? {
             return self.retry_open();
         }
-        files.content.open(instance, handle.0, writes, opener)?;
+        files.content.open(instance, handle.0, Access::writing_if(writes), opener)?;
         if needs_newest {
             // Without a quorum the program gets what this node has, and its `close` fails.
             let _ = files.publisher.refresh(instance).await;
@@ -187,7 +195,7 @@ impl Call<'_> {
             (Some(size), None) => {
                 let handle = self.new_handle().0;
                 files.catch_up_with(instance.file).await;
-                files.content.open(instance, handle, true, Opener::default())?;
+                files.content.open(instance, handle, Access::Write, Opener::default())?;
                 let truncate = async {
                     files.publisher.refresh(instance).await?;
                     files.content.truncate(instance, size, thread).await?;

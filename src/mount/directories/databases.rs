@@ -19,7 +19,7 @@ use crate::nodes::table::{CachedPages, KnownDatabase};
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
-use litefs_py_commit::file_api::{self, FileKind, Handle};
+use litefs_py_commit::file_api::{self, Access, FileKind, Handle};
 use litefs_py_files::{
     self as files, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener,
 };
@@ -59,7 +59,7 @@ impl Call<'_> {
             for (handle, writes) in handles {
                 known
                     .files
-                    .open(FileKind::Database, Handle(*handle), *writes)
+                    .open(FileKind::Database, Handle(*handle), Access::writing_if(*writes))
                     .map_err(|error| FileError::Errno(error.0))?;
             }
             inodes.bindings.add(node_of(instance), known.slot);
@@ -114,9 +114,9 @@ impl Call<'_> {
             rewrites: false,
         };
         let handles = known.files.handles_of(FileKind::Database);
-        handles
-            .iter()
-            .try_for_each(|handle| self.files.content.open(instance, handle.0, true, opener))?;
+        handles.iter().try_for_each(|handle| {
+            self.files.content.open(instance, handle.0, Access::Write, opener)
+        })?;
         // Rule 54: a fenced handle must not write again when its database becomes a file. The handles of a file share one
         // draft, so they are fenced together.
         if known.files.has_fenced_handle() {

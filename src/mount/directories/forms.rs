@@ -11,7 +11,7 @@ use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
 use litefs_py_commit::Except;
 use litefs_py_commit::file_api::life_cycle::{self, DatabaseUse, FileUse, Form, Step};
-use litefs_py_commit::file_api::{FileKind, Handle};
+use litefs_py_commit::file_api::{Access, FileKind, Handle};
 use litefs_py_files::{Entry, FileError, Instance, Opener, Writing};
 use litefs_py_fuse::Operation;
 
@@ -150,7 +150,7 @@ impl Call<'_> {
             Opener { pid: crate::process::of_thread(self.request.thread), ..Opener::default() };
         let handles = known.files.handles_of(FileKind::Journal);
         for handle in &handles {
-            self.files.content.open(instance, handle.0, true, opener)?;
+            self.files.content.open(instance, handle.0, Access::Write, opener)?;
         }
         self.write_at(instance, 0, bytes).await?;
         let node = Inode::Part { slot: known.slot, part: Part::Journal }.number();

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use rustix::fs::RenameFlags;
 
 use super::call::{Answer, Call, Result, directory_of, errno};
+use super::content::Attempt;
 use super::databases::path_of;
 use crate::listings::Entry;
 use crate::nodes::inodes::{GENERATION, instance_of, number_of};
@@ -16,9 +17,10 @@ use crate::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::procfs::groups_of;
+use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Asked, CacheTimes, FileError, FileId, Found, Instance, Links, NewEntry, Permissions, ROOT,
-    Renaming, Subject,
+    Asked, CacheTimes, Expected, FileError, FileId, Found, Instance, Links, NewEntry, Permissions,
+    ROOT, Renaming, Subject,
 };
 use litefs_py_fuse::{
     DirectoryListing, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation, Request,
@@ -111,7 +113,7 @@ impl Call<'_> {
             Operation::Unlink { name } => self.unlink(directory, name).await,
             Operation::RemoveDirectory { name } => {
                 self.check_removal(directory, name)?;
-                self.remove(directory, name, true).await
+                self.remove(directory, name, Expected::Directory).await
             }
             Operation::Rename { from, directory: other, to, flags } => {
                 self.rename((directory, from), (other, to), flags).await
@@ -222,7 +224,8 @@ impl Call<'_> {
                 _ => return self.retry_open(),
             }
         };
-        match self.files.content.open(instance, user.0, flags.writes(), user.1) {
+        match self.files.content.open(instance, user.0, Access::writing_if(flags.writes()), user.1)
+        {
             // SQLite on another node has already found the new file.
             Err(FileError::IsDatabase(_)) => self.retry_open(),
             opened => opened.map(|()| Answer::Created(attributes, self.new_handle())),
@@ -242,7 +245,7 @@ impl Call<'_> {
             return errno(libc::EACCES);
         }
         let (instance, _) = self.show(entry)?;
-        let handle = self.open_instance(instance, flags, true).await?;
+        let handle = self.open_instance(instance, flags, Attempt::Last).await?;
         Ok(Answer::Created(self.attributes(instance)?, handle))
     }
 
@@ -251,15 +254,13 @@ impl Call<'_> {
         match self.files.names.find(directory, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
             Found::Database(database) => self.unless_done_before(self.delete(&database).await),
-            Found::Entry(_) | Found::Nothing => self.remove(directory, name, false).await,
+            Found::Entry(_) | Found::Nothing => self.remove(directory, name, Expected::File).await,
         }
     }
 
-    async fn remove(&self, directory: FileId, name: &OsStr, as_directory: bool) -> Result<Answer> {
+    async fn remove(&self, directory: FileId, name: &OsStr, expected: Expected) -> Result<Answer> {
         check_name(directory, name)?;
-        self.unless_done_before(
-            self.files.names.remove(directory, name.as_bytes(), as_directory).await,
-        )
+        self.unless_done_before(self.files.names.remove(directory, name.as_bytes(), expected).await)
     }
 
     async fn rename(
@@ -303,7 +304,7 @@ impl Call<'_> {
         let handle = self.shared.new_listing();
         let inode = number_of(directory).0;
         self.directories.directory_locks.note_opened(handle, inode, self.request.thread);
-        Answer::Opened(handle, false)
+        Answer::Opened { handle, keeps_cache: false }
     }
 
     /// READDIRPLUS. Names whose entries the kernel may not cache are only listed.

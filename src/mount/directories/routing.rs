@@ -100,10 +100,10 @@ impl Directories {
     }
 
     fn give(&self, answer: Answer, node: INodeNo, request: &Request<'_>, reply: Reply) {
-        let opened = |handle: FileHandle, keeps_cache| {
-            let flag = |is_set, flag| if is_set { flag } else { FopenFlags::empty() };
-            let flags = flag(keeps_cache, FopenFlags::FOPEN_KEEP_CACHE)
-                | flag(is_unflushed(handle.0), FopenFlags::FOPEN_NOFLUSH);
+        let opened = |handle: FileHandle, mut flags: FopenFlags| {
+            if is_unflushed(handle.0) {
+                flags = flags.union(FopenFlags::FOPEN_NOFLUSH);
+            }
             Opened::new(handle, flags)
         };
         match answer {
@@ -123,9 +123,18 @@ impl Directories {
             }
             Answer::Absent(time) => reply.absent(&time),
             Answer::Xattr(bytes, len_max) => reply.xattr(&bytes, len_max),
-            Answer::Opened(handle, keeps_cache) => reply.opened(&opened(handle, keeps_cache)),
+            Answer::Opened { handle, keeps_cache } => {
+                let flags =
+                    if keeps_cache { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
+                reply.opened(&opened(handle, flags));
+            }
             Answer::Created(attributes, handle) => {
-                reply.created(&NO_CACHING, &attributes, GENERATION, &opened(handle, false));
+                reply.created(
+                    &NO_CACHING,
+                    &attributes,
+                    GENERATION,
+                    &opened(handle, FopenFlags::empty()),
+                );
             }
             Answer::Locked { start, end, kind, pid } => reply.locked(start, end, kind, pid),
             Answer::Database => self.shared.answer(node, None, request, reply),

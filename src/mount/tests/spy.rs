@@ -11,7 +11,7 @@ use litefs_py_base::ports::KernelCache;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::life_cycle::DatabaseUse;
 use litefs_py_commit::file_api::{
-    Conflict, DatabaseFiles, Databases, Errno, FileKind, Handle, LockRequest, Owner, Reply,
+    Access, Conflict, DatabaseFiles, Databases, Errno, FileKind, Handle, LockRequest, Owner, Reply,
     ShmBacking, Writer,
 };
 
@@ -117,10 +117,10 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         self.0.create_file(kind, pid)
     }
 
-    fn open(&self, kind: FileKind, handle: Handle, write: bool) -> Result<(), Errno> {
+    fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno> {
         let is_early = kind == FileKind::Shm && !self.1.has_shm.load(Ordering::SeqCst);
         self.1.is_shm_opened_early.fetch_or(is_early, Ordering::SeqCst);
-        self.0.open(kind, handle, write)
+        self.0.open(kind, handle, access)
     }
 
     fn read(&self, kind: FileKind, handle: Handle, at: u64, len: u32) -> Result<Vec<u8>, Errno> {

@@ -10,6 +10,13 @@ use crate::{ProposeError, RaftError};
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::{Change, Refused};
 
+/// What becomes of the members that lose their vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FormerVoters {
+    Learners,
+    Removed,
+}
+
 /// Changes the registry. Returns when the change was applied here, or refused.
 pub async fn change_registry(
     raft: &Raft,
@@ -25,14 +32,14 @@ pub async fn change_registry(
     }
 }
 
-/// Changes Raft's membership. `retain`: voters that are removed stay as learners.
+/// Changes Raft's membership.
 pub fn change_membership(
     raft: &Raft,
     change: ChangeMembers<u64, Member>,
-    retain: bool,
+    former: FormerVoters,
 ) -> BoxFuture<'_, Result<(), RaftError>> {
     Box::pin(async move {
-        match raft.change_membership(change, retain).await {
+        match raft.change_membership(change, former == FormerVoters::Learners).await {
             Ok(_) => Ok(()),
             Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                 Err(RaftError::NotLeader)

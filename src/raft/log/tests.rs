@@ -503,7 +503,9 @@ fn a_failed_removal_of_a_segment_leaves_no_gap() {
                 Retired { number, segment: Segment { file, last_index: None, len: 64 } }
             })
             .collect();
-        let janitor = JanitorJobs::start(Arc::new(disk.clone()), 64, Vec::new(), false).unwrap();
+        let background = false;
+        let janitor =
+            JanitorJobs::start(Arc::new(disk.clone()), 64, Vec::new(), background).unwrap();
         let later = retired.split_off(2);
         disk.crash_at(disk.operations() + failing);
         assert!(janitor.retire(retired).is_err());

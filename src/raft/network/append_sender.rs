@@ -194,7 +194,8 @@ where
             let now = Instant::now();
             if let Some(note) = self.pace.take_note(now) {
                 // A note is only held back from a follower that has acknowledged entries in this session.
-                self.send(stream, &note, true).await?;
+                let quiet = true;
+                self.send(stream, &note, quiet).await?;
             }
             let pause_ends = self.pace.pause_ends(now);
             let silence_ends = self.in_flight.front().map(|_| self.heard + SILENCE_MAX);

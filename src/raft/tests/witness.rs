@@ -9,6 +9,7 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::witness_cluster::{Cluster, member, until};
 use crate::endpoints::JoiningCall;
+use crate::group::members::FormerVoters;
 use crate::log::disk::Directory;
 use crate::log::{Log, wait_durable};
 use crate::types::{Entry, Vote, log_id};
@@ -187,12 +188,12 @@ async fn rule_96_the_witness_votes_only_beside_two_nodes() {
     let first_number = cluster.record().voter;
     cluster.start(3).await;
     cluster.leader().await.add_learner(NodeId(3), member(3)).await.unwrap();
-    cluster.leader().await.set_voters((1..=3).map(NodeId), true).await.unwrap();
+    cluster.leader().await.set_voters((1..=3).map(NodeId), FormerVoters::Learners).await.unwrap();
     cluster.adjust_until(|now| now.voters.len() == 3 && now.witness.is_none()).await;
     assert_eq!(cluster.record().voter, None);
 
     cluster.stop(3).await;
-    cluster.leader().await.set_voters((1..=2).map(NodeId), false).await.unwrap();
+    cluster.leader().await.set_voters((1..=2).map(NodeId), FormerVoters::Removed).await.unwrap();
     cluster.adjust_until(|now| now.witness.is_some()).await;
     assert_ne!(cluster.record().voter, first_number);
 

@@ -105,7 +105,11 @@ pub async fn measure(node: &Inner, partner: NodeId, contact: &watch::Sender<Cont
         };
         last_heard = heard;
         let now = meter.tick(&sample);
-        link.introduction.lock().note_contact(now == Contact::Steady);
+        if now == Contact::Steady {
+            link.introduction.lock().note_steady_contact();
+        } else {
+            link.introduction.lock().note_unsteady_contact();
+        }
         contact.send_if_modified(|before| std::mem::replace(before, now) != now);
         sleep(tick).await;
     }

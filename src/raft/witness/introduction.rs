@@ -16,9 +16,12 @@ impl Introduction {
         Self { process: rand::random(), credit: Credit::New, voter: None }
     }
 
-    /// The partner connects to this node's address, so it works only with the real node.
-    pub fn note_contact(&mut self, is_steady: bool) {
-        self.credit = if is_steady { Credit::Paired } else { self.credit.min(Credit::Proven) };
+    pub fn note_steady_contact(&mut self) {
+        self.credit = Credit::Paired;
+    }
+
+    pub fn note_unsteady_contact(&mut self) {
+        self.credit = self.credit.min(Credit::Proven);
     }
 
     pub fn note_loan(&mut self) {
@@ -42,12 +45,12 @@ mod tests {
         let mut own = Introduction::new();
         own.note_recognition(Some(Recognition::Clone));
         own.note_recognition(Some(Recognition::Sole));
-        own.note_contact(false);
+        own.note_unsteady_contact();
         assert_eq!(own.credit, Credit::Clone);
-        own.note_contact(true);
+        own.note_steady_contact();
         own.note_recognition(Some(Recognition::Clone));
         assert_eq!(own.credit, Credit::Paired);
-        own.note_contact(false);
+        own.note_unsteady_contact();
         assert_eq!(own.credit, Credit::Proven);
     }
 }

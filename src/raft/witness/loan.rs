@@ -89,7 +89,7 @@ impl RaftNode {
                     () = manage => false,
                 };
                 node.services.proxy.stop();
-                node.services.witness.introduction.lock().note_contact(false);
+                node.services.witness.introduction.lock().note_unsteady_contact();
                 if !is_running {
                     return;
                 }

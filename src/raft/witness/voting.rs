@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 
 use super::link::NoAnswer;
-use crate::group::members::change_membership;
+use crate::group::members::{FormerVoters, change_membership};
 use crate::group::view::View;
 use crate::{Member, Membership, RaftError, RaftNode};
 use litefs_py_base::NodeId;
@@ -64,7 +64,7 @@ impl RaftNode {
                          from copies, what they acknowledged later is lost"
                     );
                 }
-                self.set_voters(membership.voters, false).await.map(|()| true)
+                self.set_voters(membership.voters, FormerVoters::Removed).await.map(|()| true)
             }
         }
     }
@@ -134,7 +134,7 @@ impl RaftNode {
         }
         if let Some(voter) = voter {
             let change = ChangeMembers::AddVoters(BTreeMap::from([(voter.0, Member::witness())]));
-            change_membership(&self.inner.raft, change, true).await?;
+            change_membership(&self.inner.raft, change, FormerVoters::Learners).await?;
             tracing::info!(address = registration.address, "the witness votes");
         }
         Ok(true)

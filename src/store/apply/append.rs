@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::file_handles::FileHandles;
 use crate::files::shm::View;
 use crate::files::wal_writer::WalWriter;
-use crate::history::History;
+use crate::history::{Carried, History};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
@@ -74,7 +74,8 @@ impl<'a> Appender<'a> {
         may_restart: bool,
     ) -> Result<Position, StoreError> {
         let header = source.header();
-        self.history.check_header(&header, snapshot_of.is_some())?;
+        let carried = snapshot_of.map_or(Carried::Transaction, |_| Carried::Snapshot);
+        self.history.check_header(&header, carried)?;
         if self.history.state().recovering {
             let reason = "the log is being replayed: apply the transaction in place";
             return Err(self.location.invalid(reason));
@@ -202,7 +203,8 @@ mod tests {
     fn nothing_is_appended_in_rollback_mode() {
         let mut fixture = Fixture::new(JournalMode::Rollback);
         let next = fixture.insert();
-        let appended = fixture.database.append(&next.ltx[..], next.entry, false);
+        let may_restart = false;
+        let appended = fixture.database.append(&next.ltx[..], next.entry, may_restart);
         assert!(matches!(appended, Err(StoreError::Invalid { .. })));
     }
 }

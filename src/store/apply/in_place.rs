@@ -10,7 +10,7 @@ use crate::checksums::Changes;
 use crate::error::StoreError;
 use crate::file_handles::FileHandles;
 use crate::files::overlay::Overlay;
-use crate::history::History;
+use crate::history::{Carried, History};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
@@ -60,7 +60,7 @@ impl<'a> InPlaceApplier<'a> {
     fn apply(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
-        self.history.check_header(&header, false)?;
+        self.history.check_header(&header, Carried::Transaction)?;
         self.wal.empty(self.ports)?;
 
         // Write to an overlay first, so that nobody sees anything of a transaction that turns out to be wrong.
@@ -107,7 +107,7 @@ impl<'a> InPlaceApplier<'a> {
     fn replay(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
-        self.history.check_header(&header, false)?;
+        self.history.check_header(&header, Carried::Transaction)?;
         self.ports.sync_mark_up_to(entry)?;
         let preview = self.writer.write_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;

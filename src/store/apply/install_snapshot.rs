@@ -14,7 +14,7 @@ use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
 use crate::files::bytes::remove_if_there;
 use crate::files::page_file::PageFile;
-use crate::history::History;
+use crate::history::{Carried, History};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
@@ -64,9 +64,10 @@ impl<'a> SnapshotInstaller<'a> {
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
         let snapshot = IncomingSnapshot::keep_pages(self.location, pages, entry)?;
-        let installed = snapshot
-            .open(self.location)
-            .and_then(|pages| self.appender.append_as(pages, entry, Some(incarnation), true));
+        let may_restart = true;
+        let installed = snapshot.open(self.location).and_then(|pages| {
+            self.appender.append_as(pages, entry, Some(incarnation), may_restart)
+        });
         self.forget_if_failed(&snapshot, entry, installed)
     }
 
@@ -93,7 +94,7 @@ impl<'a> SnapshotInstaller<'a> {
     ) -> Result<Position, StoreError> {
         let mut pages = snapshot.open(self.location)?;
         let header = pages.header();
-        self.history.check_header(&header, true)?;
+        self.history.check_header(&header, Carried::Snapshot)?;
         self.wal.empty(self.ports)?;
         // The first pass only checks the snapshot. Nothing is in the file yet.
         let mut changes = Changes::new(header.page_size, header.commit);

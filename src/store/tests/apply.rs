@@ -24,7 +24,7 @@ while last < count:
     last, reads = n, reads + 1
 print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
 ";
-    let mut origin = Origin::new(512, true);
+    let mut origin = Origin::wal(512);
     let first = origin.run(
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE copy(id INTEGER PRIMARY KEY, v);",
     );
@@ -73,7 +73,7 @@ print(c.execute('PRAGMA integrity_check').fetchall()[0][0])
 #[test]
 fn page_sizes() {
     for page_size in [512, 1024, 4096, 65536] {
-        let mut origin = Origin::new(page_size, true);
+        let mut origin = Origin::wal(page_size);
         let mut node = Node::from(&origin.run("CREATE TABLE t(id INTEGER PRIMARY KEY, v BLOB)"));
         let mut client = node.client();
         for step in [
@@ -116,7 +116,7 @@ fn series(from: u32, to: u32) -> String {
 /// one-history: a transaction with the wrong base or the wrong resulting checksum is neither applied nor visible.
 #[test]
 fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut client = node.client();
     let one = origin.run("INSERT INTO t VALUES(1)");
@@ -146,7 +146,7 @@ fn a_transaction_with_a_wrong_base_or_checksum_is_refused() {
 /// other bytes for them.
 #[test]
 fn pages_left_out_are_zeros() {
-    let mut origin = Origin::new(512, true);
+    let mut origin = Origin::wal(512);
     origin.run("CREATE TABLE t(v)");
     let base = origin.image.to_vec();
     let fresh = |fill: u8, pages: usize| {
@@ -180,7 +180,7 @@ fn pages_left_out_are_zeros() {
 /// where SQLite stopped.
 #[test]
 fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut client = node.client();
     for round in 1..=20 {

@@ -9,7 +9,7 @@ use litefs_py_logic::sqlite::wal_index;
 /// readers-go-on: a reader's pages are not overwritten. The WAL restarts after the reader has finished.
 #[test]
 fn a_reader_holds_its_snapshot_through_checkpoints() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
     let mut reader = node.client();
@@ -43,7 +43,7 @@ fn a_reader_holds_its_snapshot_through_checkpoints() {
 /// A reader that uses only the database file blocks checkpoints, but the WAL can still grow.
 #[test]
 fn a_reader_of_the_file_stops_the_checkpoint() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut reader = node.client();
     reader.run("BEGIN");
@@ -61,7 +61,7 @@ fn a_reader_of_the_file_stops_the_checkpoint() {
 /// and then fail. The entries still become durable.
 #[test]
 fn a_checkpoint_that_cannot_begin_gives_up_soon() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let last = origin.run("INSERT INTO t VALUES(1)");
     node.append(&last).unwrap();
@@ -80,7 +80,7 @@ fn a_checkpoint_that_cannot_begin_gives_up_soon() {
 /// Operators, and `is_full` in `commit`, rely on a full disk always being reported in the same words.
 #[test]
 fn a_checkpoint_reports_a_full_disk_like_any_other_write() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let of = |code| rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None);
     let full =
@@ -122,7 +122,7 @@ impl KernelCache for Watch {
 /// readers may take them from the file.
 #[test]
 fn pages_are_invalidated_before_they_are_reachable() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let first = origin.run("CREATE TABLE t(v)");
     let mut node = Node::from(&first);
     node.append(&origin.run("INSERT INTO t VALUES(randomblob(50000))")).unwrap();
@@ -168,7 +168,7 @@ fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
             Ok(())
         }
     }
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
     let database = Arc::downgrade(&node.database);
@@ -197,7 +197,7 @@ fn the_mark_is_durable_before_the_file_changes() {
             if self.2 { Ok(()) } else { Err(std::io::Error::other("the disk failed")) }
         }
     }
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(randomblob(50000))")).unwrap();
     let mut before = vec![0; 1 << 20];
@@ -218,7 +218,7 @@ fn the_mark_is_durable_before_the_file_changes() {
 /// Space is reserved for the frames and the wal-index entries of a transaction (Rule 7).
 #[test]
 fn space_is_reserved() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.reserve(4096, 9000, 9000).unwrap();
     let view = node.database.wal().view().unwrap();
@@ -232,7 +232,7 @@ fn space_is_reserved() {
 /// An application with exclusive use removes the WAL without having copied any of it.
 #[test]
 fn the_end_of_a_wal_leaves_the_database_whole() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES (randomblob(30000))")).unwrap();
     node.append(&origin.run("UPDATE t SET v = randomblob(20000)")).unwrap();

@@ -66,7 +66,7 @@ impl Fixture {
     pub fn new(mode: JournalMode) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let database = Database::open(1, directory.path(), 1, Record::empty(name())).unwrap();
-        let mut origin = Origin::new(PAGE_BYTES as u32, mode == JournalMode::Wal);
+        let mut origin = Origin::new(PAGE_BYTES as u32, mode);
         database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
         let mount = Arc::new(Mount::default());
         database.ports().connect(mount.clone(), mount.clone());
@@ -82,7 +82,8 @@ impl Fixture {
     /// Inserts a row at the origin, and appends that transaction to the WAL.
     pub fn append(&mut self) -> Next {
         let next = self.insert();
-        self.database.append(&next.ltx[..], next.entry, false).unwrap();
+        let may_restart = false;
+        self.database.append(&next.ltx[..], next.entry, may_restart).unwrap();
         next
     }
 

@@ -26,6 +26,7 @@ use kernel_locks::KernelLocks;
 
 use super::checksums::{Changes, ChecksumTable};
 use super::*;
+use litefs_py_base::JournalMode;
 use litefs_py_base::ports::{
     ByteRange, CommittedMark, DaemonLocks, LockFile, LockKind, NoKernelCache,
 };
@@ -78,7 +79,16 @@ struct Origin {
 }
 
 impl Origin {
-    fn new(page_size: u32, wal: bool) -> Self {
+    fn wal(page_size: u32) -> Self {
+        Self::new(page_size, JournalMode::Wal)
+    }
+
+    fn rollback(page_size: u32) -> Self {
+        Self::new(page_size, JournalMode::Rollback)
+    }
+
+    fn new(page_size: u32, mode: JournalMode) -> Self {
+        let wal = mode == JournalMode::Wal;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("origin");
         let connection = Self::connect(&path, page_size);
@@ -234,7 +244,8 @@ impl Node {
     fn append(&mut self, transaction: &Transaction) -> Result<Position, StoreError> {
         self.lock_write();
         self.index += 1;
-        let applied = self.database.append(&transaction.ltx[..], entry(self.index), true);
+        let may_restart = true;
+        let applied = self.database.append(&transaction.ltx[..], entry(self.index), may_restart);
         self.unlock_write();
         applied
     }

@@ -18,11 +18,12 @@ fn a_database_that_nobody_uses_has_no_file_open() {
     let database = store.create_slot(&name()).unwrap();
     assert_eq!(open_in(dir.path()), 0);
 
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
     for index in 2..6 {
         let added = origin.run("INSERT INTO t VALUES (randomblob(9000))");
-        database.append(&added.ltx[..], entry(index), true).unwrap();
+        let may_restart = true;
+        database.append(&added.ltx[..], entry(index), may_restart).unwrap();
         assert!(database.close_files().unwrap().is_none(), "the WAL holds it alone");
         database.checkpoints().run(CheckpointMode::Truncate).unwrap();
         let reader = database.readers().snapshot(1, 0).unwrap();
@@ -50,7 +51,7 @@ fn a_deleted_database_has_no_file_open() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
     let mut reader = database.readers().snapshot(1, 0).unwrap();
     store.delete(&database).unwrap();
@@ -65,7 +66,7 @@ fn a_deleted_database_has_no_file_open() {
 /// Otherwise SQLite asks for the size of the file in each transaction.
 #[test]
 fn the_wal_index_has_the_size_of_the_database() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut log = vec![origin.run("CREATE TABLE t(v)")];
     let mut node = Node::from(&log[0]);
     let has_size = |node: &Node, origin: &Origin, when| {

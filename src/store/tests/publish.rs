@@ -39,7 +39,7 @@ fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
 }
 
 fn node() -> (Node, Origin) {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
     (node, origin)
@@ -143,7 +143,8 @@ fn an_unpublished_commit_blocks_appends_and_snapshots() {
     commit(&mut node, "INSERT INTO t VALUES(2)");
     put_back(&node, &before, 0..before.len());
     let next = origin.run("INSERT INTO t VALUES(3)");
-    let refused = node.database.append(&next.ltx[..], entry(99), true);
+    let may_restart = true;
+    let refused = node.database.append(&next.ltx[..], entry(99), may_restart);
     assert!(matches!(refused, Err(StoreError::Unpublished { .. })));
     assert!(matches!(node.database.readers().snapshot(1, 0), Err(StoreError::Unpublished { .. })));
     let durable = node.database.checkpoints().make_durable(entry(99), 0);

@@ -10,7 +10,7 @@ fn marks(node: &Node) -> [u32; READERS] {
 
 #[test]
 fn a_reader_finds_its_mark() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut reader = node.client();
     for value in 1..20 {
@@ -29,7 +29,7 @@ fn a_reader_finds_its_mark() {
 
 #[test]
 fn a_mark_that_is_used_stays() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
     let before = marks(&node);

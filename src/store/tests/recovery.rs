@@ -73,7 +73,7 @@ proptest! {
     /// record, the file and the log after it give exactly the database.
     #[test]
     fn a_crash_loses_nothing(steps in prop::collection::vec(step(), 1..40), wal in any::<bool>()) {
-        let mut origin = Origin::new(1024, wal);
+        let mut origin = Origin::new(1024, if wal { JournalMode::Wal } else { JournalMode::Rollback });
         let mut log = vec![origin.run("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")];
         let mut node = Node::from(&log[0]);
         let mut reader: Option<Client> = None;
@@ -130,7 +130,7 @@ proptest! {
         died in any::<prop::sample::Index>(),
         wal in any::<bool>(),
     ) {
-        let mut origin = Origin::new(1024, wal);
+        let mut origin = Origin::new(1024, if wal { JournalMode::Wal } else { JournalMode::Rollback });
         let mut log = vec![origin.run("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")];
         for size in &sizes {
             let sql = match size % 10 {
@@ -165,7 +165,7 @@ proptest! {
 /// Rule 10 while the log is replayed: the mark is synced before the pages are written.
 #[test]
 fn the_mark_is_durable_before_an_entry_is_replayed() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.checkpoints().make_durable(entry(1), 1 << 30).unwrap();
     let next = origin.run("INSERT INTO t VALUES(randomblob(30000))");
@@ -183,7 +183,7 @@ fn the_mark_is_durable_before_an_entry_is_replayed() {
 /// An application truncates the WAL while its frames are copied to a pinned file. The database file has them by then.
 #[test]
 fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let mut application = node.client();
     application.run("BEGIN");
@@ -207,7 +207,7 @@ fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
 /// If a reader blocks checkpoints, the pages go into a pinned file, up to a size limit.
 #[test]
 fn a_pinned_wal_becomes_durable_beside_the_file() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut log = vec![origin.run("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")];
     let mut node = Node::from(&log[0]);
     let mut reader = node.client();
@@ -244,7 +244,7 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
 /// not overwrite it.
 #[test]
 fn a_damaged_file_is_found_and_set_aside() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let log = [origin.run("CREATE TABLE t(v)"), origin.run("INSERT INTO t VALUES('kept')")];
     let mut node = Node::from(&log[0]);
     node.append(&log[1]).unwrap();
@@ -279,7 +279,7 @@ fn a_damaged_file_is_found_and_set_aside() {
 /// Frames that were not backfilled are set aside too, and unmodified SQLite reads them there.
 #[test]
 fn what_is_set_aside_opens_with_its_wal() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES('kept')")).unwrap();
     fs::remove_file(node.database.directory().join("database-wal")).unwrap();
@@ -293,7 +293,7 @@ fn what_is_set_aside_opens_with_its_wal() {
 #[test]
 fn a_damaged_record_sets_one_database_aside() {
     let dir = tempfile::tempdir().unwrap();
-    let mut origin = Origin::new(4096, false);
+    let mut origin = Origin::rollback(4096);
     let first = origin.run("CREATE TABLE t(v)");
     let (store, _) = open(dir.path());
     let kept: Vec<_> = ["a", "b", "never"]
@@ -329,7 +329,7 @@ fn a_damaged_record_sets_one_database_aside() {
 
 #[test]
 fn a_deleted_database_is_gone() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     // A crash interrupted this deletion.
@@ -345,7 +345,7 @@ fn a_deleted_database_is_gone() {
 /// is taken back, but one that was set aside as damaged is not.
 #[test]
 fn a_database_that_gave_way_is_taken_back() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     let position = node.database.position();

@@ -12,7 +12,7 @@ use crate::directory::Start;
 
 /// Two transactions of a database that is large enough for a checksum file, and a node that has applied them.
 fn large() -> (Vec<Transaction>, Node) {
-    let mut origin = Origin::new(1024, true);
+    let mut origin = Origin::wal(1024);
     let bytes = 1024 * u64::from(PAGES_MIN) + 100_000;
     let log = vec![
         origin.run(&format!("CREATE TABLE t(v); INSERT INTO t VALUES (randomblob({bytes}))")),
@@ -66,7 +66,7 @@ fn a_page_that_was_damaged_meanwhile_is_found() {
 /// Nothing is replayed, and the frames that applications see stay in the WAL.
 #[test]
 fn an_open_database_is_resumed_unchanged() {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.history().begin_use().unwrap();
     node.database.restart_state().save_users(b"one reader");
@@ -94,7 +94,7 @@ fn next_start(dir: &TempDir, start: Start) -> Arc<Database> {
 
 /// A node that is two transactions ahead of its record; no application has the database open.
 fn unused() -> (Origin, Node) {
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.checkpoints().make_durable(entry(1), 0).unwrap();
     for number in 0..2 {
@@ -154,7 +154,7 @@ fn a_fresh_start_ignores_the_saved_progress() {
 /// transaction.
 #[test]
 fn a_partly_written_transaction_is_completed_from_the_log() {
-    let mut origin = Origin::new(4096, false);
+    let mut origin = Origin::rollback(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.database.history().begin_use().unwrap();
     node.database.restart_state().save_users(b"one reader");

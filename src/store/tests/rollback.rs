@@ -5,7 +5,7 @@ use super::*;
 /// Rule 8 on the writer's node: writes stay in the overlay until they are committed.
 #[test]
 fn an_overlay_is_committed_or_dropped() {
-    let mut origin = Origin::new(4096, false);
+    let mut origin = Origin::rollback(4096);
     let first = origin.run("CREATE TABLE t(v)");
     let mut node = Node::from(&first);
     let before = origin.image.clone();
@@ -49,7 +49,7 @@ fn an_overlay_is_committed_or_dropped() {
 /// fails, no page is changed.
 #[test]
 fn the_mark_is_durable_before_pages_change_in_place() {
-    let mut origin = Origin::new(4096, false);
+    let mut origin = Origin::rollback(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let before = origin.image.clone();
     let next = origin.run("INSERT INTO t VALUES(randomblob(30000))");
@@ -70,7 +70,7 @@ fn the_mark_is_durable_before_pages_change_in_place() {
 /// A transaction that does not match leaves the file unchanged, and so does one that finds the WAL in use.
 #[test]
 fn a_refused_transaction_leaves_the_file_unchanged() {
-    let mut origin = Origin::new(4096, false);
+    let mut origin = Origin::rollback(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let before = origin.image.clone();
     let at = origin.position;
@@ -89,7 +89,7 @@ fn a_refused_transaction_leaves_the_file_unchanged() {
 /// A switch to WAL mode and a change of the page size are both ordinary transactions.
 #[test]
 fn the_journal_mode_and_the_page_size_can_change() {
-    let mut origin = Origin::new(1024, false);
+    let mut origin = Origin::rollback(1024);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     assert_eq!(node.database.journal_mode().unwrap(), JournalMode::Rollback);
     node.in_place(&origin.run("INSERT INTO t VALUES(randomblob(5000))")).unwrap();
@@ -122,18 +122,12 @@ fn the_journal_mode_and_the_page_size_can_change() {
 #[test]
 fn a_journal_is_created_and_removed() {
     let node = Node::new();
-    assert!(node.database.rollback_journal().file(false).unwrap().is_none());
-    let journal = node.database.rollback_journal().file(true).unwrap().unwrap();
+    assert!(node.database.rollback_journal().file().is_none());
+    let journal = node.database.rollback_journal().create().unwrap();
     journal.set_len(5).unwrap();
-    assert_eq!(
-        node.database.rollback_journal().file(false).unwrap().unwrap().metadata().unwrap().len(),
-        5
-    );
+    assert_eq!(node.database.rollback_journal().file().unwrap().metadata().unwrap().len(), 5);
     node.database.rollback_journal().remove().unwrap();
     node.database.rollback_journal().remove().unwrap();
-    assert!(node.database.rollback_journal().file(false).unwrap().is_none());
-    assert_eq!(
-        node.database.rollback_journal().file(true).unwrap().unwrap().metadata().unwrap().len(),
-        0
-    );
+    assert!(node.database.rollback_journal().file().is_none());
+    assert_eq!(node.database.rollback_journal().create().unwrap().metadata().unwrap().len(), 0);
 }

@@ -31,7 +31,7 @@ fn received(node: &Node, origin: &Origin) -> PageFile {
 #[test]
 fn a_snapshot_is_of_one_position() {
     for (page_size, checkpoint_first) in [(512, false), (4096, true), (65536, false)] {
-        let mut origin = Origin::new(page_size, true);
+        let mut origin = Origin::wal(page_size);
         let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
         for _ in 0..10 {
             node.append(&origin.run("INSERT INTO t VALUES(randomblob(9000))")).unwrap();
@@ -66,7 +66,7 @@ fn a_snapshot_is_of_one_position() {
 /// With a rollback journal, a snapshot and a writer exclude each other.
 #[test]
 fn a_snapshot_holds_a_rollback_database_shared() {
-    let mut origin = Origin::new(4096, false);
+    let mut origin = Origin::rollback(4096);
     let node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let all =
         ByteRange { start: locks::SHARED_FIRST, end: locks::SHARED_FIRST + locks::SHARED_SIZE - 1 };
@@ -87,7 +87,7 @@ fn a_snapshot_holds_a_rollback_database_shared() {
 /// transaction.
 #[test]
 fn a_snapshot_is_installed_beneath_readers() {
-    let mut theirs = Origin::new(4096, true);
+    let mut theirs = Origin::wal(4096);
     theirs.run("CREATE TABLE t(v)");
     for _ in 0..5 {
         theirs.run("INSERT INTO t VALUES(randomblob(20000))");
@@ -95,7 +95,7 @@ fn a_snapshot_is_installed_beneath_readers() {
     let empty = Node::new();
     let for_empty = received(&empty, &theirs);
 
-    let mut ours = Origin::new(4096, true);
+    let mut ours = Origin::wal(4096);
     let mut node = Node::from(&ours.run("CREATE TABLE t(v); CREATE TABLE other(v)"));
     node.append(&ours.run("INSERT INTO t VALUES(1)")).unwrap();
     let mut reader = node.client();
@@ -132,7 +132,8 @@ fn a_snapshot_is_installed_beneath_readers() {
 #[test]
 fn a_file_of_pages_is_installed_beneath_readers() {
     for wal in [true, false] {
-        let mut theirs = Origin::new(4096, wal);
+        let mut theirs =
+            Origin::new(4096, if wal { JournalMode::Wal } else { JournalMode::Rollback });
         let mut node = Node::from(&theirs.run("CREATE TABLE t(v)"));
         for _ in 0..5 {
             let more = theirs.run("INSERT INTO t VALUES(randomblob(20000))");
@@ -184,7 +185,7 @@ fn a_file_of_pages_is_installed_beneath_readers() {
 /// nothing behind.
 #[test]
 fn a_file_of_pages_becomes_a_database() {
-    let mut theirs = Origin::new(4096, true);
+    let mut theirs = Origin::wal(4096);
     theirs.run("CREATE TABLE t(v)");
     theirs.run("INSERT INTO t VALUES(randomblob(20000))");
     let node = Node::new();
@@ -212,11 +213,13 @@ fn a_file_of_pages_becomes_a_database() {
 #[test]
 fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
     for wal in [true, false] {
-        let mut theirs = Origin::new(4096, wal);
+        let mut theirs =
+            Origin::new(4096, if wal { JournalMode::Wal } else { JournalMode::Rollback });
         theirs.run("CREATE TABLE t(v)");
         theirs.run("INSERT INTO t VALUES(randomblob(20000))");
 
-        let mut ours = Origin::new(4096, wal);
+        let mut ours =
+            Origin::new(4096, if wal { JournalMode::Wal } else { JournalMode::Rollback });
         let node = Node::from(&ours.run("CREATE TABLE t(v)"));
         node.database.checkpoints().make_durable(entry(1), 0).unwrap();
         let file = received(&node, &theirs);

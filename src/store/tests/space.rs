@@ -59,10 +59,11 @@ fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
     let disk = Btrfs::new().expect("this test needs root, btrfs-progs and a kernel with btrfs");
     let (store, _) = Store::open(&disk.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     let many = "INSERT INTO t SELECT randomblob(4000) FROM pragma_function_list LIMIT 100";
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
-    database.append(&origin.run(many).ltx[..], entry(2), true).unwrap();
+    let may_restart = true;
+    database.append(&origin.run(many).ltx[..], entry(2), may_restart).unwrap();
     for index in 3..20 {
         if index == 6 {
             // The space of both files is now allocated.
@@ -71,7 +72,8 @@ fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
             disk.fill();
         }
         let next = origin.run("UPDATE t SET v = randomblob(4000)");
-        database.append(&next.ltx[..], entry(index), true).unwrap();
+        let may_restart = true;
+        database.append(&next.ltx[..], entry(index), may_restart).unwrap();
         let view = database.wal().view().unwrap();
         view.store(0, 100, view.load(0, 100));
         database.checkpoints().run(CheckpointMode::Restart).unwrap();
@@ -84,14 +86,15 @@ fn rule_7_space_is_reserved_again_after_the_wal_was_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
-    let mut origin = Origin::new(4096, true);
+    let mut origin = Origin::wal(4096);
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
     let allocated_bytes = || database.files().unwrap().wal().metadata().unwrap().blocks() * 512;
     for index in 2..5 {
         database.reserve(4096, 2, 10).unwrap();
         assert!(allocated_bytes() >= 10 * 4096, "before entry {index}");
         let next = origin.run("INSERT INTO t VALUES (1)");
-        database.append(&next.ltx[..], entry(index), true).unwrap();
+        let may_restart = true;
+        database.append(&next.ltx[..], entry(index), may_restart).unwrap();
         database.checkpoints().run(CheckpointMode::Truncate).unwrap();
         assert_eq!(allocated_bytes(), 0);
     }

@@ -9,11 +9,10 @@ use rusqlite::Connection;
 use crate::{JournalMode, SqliteFile, SqliteFileError, beside, quick_check};
 use litefs_py_base::Txid;
 
-fn new(page_size: u32, wal: bool) -> (tempfile::TempDir, PathBuf, Connection) {
+fn new(page_size: u32, mode: &str) -> (tempfile::TempDir, PathBuf, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a %b?#.db");
     let connection = Connection::open(&path).unwrap();
-    let mode = if wal { "wal" } else { "delete" };
     connection
         .execute_batch(&format!(
             "PRAGMA page_size={page_size}; PRAGMA journal_mode={mode};
@@ -33,7 +32,7 @@ fn rows(path: &Path) -> String {
 #[test]
 fn a_database_is_read_together_with_its_wal() {
     for page_size in [512, 4096, 65_536] {
-        let (dir, path, connection) = new(page_size, true);
+        let (dir, path, connection) = new(page_size, "wal");
         let steps = [
             "PRAGMA wal_autocheckpoint=0; UPDATE t SET v = hex(randomblob(200)) WHERE rowid % 3 = 0",
             "PRAGMA wal_checkpoint(PASSIVE); INSERT INTO t SELECT v || v FROM t",
@@ -61,7 +60,7 @@ fn a_database_is_read_together_with_its_wal() {
 #[test]
 fn a_write_after_opening_is_detected() {
     for wal in [false, true] {
-        let (_dir, path, connection) = new(4096, wal);
+        let (_dir, path, connection) = new(4096, if wal { "wal" } else { "delete" });
         let outside = SqliteFile::open(&path).unwrap();
         connection.execute_batch("INSERT INTO t VALUES (1)").unwrap();
         assert!(!outside.is_unchanged().unwrap(), "wal: {wal}");
@@ -70,7 +69,7 @@ fn a_write_after_opening_is_detected() {
 
 #[test]
 fn a_transaction_that_was_not_ended_is_refused() {
-    let (_dir, path, connection) = new(4096, false);
+    let (_dir, path, connection) = new(4096, "delete");
     connection
         .execute_batch("PRAGMA cache_size=1; BEGIN; UPDATE t SET v = hex(randomblob(300))")
         .unwrap();
@@ -91,7 +90,7 @@ fn a_file_that_is_not_a_database_is_refused_with_the_reason() {
     assert!(matches!(opened(b""), SqliteFileError::Empty(_)));
     assert!(matches!(opened(&[7; 9000]), SqliteFileError::NotADatabase { .. }));
     assert!(matches!(opened(b"SQLite format 3\0"), SqliteFileError::NotADatabase { .. }));
-    let (_dir, whole, connection) = new(4096, false);
+    let (_dir, whole, connection) = new(4096, "delete");
     drop(connection);
     let bytes = fs::read(whole).unwrap();
     assert!(matches!(opened(&bytes[..bytes.len() - 4096]), SqliteFileError::Damaged { .. }));
@@ -102,7 +101,7 @@ fn a_file_that_is_not_a_database_is_refused_with_the_reason() {
 
 #[test]
 fn sqlite_finds_what_is_damaged() {
-    let (_dir, path, connection) = new(4096, false);
+    let (_dir, path, connection) = new(4096, "delete");
     drop(connection);
     quick_check(&path).unwrap();
     let mut bytes = fs::read(&path).unwrap();
@@ -115,7 +114,7 @@ fn sqlite_finds_what_is_damaged() {
 #[test]
 fn a_database_is_encoded_as_a_first_transaction() {
     for (wal, as_wal) in [(false, false), (false, true), (true, false)] {
-        let (_dir, path, connection) = new(1024, wal);
+        let (_dir, path, connection) = new(1024, if wal { "wal" } else { "delete" });
         connection.execute_batch("INSERT INTO t VALUES ('last')").unwrap();
         let outside = SqliteFile::open(&path).unwrap();
         let (ltx, encoded) = outside.encode(Vec::new(), 1, 0, as_wal).unwrap();

@@ -19,6 +19,13 @@ use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
 use litefs_py_base::releases::OperationPhase;
 use litefs_py_base::{NodeId, TransactionId};
 
+/// Whether a guard could run its application.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standby {
+    Available,
+    Unavailable,
+}
+
 /// Rule 58: a grant expires this long after its holder has stopped trusting it, so that two instances never run at
 /// once. The margin covers clocks that run at different speeds, and the time that it takes to kill the instance.
 pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
@@ -214,7 +221,7 @@ impl Scheduler {
             return take(Step::Release { failure });
         }
         if grant.is_none() && all.is_outdated(name, report.revision) {
-            self.note(now, report, false);
+            self.note(now, report, Standby::Unavailable);
             return Ok(Decision::Wait);
         }
         if let Some(flag) = application.options.first_difference(options) {
@@ -249,7 +256,7 @@ impl Scheduler {
             InstanceReport::Idle { .. } => false,
             InstanceReport::Running { .. } | InstanceReport::Unknown => return Decision::Wait,
         };
-        self.note(now, report, true);
+        self.note(now, report, Standby::Available);
         let name = &report.name;
         let is_replaced = all.is_outdated(name, report.revision);
         if is_ready == grant.is_ready || application.is_ending() || is_replaced {
@@ -277,7 +284,9 @@ impl Scheduler {
         let take = |step| Decision::Change(change(name, application, step));
         // Rule 56: a machine that may still have processes of the application gets no grant.
         let is_idle = matches!(report.instance, InstanceReport::Idle { .. });
-        self.note(now, report, is_idle && report.is_fit);
+        let standby =
+            if is_idle && report.is_fit { Standby::Available } else { Standby::Unavailable };
+        self.note(now, report, standby);
         let known = application.guards.get(&node);
         if report.is_leaving {
             return if known.is_some() { take(Step::Leave(node)) } else { Decision::Wait };
@@ -581,14 +590,14 @@ impl Scheduler {
         available.filter(suits_partners).min_by_key(rank)
     }
 
-    fn note(&mut self, now: Duration, report: &Report, is_available: bool) {
+    fn note(&mut self, now: Duration, report: &Report, standby: Standby) {
         let key = (report.name.clone(), report.node);
         let last =
             self.heard.get(&key).filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
         let has_fault = report.has_fault();
         let last = last.filter(|last| last.has_fault == has_fault);
         let since = last.and_then(|last| last.available_since).unwrap_or(now);
-        let available_since = is_available.then_some(since);
+        let available_since = (standby == Standby::Available).then_some(since);
         let is_lasting = Duration::from_millis(report.disk_steady_ms) >= FAULT_DELAY;
         let lasting_disk_fault = is_lasting.then_some(report.has_disk_fault);
         self.heard.insert(key, Heard { at: now, available_since, has_fault, lasting_disk_fault });

@@ -15,7 +15,7 @@ use crate::restart::{KILL_VISIBLE_TIMEOUT, RETRY_DELAY};
 use litefs_py_base::config::{Config, Immutable, Passthrough};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
-use litefs_py_files::{Files, Lease, Permissions, Timing};
+use litefs_py_files::{Files, Lease, Permissions, Start, Timing};
 use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount};
 
 /// Each start of the node has a range of file handles of its own, with this many bits.
@@ -31,13 +31,13 @@ fn timing() -> Timing {
     }
 }
 
-/// Builds the mount's configuration. `is_resuming` is true if the mount is inherited from the previous daemon.
+/// Builds the mount's configuration.
 pub fn mount_config(
     config: &Config,
     directory: &DataDirectory,
     databases: &Arc<AllDatabases>,
     blocks: &Arc<Blocks>,
-    is_resuming: bool,
+    start: Start,
 ) -> Result<MountConfig, NodeError> {
     let settings = &config.mount;
     let owner = accounts::user(&settings.owner)?;
@@ -48,8 +48,7 @@ pub fn mount_config(
         gid: group,
     };
     let (databases, blocks) = (Arc::clone(databases), Arc::clone(blocks));
-    let files =
-        Files::load(databases, blocks, directory.part("files"), defaults, timing(), is_resuming);
+    let files = Files::load(databases, blocks, directory.part("files"), defaults, timing(), start);
     Ok(MountConfig {
         files: files.map_err(NodeError::io("read the drafts of files"))?,
         path: settings.path.clone(),
@@ -114,7 +113,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
     })?;
     let databases = &parts.databases;
     let blocks = &parts.blocks;
-    let mount_config = mount_config(config, &parts.directory, databases, blocks, false)?;
+    let mount_config = mount_config(config, &parts.directory, databases, blocks, Start::NewMount)?;
     let started = Instant::now();
     loop {
         let databases = Arc::clone(&parts.databases);

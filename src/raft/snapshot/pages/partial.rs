@@ -97,7 +97,7 @@ impl Partial {
                 Some(here) => here.read(pgno, &mut page)?,
                 None => false,
             };
-            if !(found && self.keep(pgno, &page, true)?) {
+            if !(found && self.keep_if_offered(pgno, &page)?) {
                 missing.insert(pgno);
             }
         }
@@ -150,13 +150,17 @@ impl Partial {
         self.sums.get(at) == self.wanted.get(at)
     }
 
-    /// Writes a page. `exact`: only if it is the offered one; returns whether it is.
-    fn keep(&mut self, pgno: u32, page: &[u8], exact: bool) -> io::Result<bool> {
-        let at = pgno as usize - 1;
+    /// Writes a page if it is the offered one. Returns whether it is.
+    fn keep_if_offered(&mut self, pgno: u32, page: &[u8]) -> io::Result<bool> {
         let sum = page_checksum(pgno, page).0;
-        if exact && self.wanted.get(at) != Some(&sum) {
+        if self.wanted.get(pgno as usize - 1) != Some(&sum) {
             return Ok(false);
         }
+        self.keep(pgno, page, sum).map(|()| true)
+    }
+
+    fn keep(&mut self, pgno: u32, page: &[u8], sum: u64) -> io::Result<()> {
+        let at = pgno as usize - 1;
         let size = self.page_size as usize;
         self.file.write_all_at(page, at as u64 * size as u64)?;
         if let Some(slot) = self.sums.get_mut(at) {
@@ -167,7 +171,7 @@ impl Partial {
             self.unsynced = 0;
             self.file.sync_data()?;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Writes received pages. `exact`: they must be the offered ones. Blocks.
@@ -182,7 +186,9 @@ impl Partial {
                     "page {pgno} is beyond the end of the offered database"
                 )));
             }
-            if !self.keep(*pgno, page, exact)? {
+            if !exact {
+                self.keep(*pgno, page, page_checksum(*pgno, page).0)?;
+            } else if !self.keep_if_offered(*pgno, page)? {
                 return Err(invalid(format!("page {pgno} does not have the offered checksum")));
             }
         }
