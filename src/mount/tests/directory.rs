@@ -35,7 +35,7 @@ fn delete(databases: &dyn Databases, database: &str) {
 fn the_directory_lists_what_is_there() {
     let fixture = Fixture::start();
     assert_eq!(names(&fixture), [".lag"]);
-    fixture.node.create("b.db");
+    fixture.node.commit(&name("b.db"), "CREATE TABLE t(n)");
     let mut writer = Python::start();
     let path = fixture.file("a.db");
     writer.run(&format!("c = sqlite3.connect('{path}', check_same_thread=False)"));
@@ -44,18 +44,20 @@ fn the_directory_lists_what_is_there() {
     assert_eq!(writer.run(begin), "");
     // FUSE names the thread that has made the journal.
     assert_eq!(fixture.probes.creator.load(Ordering::SeqCst), writer.id());
-    fixture.node.group.log.elect(NodeId(2));
-    let all = [".lag", ".primary", "a.db", "a.db-journal", "a.db-pos", "b.db", "b.db-pos"];
+    let all = [".lag", "a.db", "a.db-journal", "a.db-pos", "b.db", "b.db-pos"];
     assert_eq!(names(&fixture), all);
     // The listing needs more than one READDIR.
     for n in 0..200 {
-        fixture.node.create(&format!("{n:0100}.db"));
+        fixture.node.commit(&name(&format!("{n:0100}.db")), "CREATE TABLE t(n)");
     }
     assert_eq!(names(&fixture).len(), 200 * 2 + all.len());
     for n in 0..200 {
         delete(&*fixture.node.databases, &format!("{n:0100}.db"));
     }
     assert_eq!(names(&fixture), all);
+    fixture.node.group.log.elect(NodeId(2));
+    let all = names(&fixture);
+    assert_eq!(all[..2], [".lag", ".primary"]);
     let numbers: std::collections::BTreeSet<_> =
         all.iter().map(|name| fs::metadata(fixture.file(name)).unwrap().ino()).collect();
     assert_eq!(numbers.len(), all.len(), "each has its own number");
