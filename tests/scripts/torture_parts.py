@@ -145,7 +145,8 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
     operator = ("operator_run", chosen, f"--rounds={scale}")
     half_faults = ("half_faults", chosen, f"--minutes={10 * scale}")
     plans = f"{seed}..{seed + 3 * scale}"
-    upgrade = suite(5, "tests/cluster/test_rolling_upgrade.py")
+    upgrades = ("tests/cluster/test_rolling_upgrade.py", "tests/cluster/test_upgrade_of_mounts.py")
+    upgrade = suite(5, *upgrades)
     programs = "tests/sqlite_programs"
     image = [sys.executable, "images/packaging/qcow2.py"]
     compose = ("compose_failover", "compose_trials", "compose_shapes", "compose_gitea")
@@ -163,7 +164,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "half-faults": nemesis(10, *half_faults),
         "half-faults-witness": nemesis(10, *half_faults, "--witness"),
         "soak": nemesis(30, "soak", "--seconds=1800"),
-        "cluster": pytest(20, "tests/cluster", "--ignore=tests/cluster/test_rolling_upgrade.py"),
+        "cluster": pytest(20, "tests/cluster", *(f"--ignore={path}" for path in upgrades)),
         "files": pytest(15, "tests/files"),
         "files-io-uring": over_io_uring(suite(25, "tests/files")),
         "differential": suite(15, "tests/differential").after(LITEFS_PY_SEEDS=plans),
