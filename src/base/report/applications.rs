@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::releases::{OperationStatus, Release};
+use super::releases::{OperationAction, OperationStatus, Release, ReleaseKind};
 use crate::DatabaseName;
 
 pub const APPLICATIONS_MAX: usize = 256;
@@ -334,6 +334,27 @@ impl GuardReport {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");
         }
         check_guard(name, &self.options, self.version.as_deref()).map_err(|fault| fault.why)
+    }
+}
+
+impl OperationAction {
+    /// Checks what is about to go into the log. The error says what is allowed.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let texts = match self {
+            Self::Begin { kind: ReleaseKind::Found, .. } => {
+                return Err("no operation has this kind");
+            }
+            Self::Offer(offer) => vec![&offer.definition, &offer.software],
+            Self::Begin { software: text, .. }
+            | Self::Cancel { why: text }
+            | Self::Fail { why: text }
+            | Self::GiveUp { why: text } => vec![text],
+            _ => Vec::new(),
+        };
+        if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control)) {
+            return Err("a text is one line of at most 256 bytes");
+        }
+        Ok(())
     }
 }
 

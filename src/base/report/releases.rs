@@ -5,8 +5,6 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::applications::TEXT_BYTES_MAX;
-
 /// An application keeps at most this many releases.
 pub const RELEASES_MAX: usize = 100;
 
@@ -237,25 +235,4 @@ pub struct OperationRequest {
     /// The secret of a ticket that root has put into the node's data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
-}
-
-impl OperationAction {
-    /// Checks what is about to go into the log. The error says what is allowed.
-    pub fn check(&self) -> Result<(), &'static str> {
-        let texts = match self {
-            Self::Begin { kind: ReleaseKind::Found, .. } => {
-                return Err("no operation has this kind");
-            }
-            Self::Offer(offer) => vec![&offer.definition, &offer.software],
-            Self::Begin { software: text, .. }
-            | Self::Cancel { why: text }
-            | Self::Fail { why: text }
-            | Self::GiveUp { why: text } => vec![text],
-            _ => Vec::new(),
-        };
-        if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control)) {
-            return Err("a text is one line of at most 256 bytes");
-        }
-        Ok(())
-    }
 }

@@ -12,6 +12,7 @@ mod logs;
 mod neighbours;
 mod original;
 mod plan;
+mod removal;
 mod remove;
 mod rollback;
 pub mod seeded;

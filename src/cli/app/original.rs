@@ -2,7 +2,7 @@
 //! this, or `app serve` if the command has died.
 
 use super::cluster::Cluster;
-use super::remove;
+use super::removal::await_removal;
 use crate::Failure;
 use crate::application_control::STOP_TIMEOUT;
 use crate::output::tell;
@@ -35,7 +35,7 @@ pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Failur
     if successor == Successor::Removed {
         tell(&format!("{name} does not work as it did before, so it is removed again"));
         cluster.wait("the stop", STOP_TIMEOUT, |_, one| one.is_none_or(|it| it.node.is_none()))?;
-        remove::await_removal(cluster)?;
+        await_removal(cluster)?;
     }
     if way_back.revive(name, successor)? {
         tell(&format!("{name} runs again as it did before"));

@@ -1,11 +1,9 @@
 //! `litefs-py app remove`: removes the definition of an application from all machines.
 
 use std::path::PathBuf;
-use std::time::Duration;
-
-use serde_json::Value;
 
 use super::cluster::Cluster;
+use super::removal::await_removal;
 use super::{plan, serve};
 use crate::output::{print, show_progress, tell};
 use crate::run::application_name;
@@ -13,9 +11,6 @@ use crate::target::Target;
 use crate::{Exit, Failure, block_on};
 use litefs_py_guard::definition::{Handback, SERVICE};
 use litefs_py_guard::{ASIDE_SUFFIX, normalize};
-
-/// How long the machines may take to stop their guards.
-const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -102,26 +97,4 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 fn forget(cluster: &Cluster<'_>) -> Result<(), Failure> {
     let files = await_removal(cluster)?.map(|it| format!("; its files stay in {}", it.display()));
     print(&format!("{} is removed{}\n", cluster.name, files.unwrap_or_default()))
-}
-
-/// Waits until the machines have removed the application, and removes the rest. Returns its directory, if it had one.
-pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Failure> {
-    let name = cluster.name;
-    let is_gone_here = || cluster.installation().definition().is_err() || !cluster.is_served_here();
-    cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
-        one.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
-    })?;
-    if !is_gone_here() {
-        let why =
-            format!("this machine has not removed {name} yet; {} says why", cluster.service_log());
-        return Err(Failure::new(Exit::TryAgain, why));
-    }
-    let directory =
-        cluster.application()?.map(|it| cluster.config.mount.path.join(it.options.directory));
-    if directory.is_some() {
-        let path = format!("/applications/{name}");
-        block_on(async { cluster.target.client().await?.delete::<Value>(&path).await })?;
-    }
-    cluster.store().remove()?;
-    Ok(directory)
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::history::{History, OperationConflict, Turn};
+use super::history::History;
 use super::operation::{Operation, OperationStep};
 use crate::cluster::Refused;
 use litefs_py_base::app_version::is_older;
@@ -173,11 +173,11 @@ pub enum Conflict {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Applications {
-    by_name: BTreeMap<String, Application>,
+    pub(super) by_name: BTreeMap<String, Application>,
     drained: BTreeSet<NodeId>,
     /// Only [`with_histories`] stores them, because the earlier formats of the state have none.
     #[serde(skip)]
-    histories: BTreeMap<String, History>,
+    pub(super) histories: BTreeMap<String, History>,
 }
 
 /// The applications in the present format of the state.
@@ -393,47 +393,6 @@ impl Applications {
     pub fn operation_change(&self, name: &str, step: OperationStep) -> ApplicationChange {
         let base = self.history(name).map_or(0, |history| history.index);
         ApplicationChange::Operation { name: name.to_owned(), base, time_ms: 0, step }
-    }
-
-    /// Returns whether this step would change anything. One that repeats the last one does not.
-    pub fn check_step(
-        &self,
-        name: &str,
-        step: &OperationStep,
-        mut approval: Option<Approval>,
-    ) -> Result<bool, OperationConflict> {
-        let mut after = self.clone();
-        after.operate(
-            (self.history(name).map_or(0, |it| it.index), 0),
-            name,
-            step,
-            &mut approval,
-        )?;
-        Ok(after.history(name) != self.history(name))
-    }
-
-    /// Takes a step of an operation as the entry `index`. `approval` is the application's. A refused step changes nothing.
-    fn operate(
-        &mut self,
-        (index, time_ms): (u64, i64),
-        name: &str,
-        step: &OperationStep,
-        approval: &mut Option<Approval>,
-    ) -> Result<(), OperationConflict> {
-        let mut history = self.history(name).cloned().unwrap_or_default();
-        let mut application = self.get(name).cloned();
-        let mut approved = approval.clone();
-        Turn {
-            history: &mut history,
-            application: application.as_mut(),
-            approval: &mut approved,
-            time_ms,
-        }
-        .take(step)?;
-        *approval = approved;
-        self.histories.insert(name.to_owned(), History { index, ..history });
-        self.by_name.extend(application.map(|it| (name.to_owned(), Application { index, ..it })));
-        Ok(())
     }
 
     /// What is left is the record of an addition that was taken back, whose machine may have to start the original yet.

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::operation::{Operation, OperationStep, Worker};
-use super::scheduler::LEASE_MARGIN;
 use super::table::{Application, Applications};
 use litefs_py_base::releases::WORKER_LEASE_MS;
+
+/// A worker exits within this time after its lease has run out.
+const LAPSE_MARGIN: Duration = Duration::from_millis(500);
 
 /// A new release has failed if no machine has been able to start it for this long.
 const VACANCY_MAX: Duration = Duration::from_mins(1);
@@ -51,7 +53,7 @@ impl Trials {
         let age = |since: Duration| now.saturating_sub(since.max(began));
         if let Some(worker) = operation.worker {
             let heard = self.heard.entry((name.to_owned(), worker)).or_insert(Some(now));
-            let lease = Duration::from_millis(WORKER_LEASE_MS) + LEASE_MARGIN;
+            let lease = Duration::from_millis(WORKER_LEASE_MS) + LAPSE_MARGIN;
             heard.take_if(|at| age(*at) > lease);
             if heard.is_none() {
                 return Some(OperationStep::Lapse);

@@ -1,0 +1,373 @@
+//! The steps by which an [`Operation`] makes a release.
+//!
+//! Rule 159: each step is one entry of the log, which changes the operation, the application and its approval together. So
+//! whoever finds an operation without its worker knows how to end it.
+//!
+//! ```text
+//! Preparing -> Paused -> (Changing) -> Trial -> (Verifying) -> passed
+//!     |          |           |           |
+//!  no trace  taken back      +-----------+--> Reverting -> taken back
+//! ```
+
+use super::history::History;
+use super::operation::{Data, Found, Operation, OperationStep, Retreat, Worker};
+use super::table::{Application, Applications, Goal};
+use litefs_py_base::approvals::Approval;
+use litefs_py_base::releases::{
+    Before, OperationAction, OperationPhase, Release, ReleaseKind, ReleaseOutcome,
+};
+
+/// Why a step of an operation is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OperationConflict {
+    #[error("another {} is under way", .0.word())]
+    Busy(ReleaseKind),
+    #[error("it was changed on another machine at the same time; try again")]
+    Outdated,
+    #[error("there is no such application")]
+    Unknown,
+    #[error(
+        "the cluster has taken the operation over, because this process was silent for too long"
+    )]
+    NotWorker,
+    #[error("its instance has not stopped yet")]
+    NotStopped,
+    #[error("that step does not follow the last one")]
+    OutOfOrder,
+}
+
+/// What one entry of the log works on.
+struct Turn<'a> {
+    history: &'a mut History,
+    /// A new application exists only from the first report of its guard on.
+    application: Option<&'a mut Application>,
+    approval: &'a mut Option<Approval>,
+    time_ms: i64,
+}
+
+type Outcome = Result<(), OperationConflict>;
+
+impl Applications {
+    /// Returns whether this step would change anything. One that repeats the last one does not.
+    pub fn check_step(
+        &self,
+        name: &str,
+        step: &OperationStep,
+        mut approval: Option<Approval>,
+    ) -> Result<bool, OperationConflict> {
+        let mut after = self.clone();
+        after.operate(
+            (self.history(name).map_or(0, |it| it.index), 0),
+            name,
+            step,
+            &mut approval,
+        )?;
+        Ok(after.history(name) != self.history(name))
+    }
+
+    /// Takes a step of an operation as the entry `index`. `approval` is the application's. A refused step changes nothing.
+    pub(super) fn operate(
+        &mut self,
+        (index, time_ms): (u64, i64),
+        name: &str,
+        step: &OperationStep,
+        approval: &mut Option<Approval>,
+    ) -> Result<(), OperationConflict> {
+        let mut history = self.history(name).cloned().unwrap_or_default();
+        let mut application = self.get(name).cloned();
+        let mut approved = approval.clone();
+        Turn {
+            history: &mut history,
+            application: application.as_mut(),
+            approval: &mut approved,
+            time_ms,
+        }
+        .take(step)?;
+        *approval = approved;
+        self.histories.insert(name.to_owned(), History { index, ..history });
+        application.iter_mut().for_each(|it| it.index = index);
+        self.by_name.extend(application.map(|it| (name.to_owned(), it)));
+        Ok(())
+    }
+}
+
+impl Turn<'_> {
+    /// After an error, the caller has to discard what it has lent.
+    fn take(&mut self, step: &OperationStep) -> Outcome {
+        if let OperationStep::Request { worker, machine, action } = step
+            && let OperationAction::Begin { kind, revision, software } = action
+        {
+            return self.begin(*worker, self.new_release(*kind, machine, software), *revision);
+        }
+        let mut operation = self.history.operation.take().ok_or(OperationConflict::NotWorker)?;
+        let is_on_trial = operation.is_on_trial();
+        match step {
+            OperationStep::Request { worker, action, .. } => {
+                return self.obey(operation, *worker, action);
+            }
+            OperationStep::Start(exposure) if is_on_trial => {
+                operation.exposure = operation.exposure.max(*exposure);
+            }
+            OperationStep::Pass if is_on_trial => {
+                if operation.before != Some(Before::Original) || operation.worker.is_none() {
+                    self.end(operation, ReleaseOutcome::Passed);
+                    return Ok(());
+                }
+                operation.phase = OperationPhase::Verifying;
+            }
+            OperationStep::Fail { why } if is_on_trial => {
+                self.fail(operation, why);
+                return Ok(());
+            }
+            OperationStep::Lapse => {
+                operation.worker = None;
+                if is_on_trial {
+                    operation.phase = OperationPhase::Trial;
+                } else if operation.phase != OperationPhase::Reverting {
+                    self.fail(operation, "its command has ended, or cannot reach the cluster");
+                    return Ok(());
+                }
+            }
+            OperationStep::Abandon if operation.is_stuck() && operation.obstacle().is_some() => {
+                let present = self.history.present().map(|release| release.software.clone());
+                operation.release.software = present.unwrap_or_default();
+                operation.release.definition.clone_from(&operation.earlier_definition);
+                self.resume(&operation);
+                self.end(operation, ReleaseOutcome::Failed);
+                return Ok(());
+            }
+            _ => return Err(OperationConflict::OutOfOrder),
+        }
+        self.history.operation = Some(operation);
+        Ok(())
+    }
+
+    fn new_release(&self, kind: ReleaseKind, machine: &str, software: &str) -> Release {
+        let present = self.history.present().map(|release| release.software.as_str());
+        Release {
+            number: self.history.all_releases().next_back().map_or(1, |last| last.number + 1),
+            kind,
+            definition: self.approval.as_ref().and_then(|it| it.definition.clone()),
+            software: present.unwrap_or(software).to_owned(),
+            node: machine.to_owned(),
+            began_ms: self.time_ms,
+            ended_ms: None,
+            data_before_ms: None,
+            data_from_ms: None,
+            outcome: ReleaseOutcome::UnderWay,
+            failure: None,
+        }
+    }
+
+    fn begin(&mut self, worker: Worker, mut release: Release, revision: Option<u64>) -> Outcome {
+        let kind = release.kind;
+        let approved = self.approval.as_ref().map_or(0, |approval| approval.revision);
+        let stuck = match self.history.operation.take() {
+            Some(same) if same.worker == Some(worker) => {
+                self.history.operation = Some(same);
+                return Ok(());
+            }
+            Some(other) if other.is_stuck() && kind == ReleaseKind::Restore => Some(other),
+            Some(other) => return Err(OperationConflict::Busy(other.release.kind)),
+            None => None,
+        };
+        if kind == ReleaseKind::Restore && self.application.is_none() {
+            return Err(OperationConflict::Unknown);
+        } else if kind != ReleaseKind::Restore && revision != Some(approved) {
+            return Err(OperationConflict::Outdated);
+        }
+        if kind != ReleaseKind::Add && self.history.present().is_none() && stuck.is_none() {
+            self.history.record(Release {
+                kind: ReleaseKind::Found,
+                began_ms: 0,
+                ended_ms: Some(0),
+                outcome: ReleaseOutcome::Untested,
+                ..release.clone()
+            });
+            release.number += 1;
+        }
+        let mut operation = Operation::new(release, worker);
+        if let Some(stuck) = stuck {
+            operation.phase = OperationPhase::Paused;
+            operation.data = Data::Inherited;
+            operation.found = stuck.found;
+            operation.before = stuck.before.filter(|before| *before != Before::Copy);
+            operation.release.data_before_ms = stuck.release.data_before_ms;
+            operation.earlier_version.clone_from(&stuck.earlier_version);
+            self.end(stuck, ReleaseOutcome::TakenBack);
+        }
+        self.history.operation = Some(operation);
+        Ok(())
+    }
+
+    /// A request may arrive twice, so each action is accepted in the phase that it leads to.
+    fn obey(
+        &mut self,
+        mut operation: Operation,
+        worker: Worker,
+        action: &OperationAction,
+    ) -> Outcome {
+        use OperationAction as Action;
+        use OperationPhase::{Changing, Paused, Preparing, Reverting, Trial, Verifying};
+        let is_granted = self.application.as_ref().is_some_and(|it| it.grant.is_some());
+        match (action, operation.phase) {
+            (Action::Fetched, _) => _ = operation.fetched.insert(worker.node),
+            (Action::Claim, _) if operation.is_stuck() && operation.can_revert_on(worker.node) => {
+                operation.worker = Some(worker);
+            }
+            _ if operation.worker != Some(worker) => return Err(OperationConflict::NotWorker),
+            (Action::Renew | Action::Claim, _)
+            | (Action::Pause, Paused | Reverting)
+            | (Action::Try, Trial | Verifying)
+            | (Action::Fail { .. } | Action::Cancel { .. }, Reverting) => {}
+            (Action::Expire { kept_from }, Preparing) => self.history.expire(*kept_from),
+            (Action::Offer(offer), Preparing | Paused)
+                if operation.release.kind != ReleaseKind::Restore =>
+            {
+                operation.release.definition = Some(offer.definition.clone());
+                operation.release.software.clone_from(&offer.software);
+                operation.offer = Some(offer.clone());
+            }
+            (Action::Pause, Preparing) => self.pause(&mut operation),
+            (Action::Save(_) | Action::Change { .. } | Action::Try, Paused) if is_granted => {
+                return Err(OperationConflict::NotStopped);
+            }
+            (Action::Save(_), Paused) if operation.data == Data::Inherited => {}
+            (Action::Save(before), Paused) => {
+                operation.before = Some(*before);
+                if let Before::Backup { at_ms } = before {
+                    operation.release.data_before_ms = Some(*at_ms);
+                }
+            }
+            (Action::Change { from_ms }, Paused | Changing) => {
+                operation.phase = Changing;
+                operation.release.data_from_ms = *from_ms;
+                if operation.data == Data::Untouched {
+                    operation.data = Data::Changed;
+                }
+            }
+            (Action::Try, Paused | Changing) => {
+                self.try_out(operation);
+                return Ok(());
+            }
+            (Action::Confirm, Verifying) => {
+                self.end(operation, ReleaseOutcome::Passed);
+                return Ok(());
+            }
+            (Action::Cancel { why }, Preparing | Paused | Changing) => {
+                if operation.data == Data::Changed {
+                    operation.data = Data::Untouched;
+                }
+                self.fail(operation, why);
+                return Ok(());
+            }
+            (Action::Fail { why }, _) => {
+                self.fail(operation, why);
+                return Ok(());
+            }
+            (Action::Reverted, Reverting) => {
+                self.resume(&operation);
+                self.end(operation, ReleaseOutcome::TakenBack);
+                return Ok(());
+            }
+            (Action::GiveUp { why }, Reverting) => {
+                operation.worker = None;
+                operation.trouble = Some(why.clone());
+            }
+            _ => return Err(OperationConflict::OutOfOrder),
+        }
+        self.history.operation = Some(operation);
+        Ok(())
+    }
+
+    fn pause(&mut self, operation: &mut Operation) {
+        operation.phase = OperationPhase::Paused;
+        operation.release.began_ms = self.time_ms;
+        let Some(application) = &mut self.application else { return };
+        let has_failed =
+            self.history.present().is_some_and(|it| it.outcome == ReleaseOutcome::Failed);
+        let is_ready = application.grant.is_some_and(|grant| grant.is_ready);
+        operation.found = if application.goal == Goal::Stop {
+            Found::Stopped
+        } else if !is_ready && (has_failed || application.keeps_failing()) {
+            Found::Broken
+        } else {
+            Found::Working
+        };
+        operation.earlier_version.clone_from(&application.version);
+        if operation.found != Found::Stopped {
+            application.halt(Goal::Pause);
+        }
+    }
+
+    fn try_out(&mut self, mut operation: Operation) {
+        let has_guards = self.application.as_ref().is_some_and(|it| !it.guards.is_empty());
+        if operation.offer.is_some() {
+            self.approve(operation.release.definition.clone());
+        }
+        self.resume(&operation);
+        if let Some(application) = &mut self.application {
+            operation.earlier_grants = application.grants;
+            application.version.take_if(|_| operation.release.kind == ReleaseKind::Rollback);
+        }
+        if operation.found == Found::Stopped || (operation.offer.is_none() && !has_guards) {
+            self.end(operation, ReleaseOutcome::Untested);
+        } else {
+            operation.phase = OperationPhase::Trial;
+            self.history.operation = Some(operation);
+        }
+    }
+
+    fn fail(&mut self, mut operation: Operation, why: &str) {
+        if operation.phase == OperationPhase::Preparing {
+            return;
+        }
+        operation.release.failure = Some(why.to_owned());
+        let retreat = operation.retreat();
+        if retreat == Retreat::Nothing {
+            return self.end(operation, ReleaseOutcome::Failed);
+        }
+        if operation.is_on_trial() {
+            if operation.offer.is_some() {
+                self.approve(operation.earlier_definition.clone());
+            }
+            if let Some(application) = &mut self.application {
+                application.version.clone_from(&operation.earlier_version);
+            }
+        }
+        if retreat == Retreat::Definition {
+            self.resume(&operation);
+            return self.end(operation, ReleaseOutcome::TakenBack);
+        }
+        operation.phase = OperationPhase::Reverting;
+        if !operation.can_revert_on(operation.origin) {
+            operation.worker = None;
+        }
+        if let Some(application) = self.application.as_mut().filter(|it| it.goal == Goal::Run) {
+            application.halt(Goal::Pause);
+        }
+        self.history.operation = Some(operation);
+    }
+
+    /// Rule 80: the definition is one that root has offered, or the one that was approved before.
+    fn approve(&mut self, definition: Option<String>) {
+        let revision = self.approval.as_ref().map_or(1, |last| last.revision.saturating_add(1));
+        *self.approval = Some(Approval { revision, definition });
+        self.history.revision = revision;
+        if let Some(application) = &mut self.application {
+            application.guards.clear();
+        }
+    }
+
+    fn resume(&mut self, operation: &Operation) {
+        if let Some(application) =
+            self.application.as_mut().filter(|_| operation.found != Found::Stopped)
+        {
+            application.start();
+        }
+    }
+
+    fn end(&mut self, operation: Operation, outcome: ReleaseOutcome) {
+        self.history.record(Release { outcome, ended_ms: Some(self.time_ms), ..operation.release });
+    }
+}
