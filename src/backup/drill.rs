@@ -304,15 +304,19 @@ fn check_earlier_blocks(target: &Target, used: &[(i64, Block)]) -> Result<(), Ba
 mod tests {
     use super::*;
 
+    const WITHOUT_SAMPLE: bool = false;
+    const WITH_SAMPLE: bool = true;
+
     #[test]
     fn drills_read_each_new_block_once_and_all_others_in_turns() {
         let blocks: Vec<_> =
             (1..=1000).map(|id| (id, Block { id, sha256: [0; 32], bytes: 4 << 20 })).collect();
         let ids = |chosen: Vec<Block>| chosen.iter().map(|block| block.id).collect::<Vec<_>>();
-        let (chosen, mut cursor) = choose(&blocks, DrillCursor { newest: 998, sampled: 0 }, false);
+        let (chosen, mut cursor) =
+            choose(&blocks, DrillCursor { newest: 998, sampled: 0 }, WITHOUT_SAMPLE);
         assert_eq!(ids(chosen), [999, 1000]);
         for day in 0..101 {
-            let (chosen, next) = choose(&blocks, cursor, true);
+            let (chosen, next) = choose(&blocks, cursor, WITH_SAMPLE);
             assert_eq!(ids(chosen), (1..=10).map(|id| day % 100 * 10 + id).collect::<Vec<_>>());
             cursor = next;
         }

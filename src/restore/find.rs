@@ -8,6 +8,13 @@ use super::source::Source;
 use super::workspace::Workspace;
 use litefs_py_backup::{BackupError, Wanted};
 
+/// Whether a single database's owner and mode have to be looked up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    Needed,
+    NotNeeded,
+}
+
 /// Finds what the path held. A single database needs no recorded moment, so more of its states can be restored.
 pub fn find(
     source: &Source,
@@ -15,8 +22,9 @@ pub fn find(
     root: &Path,
     at_ms: Option<i64>,
     position: Option<Wanted>,
-    needs_owner: bool,
+    owner: Owner,
 ) -> Result<Contents> {
+    let needs_owner = owner == Owner::Needed;
     let wanted = at_ms.map(Wanted::At).or(position).unwrap_or(Wanted::Newest);
     let name = database_name(root);
     let mut absence = None;

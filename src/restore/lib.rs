@@ -23,7 +23,7 @@ pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_
 pub use copy_out::copy_out;
 pub use downloads::Outcome;
 pub use error::{Damage, NodeError, RestoreError};
-pub use find::find;
+pub use find::{Owner, find};
 pub use in_place::{InPlace, Mount, Options, Undo};
 pub use new_cluster::NewCluster;
 pub use progress::Observer;

@@ -5,10 +5,14 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::{Contents, Item, Observer, RestoreError, Source, Workspace, copy_out, find};
+use crate::{Contents, Item, Observer, Owner, RestoreError, Source, Workspace, copy_out, find};
 use litefs_py_backup::{BackupError, Shortfall, Wanted};
 use litefs_py_base::config::BackupTarget;
 use litefs_py_base::{DatabaseName, Txid};
+
+const SKIPS_DAMAGED: bool = true;
+
+const KEEPS_EXISTING: bool = false;
 
 struct Silent;
 
@@ -58,7 +62,14 @@ impl Place {
         at_ms: Option<i64>,
         position: Option<Wanted>,
     ) -> Result<Contents, RestoreError> {
-        find(source, &Workspace::beside(&self.path("work"))?, root.as_ref(), at_ms, position, false)
+        find(
+            source,
+            &Workspace::beside(&self.path("work"))?,
+            root.as_ref(),
+            at_ms,
+            position,
+            Owner::NotNeeded,
+        )
     }
 
     fn restore(
@@ -68,7 +79,13 @@ impl Place {
         to: &str,
     ) -> Result<crate::Outcome, RestoreError> {
         let contents = self.find(source, root, None, None)?;
-        copy_out(source, &contents, &Workspace::beside(&self.path(to))?, &self.path(to), false)
+        copy_out(
+            source,
+            &contents,
+            &Workspace::beside(&self.path(to))?,
+            &self.path(to),
+            KEEPS_EXISTING,
+        )
     }
 
     fn whole_copies(&self) -> Vec<PathBuf> {
@@ -170,7 +187,7 @@ fn damage_leaves_nothing_unless_it_is_skipped() {
     let source = place.source().unwrap();
     assert!(matches!(place.restore(&source, "", "all"), Err(RestoreError::Damaged { .. })));
     assert_eq!(place.names(), ["backup"]);
-    let outcome = place.restore(&source.for_restore(true), "", "all").unwrap();
+    let outcome = place.restore(&source.for_restore(SKIPS_DAMAGED), "", "all").unwrap();
     assert!(
         outcome.skipped.contains_key(Path::new("app.db")) && !place.path("all/app.db").exists()
     );

@@ -34,7 +34,7 @@ impl Retries {
     pub fn back_off(&mut self, patience: Option<&Patience>, why: &dyn Display) -> bool {
         let elapsed = self.began.elapsed();
         let Some(longest) = delay(self.count, elapsed, patience.is_some()) else { return false };
-        if let Some(tell) = patience.filter(|_| delay(self.count, elapsed, false).is_none()) {
+        if let Some(tell) = patience.filter(|_| !has_quick_retry(self.count, elapsed)) {
             tell(&why.to_string());
         }
         std::thread::sleep(longest.mul_f64(rand::random_range(0.5..1.0)));
@@ -43,13 +43,14 @@ impl Retries {
     }
 }
 
+fn has_quick_retry(count: u32, elapsed: Duration) -> bool {
+    count < RETRIES_MAX && elapsed <= RETRY_TIME_MAX
+}
+
 /// The wait after this many retries, each time twice as long. `None`: no retry is left.
 fn delay(count: u32, elapsed: Duration, is_patient: bool) -> Option<Duration> {
-    let goes_on = if is_patient {
-        elapsed <= PATIENT_TIME_MAX
-    } else {
-        count < RETRIES_MAX && elapsed <= RETRY_TIME_MAX
-    };
+    let goes_on =
+        if is_patient { elapsed <= PATIENT_TIME_MAX } else { has_quick_retry(count, elapsed) };
     goes_on.then(|| DELAY_MAX.min(FIRST_DELAY * 2_u32.saturating_pow(count)))
 }
 

@@ -16,6 +16,9 @@ use crate::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, down
 use litefs_py_base::config::BackupSettings;
 use litefs_py_base::{DatabaseName, Position};
 
+const DOWNLOADS: bool = true;
+const ONLY_PLANS: bool = false;
+
 pub const HOUR_MS: i64 = 3_600_000;
 pub const DAY_MS: i64 = 24 * HOUR_MS;
 const KEEP_MS: i64 = 7 * DAY_MS;
@@ -122,7 +125,7 @@ impl World {
             self.promised.lock().push((now_ms, leader.positions()));
             *self.possible.lock() = vec![leader.positions()];
         }
-        self.check(Wanted::Newest, &self.possible.lock(), false);
+        self.check(Wanted::Newest, &self.possible.lock(), ONLY_PLANS);
         done
     }
 
@@ -162,7 +165,7 @@ impl World {
         for (at_ms, positions) in
             self.promised.lock().iter().filter(|(at_ms, _)| *at_ms >= horizon_ms)
         {
-            self.check(Wanted::At(*at_ms), std::slice::from_ref(positions), true);
+            self.check(Wanted::At(*at_ms), std::slice::from_ref(positions), DOWNLOADS);
             assert_eq!(self.joint_positions(Some(*at_ms)), *positions);
         }
     }

@@ -281,7 +281,7 @@ impl Worker {
         };
         self.tenure.insert(tenure).plan(&self.settings)?;
         if must_commit {
-            self.commit(false)?;
+            self.commit(None)?;
         }
         let pause = self.tenure.as_mut().and_then(|tenure| tenure.take_moment(&self.settings));
         self.start_jobs(pause)
@@ -319,10 +319,11 @@ impl Worker {
             self.jobs += usize::from(is_of_round);
         }
         drop(pause);
-        if self.jobs == 0 { self.commit(true) } else { Ok(()) }
+        if self.jobs == 0 { self.commit(Some(self.began)) } else { Ok(()) }
     }
 
-    fn commit(&mut self, is_settled: bool) -> Result<(), BackupError> {
+    /// `settled` is when the round began, if nothing of it is left to do.
+    fn commit(&mut self, settled: Option<Instant>) -> Result<(), BackupError> {
         let Some(tenure) = &mut self.tenure else { return Ok(()) };
         let (index, behind_since) = tenure.commit()?;
         self.namings.retain(|(_, answer)| !answer.is_closed());
@@ -342,7 +343,7 @@ impl Worker {
             behind_since: behind_since
                 .map(|since| last.behind_since.filter(|_| index <= last.index).unwrap_or(since)),
             failure: tenure.failure().map(ToString::to_string),
-            settled: if is_settled { Some(self.began) } else { last.settled },
+            settled: settled.or(last.settled),
             confirmed: Some(self.began),
             stored_ms: summary.stored_ms,
             restorable_from_ms: tenure.catalog.restorable_from_ms(),

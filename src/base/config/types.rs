@@ -374,6 +374,13 @@ pub struct BackupTarget {
 }
 
 impl BackupSettings {
+    /// The greatest age that a state can have, other than a named one.
+    pub fn reach(&self) -> Duration {
+        let kept = [(self.keep_daily, 1), (self.keep_weekly, 7), (self.keep_monthly, 31)];
+        let ages = kept.map(|(count, days)| Duration::from_hours(u64::from(count) * days * 24));
+        ages.into_iter().fold(self.keep, Duration::max)
+    }
+
     pub fn excludes(&self, database: &DatabaseName) -> bool {
         self.exclude.iter().any(|pattern| fits(pattern, database.as_str()))
     }

@@ -57,7 +57,7 @@ impl<'a> Deployment<'a> {
     /// Removes the releases whose data have left the backup, and the stored definitions that no release has.
     pub fn expire(&self, offered: &str) -> Result<(), Failure> {
         let cluster = self.cluster;
-        let reach_ms = i64::try_from(cluster.config.backup.keep.as_millis()).unwrap_or(i64::MAX);
+        let reach_ms = i64::try_from(cluster.config.backup.reach().as_millis()).unwrap_or(i64::MAX);
         let kept_from = oldest_kept(&cluster.history()?, signed_unix_ms().saturating_sub(reach_ms));
         let history = self.operation.act(Action::Expire { kept_from })?;
         let ids = history.releases.iter().filter_map(|release| release.definition.as_deref());

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::source::SourceArgs;
-use super::time::read_at;
+use super::time::{Output, read_at};
 use crate::output::{json, or_dash, print, size, table, tell, utc};
 use crate::{Failure, mount_path};
 use litefs_py_backup::{BackupError, KeptState};
@@ -36,7 +36,7 @@ pub fn list(
 ) -> Result<(), Failure> {
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
     let source = args.open()?;
-    let at_ms = at.map(|text| read_at(text, &source, as_json)).transpose()?;
+    let at_ms = at.map(|text| read_at(text, &source, Output::of(as_json))).transpose()?;
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
     if at.is_none() && (path.is_none() || database.is_some()) {
@@ -62,7 +62,7 @@ pub fn list(
     match at_ms {
         _ if !contents.items.is_empty() => list_contents(&source, &contents, older, as_json),
         // Programs use this form to ask whether a database has a backup.
-        None if as_json => list_lines(&source, |_| false, true),
+        None if as_json => list_lines(&source, |_| false, as_json),
         _ => Err(source.lacks(&root, at_ms).into()),
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::failure::with_advice;
 use super::progress::damage_lines;
 use super::source::Secrets;
-use super::time::{self, read_at};
+use super::time::{self, Output, read_at};
 use crate::failure::file_failure;
 use crate::output::{print, size, tell, utc};
 use crate::{Exit, Failure};
@@ -46,7 +46,8 @@ impl RestoreArgs {
             return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
         }
         let source = self.secrets.open(BackupTarget::at(url))?.for_restore(self.skip_damaged);
-        let at_ms = self.at.as_deref().map(|text| read_at(text, &source, false)).transpose()?;
+        let at_ms =
+            self.at.as_deref().map(|text| read_at(text, &source, Output::Text)).transpose()?;
         let mut new = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
         print(&format!("The cluster begins {}\n", as_of(&new.joint)))?;
         DataDirectory::make(&config.data_dir)

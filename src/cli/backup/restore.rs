@@ -10,7 +10,7 @@ use super::failure::{node_error, with_advice};
 use super::live_mount::LiveMount;
 use super::progress::damage_lines;
 use super::source::SourceArgs;
-use super::time::{self, read_at};
+use super::time::{self, Output, read_at};
 use crate::client::CHANGE_TIMEOUT;
 use crate::export::NewFile;
 use crate::output::{json, print, size, tell};
@@ -21,8 +21,8 @@ use litefs_py_base::console::{Incident, RestoreNote, SkippedPath};
 use litefs_py_base::date::rfc3339;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_restore::{
-    Contents, InPlace, Item, Mount, Options, Outcome, RestoreError, Source, Workspace, copy_out,
-    find, warn_of_time,
+    Contents, InPlace, Item, Mount, Options, Outcome, Owner, RestoreError, Source, Workspace,
+    copy_out, find, warn_of_time,
 };
 
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
@@ -113,7 +113,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let root =
         mount_path::within(args.path.as_deref().unwrap_or(Path::new(".")), &args.source.node)?;
     let source = args.source.open()?.for_restore(args.skip_damaged);
-    let at_ms = args.at.as_deref().map(|text| read_at(text, &source, args.json)).transpose()?;
+    let at_ms =
+        args.at.as_deref().map(|text| read_at(text, &source, Output::of(args.json))).transpose()?;
     let destination = match &args.destination {
         Some(to) => {
             // This removes a trailing slash.
@@ -169,7 +170,8 @@ fn restore(
 ) -> Result<(), Error> {
     let needs_owner =
         matches!(destination, Destination::Mount(mount) if !mount.databases.contains_key(root));
-    let mut contents = find(source, workspace, root, at_ms, args.position, needs_owner)?;
+    let owner = if needs_owner { Owner::Needed } else { Owner::NotNeeded };
+    let mut contents = find(source, workspace, root, at_ms, args.position, owner)?;
     warn_of_time(source, &contents.joint);
     let (place, outcome) = match destination {
         Destination::Path(staging, to) => {

@@ -10,7 +10,7 @@ use crate::{Exit, Failure, dev};
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::releases::{Before, OperationStatus};
 use litefs_py_guard::definition::UndoCopy;
-use litefs_py_restore::{Contents, InPlace, Item, Options, Source, Workspace, find};
+use litefs_py_restore::{Contents, InPlace, Item, Options, Owner, Source, Workspace, find};
 
 /// A directory as the backup has it at some time.
 pub struct Rewind {
@@ -34,7 +34,7 @@ impl Rewind {
         let source = args.open()?;
         let root = Path::new(directory);
         let workspace = Workspace::private(&(LiveMount::open(&args)?.mount.place(root), at_ms))?;
-        let contents = find(&source, &workspace, root, Some(at_ms), None, true)?;
+        let contents = find(&source, &workspace, root, Some(at_ms), None, Owner::Needed)?;
         Ok(Self { args, source, workspace, contents })
     }
 

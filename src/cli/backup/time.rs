@@ -50,11 +50,24 @@ struct Reading {
     local_ms: Option<i64>,
 }
 
+/// What a command prints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Output {
+    Text,
+    Json,
+}
+
+impl Output {
+    pub fn of(is_json: bool) -> Self {
+        if is_json { Self::Json } else { Self::Text }
+    }
+}
+
 /// Reads a time or the name of a restore point. Returns milliseconds since 1970, and prints how the text was read unless
 /// the output is JSON.
-pub fn read_at(text: &str, source: &Source, is_json: bool) -> Result<i64, Failure> {
-    let Some(state) = source.catalog.named(text.trim()) else { return read_time(text, is_json) };
-    if !is_json {
+pub fn read_at(text: &str, source: &Source, output: Output) -> Result<i64, Failure> {
+    let Some(state) = source.catalog.named(text.trim()) else { return read_time(text, output) };
+    if output == Output::Text {
         print(&format!(
             "--at {text:?} is the restore point of {}\n",
             both(state.time_ms, &Zone::local())
@@ -66,12 +79,12 @@ pub fn read_at(text: &str, source: &Source, is_json: bool) -> Result<i64, Failur
 /// The same for a command that has not opened the backup. The node's backup is opened only for a name.
 pub fn read_at_of(text: &str, node: &Target) -> Result<i64, Failure> {
     if PointName::try_from(text.to_owned()).is_err() {
-        return read_time(text, false);
+        return read_time(text, Output::Text);
     }
-    read_at(text, &SourceArgs::of(node.clone()).open()?, false)
+    read_at(text, &SourceArgs::of(node.clone()).open()?, Output::Text)
 }
 
-fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
+fn read_time(text: &str, output: Output) -> Result<i64, Failure> {
     let zone = Zone::local();
     let now_ms = signed_unix_ms();
     let Reading { mut ms, local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
@@ -81,7 +94,8 @@ fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
             format!("{text:?} is not a time, nor the name of a restore point: {forms}"),
         )
     })?;
-    let is_attended = !is_json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let is_attended =
+        output == Output::Text && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match local_ms {
         Some(local_ms) if is_attended => ms = ask(text, [ms, local_ms], &zone)?,
         Some(local_ms) => {
@@ -95,7 +109,7 @@ fn read_time(text: &str, is_json: bool) -> Result<i64, Failure> {
     if ms > now_ms + CLOCK_SKEW_MS {
         return Err(Failure::new(Exit::Usage, format!("{read}, which is in the future")));
     }
-    if !is_json {
+    if output == Output::Text {
         print(&format!("--at {read}\n"))?;
     }
     Ok(ms)

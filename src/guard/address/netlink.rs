@@ -184,7 +184,7 @@ pub fn raise_loopback() -> io::Result<()> {
 /// The address stays for as long as the network namespace.
 pub fn add_to_loopback(ip: IpAddr) -> io::Result<()> {
     let prefix_len = if ip.is_ipv4() { 32 } else { 128 };
-    Address { interface: LOOPBACK, ip, prefix_len }.put(u32::MAX, false)
+    Address { interface: LOOPBACK, ip, prefix_len }.put(u32::MAX, IFA_F_NOPREFIXROUTE)
 }
 
 /// These error numbers mean that there was nothing to do.

@@ -47,12 +47,17 @@ impl Mount {
         self.databases.contains_key(path) && database_name(path).is_some_and(is_excluded)
     }
 
-    /// The permissions from the settings, for a database or a directory that has no entry in the tree.
-    pub fn default_permissions(&self, is_directory: bool) -> Result<Permissions> {
+    /// The permissions from the settings, for a database that has no entry in the tree.
+    pub fn default_permissions(&self) -> Result<Permissions> {
         let top = fs::metadata(&self.path).map_err(cannot("read", &self.path))?;
         let mode = u32::from(self.config.mount.mode.0);
-        let search = if is_directory { (mode & 0o444) >> 2 } else { 0 };
-        Ok(Permissions { mode: mode | search, uid: top.uid(), gid: top.gid() })
+        Ok(Permissions { mode, uid: top.uid(), gid: top.gid() })
+    }
+
+    /// The same for a directory, which everybody who may read it may also search.
+    pub fn default_directory_permissions(&self) -> Result<Permissions> {
+        let of_file = self.default_permissions()?;
+        Ok(Permissions { mode: of_file.mode | ((of_file.mode & 0o444) >> 2), ..of_file })
     }
 
     /// Whether a restore leaves this database alone, because it has no backup and was not asked for by its name.

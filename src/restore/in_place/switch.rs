@@ -25,6 +25,13 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Names in the top directory that belong to the mount itself.
 const OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
 
+/// What becomes of the files that were created after the restored time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Later {
+    Keep,
+    Remove,
+}
+
 #[derive(Clone, Copy)]
 pub struct Options {
     /// Whether to continue if the present content cannot be backed up.
@@ -129,7 +136,8 @@ impl Switch<'_> {
         }
         outcome.written = files.len() + self.work.databases.len();
         if self.contents.is_directory() {
-            outcome.later = self.visit_later(&self.contents.root, self.options.removes)?;
+            let later = if self.options.removes { Later::Remove } else { Later::Keep };
+            outcome.later = self.visit_later(&self.contents.root, later)?;
         }
         self.set_all_attributes()
     }
@@ -153,7 +161,7 @@ impl Switch<'_> {
         Ok(written.any(|path| self.mount.found(path).is_some())
             || directories
                 .any(|(path, _)| self.mount.found(path).is_some_and(|found| !found.is_dir()))
-            || (removes && self.visit_later(&self.contents.root, false)? > 0))
+            || (removes && self.visit_later(&self.contents.root, Later::Keep)? > 0))
     }
 
     fn unless_forced<T>(&self, path: &Path, backed_up: Result<T, NodeError>) -> Result<Option<T>> {
@@ -174,7 +182,7 @@ impl Switch<'_> {
         {
             if !self.mount.found(path).is_some_and(|found| found.is_dir()) {
                 let permissions = entry.map_or_else(
-                    || self.mount.default_permissions(true),
+                    || self.mount.default_directory_permissions(),
                     |entry| Ok(entry.permissions),
                 )?;
                 let place = self.mount.place(path);
@@ -214,10 +222,8 @@ impl Switch<'_> {
         let place = self.mount.place(path);
         if !self.mount.databases.contains_key(path) {
             let entry = self.contents.items.get(path).and_then(Item::entry);
-            let permissions = entry.map_or_else(
-                || self.mount.default_permissions(false),
-                |entry| Ok(entry.permissions),
-            )?;
+            let permissions = entry
+                .map_or_else(|| self.mount.default_permissions(), |entry| Ok(entry.permissions))?;
             let make = || {
                 if !self.options.is_new {
                     self.remove_journals(path).and_then(|()| remove(&place))?;
@@ -266,8 +272,8 @@ impl Switch<'_> {
         }
     }
 
-    /// Counts the files and databases in this directory that were created later, and removes them if `removes` is set.
-    fn visit_later(&self, directory: &Path, removes: bool) -> Result<usize> {
+    /// Counts the files and databases in this directory that were created later, and keeps or removes them.
+    fn visit_later(&self, directory: &Path, later: Later) -> Result<usize> {
         let failed = |error: io::Error| cannot("read", &self.mount.place(directory))(error);
         let listed: io::Result<Vec<_>> =
             fs::read_dir(self.mount.place(directory)).map_err(failed)?.collect();
@@ -284,7 +290,7 @@ impl Switch<'_> {
                 continue;
             }
             if kind.is_dir() {
-                count += self.visit_later(&path, removes)?;
+                count += self.visit_later(&path, later)?;
             }
             // The backup has no sockets and pipes, and may have no ordinary files at all.
             let has_backup = if self.mount.databases.contains_key(&path) {
@@ -300,7 +306,7 @@ impl Switch<'_> {
                 continue;
             }
             count += usize::from(!kind.is_dir());
-            if removes {
+            if later == Later::Remove {
                 let place = found.path();
                 match if kind.is_dir() { fs::remove_dir(&place) } else { remove(&place) } {
                     Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
