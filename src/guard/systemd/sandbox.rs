@@ -8,12 +8,10 @@ use std::path::{Path, PathBuf};
 
 use super::directories::{PROPERTIES, own_writable};
 use super::properties::{Properties, words};
-use super::unit::word;
+use super::unit::{WRITES_DROP_IN, word};
 use super::{DropIn, Unit, Units};
 use crate::confinement::{Change, RefusedWrite, Writable};
 use crate::tool;
-
-pub(super) const DROP_IN: &str = "litefs-py-writes.conf";
 
 /// `ProtectSystem=strict` leaves these writable (`protect_system_strict_table` in systemd's `namespace.c`).
 const HOMES: [&str; 2] = ["/home", "/root"];
@@ -88,7 +86,7 @@ impl Unit {
     pub(super) fn show_unconfined(&self, names: &str) -> io::Result<Properties> {
         let mut shown = self.show(names)?;
         // Of two drop-ins with one name, systemd reads that in /etc.
-        let read = |kind| fs::read_to_string(self.drop_in(kind, DROP_IN)).ok();
+        let read = |kind| fs::read_to_string(self.drop_in(kind, WRITES_DROP_IN)).ok();
         let text = read(DropIn::Lasting).or_else(|| read(DropIn::UntilReboot)).unwrap_or_default();
         let own = without_added(shown.get("ReadWritePaths"), &text);
         shown.0.insert("ReadWritePaths".to_owned(), own);
@@ -104,7 +102,7 @@ impl Units {
             let text = writable.map(|writable| drop_in_text(&shown, writable));
             unit.write_drop_in(
                 drop_in,
-                DROP_IN,
+                WRITES_DROP_IN,
                 &text.unwrap_or_else(|| "[Service]\n".to_owned()),
             )?;
         }

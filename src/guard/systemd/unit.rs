@@ -9,7 +9,6 @@ use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
 use super::properties::Properties;
-use super::sandbox;
 use crate::cgroup;
 use crate::clock::since_boot;
 use crate::error::GuardError;
@@ -21,6 +20,7 @@ pub const PERMITS: &str = "/run/litefs-py-permits";
 const DROP_INS: &str = "/run/systemd/system";
 const LASTING_DROP_INS: &str = "/etc/systemd/system";
 pub const DROP_IN: &str = "litefs-py.conf";
+pub const WRITES_DROP_IN: &str = "litefs-py-writes.conf";
 
 /// A unit that one of these wants is the one to disable (`systemd.special(7)`).
 const BOOT_TARGETS: [&str; 11] = [
@@ -244,7 +244,7 @@ impl Unit {
     }
 
     pub fn remove_drop_in(&self) {
-        let of_kind = |kind| [DROP_IN, sandbox::DROP_IN].map(|name| self.drop_in(kind, name));
+        let of_kind = |kind| [DROP_IN, WRITES_DROP_IN].map(|name| self.drop_in(kind, name));
         for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(of_kind) {
             // Some are missing, and the directory may have the user's own drop-ins.
             let _ = fs::remove_file(&path);

@@ -9,8 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::properties::Properties;
-use super::sandbox;
-use super::unit::{DROP_IN, DropIn, Unit, systemctl, write_unit_file};
+use super::unit::{DROP_IN, DropIn, Unit, WRITES_DROP_IN, systemctl, write_unit_file};
 use crate::accounts::User;
 use crate::confinement::Writable;
 use crate::health::{Condition, Inquiry, Stage};
@@ -76,7 +75,7 @@ impl Units {
         self.all().try_for_each(|unit| unit.install_drop_in(application, drop_in))?;
         self.confine(writable, drop_in)?;
         self.all().try_for_each(|unit| unit.load(DROP_IN))?;
-        self.all().filter(|unit| unit.is_service()).try_for_each(|unit| unit.load(sandbox::DROP_IN))
+        self.all().filter(|unit| unit.is_service()).try_for_each(|unit| unit.load(WRITES_DROP_IN))
     }
 
     /// The user of the main service. Returns `None` if systemd makes one up for each start.
