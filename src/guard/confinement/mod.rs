@@ -7,6 +7,7 @@
 mod attempts;
 mod landlock;
 pub mod launch;
+mod policy;
 
 use std::fs;
 use std::io;
@@ -18,21 +19,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::accounts::User;
-use super::places::{DIRECTORIES_OF_THE_MACHINE, Place, is_of_the_system};
-use super::settings::Settings;
+use super::places::is_of_the_system;
+
+pub use policy::Confinement;
 
 /// A refused write is reported for this long, so that an alert fires.
 const REPORT_TIME: Duration = Duration::from_mins(20);
-
-#[derive(Debug, Clone, Default)]
-pub enum Confinement {
-    /// It is a Compose project, or the user has given `--local /`.
-    #[default]
-    Unwanted,
-    /// It is a command, and the kernel cannot confine it.
-    Unavailable,
-    To(Writable),
-}
 
 /// The paths at and below which an instance can write.
 #[derive(Debug, Clone, Default)]
@@ -43,51 +35,6 @@ pub struct Writable {
     pub local: Vec<PathBuf>,
     /// The rest of the mount, and the machine's directories for temporary files, logs and caches.
     pub common: Vec<PathBuf>,
-}
-
-impl Confinement {
-    /// `user` is the one that the units' main service runs as. Blocks.
-    pub fn of_units(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
-        if settings.choices.is_local(Path::new("/")) {
-            return Self::Unwanted;
-        }
-        let originals = places.iter().filter_map(|place| place.original.clone());
-        let of_machine = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
-        Self::To(Writable {
-            replicated: originals.chain([settings.data()]).collect(),
-            local: settings.choices.local.clone(),
-            common: of_machine
-                .chain([settings.mount.clone()])
-                .chain(user.and_then(User::cache))
-                .collect(),
-        })
-    }
-
-    /// A command inherits the guard's variables, so it also has the directories that those name. Blocks.
-    pub fn of_command(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
-        match Self::of_units(settings, places, user) {
-            Self::To(_) if !landlock::is_available() => Self::Unavailable,
-            Self::To(mut writable) => {
-                let named = ["TMPDIR", "XDG_CACHE_HOME"].into_iter().filter_map(std::env::var_os);
-                writable.common.extend(named.map(PathBuf::from).filter(|path| path.is_absolute()));
-                Self::To(writable)
-            }
-            other => other,
-        }
-    }
-
-    pub fn writable(&self) -> Option<&Writable> {
-        if let Self::To(writable) = self { Some(writable) } else { None }
-    }
-
-    /// What the user has to know if the instance can write anywhere, although nobody has asked for that.
-    pub fn gap(&self) -> Option<String> {
-        matches!(self, Self::Unavailable).then(|| {
-            "nothing keeps it from writing outside its directory, because this kernel lacks Landlock; \
-             use Linux 5.19 or later with Landlock, or accept that with --local /"
-                .to_owned()
-        })
-    }
 }
 
 impl Writable {
