@@ -97,7 +97,7 @@ impl Viewer {
     }
 
     /// Takes from an answer what the viewer may not learn. That reads the tree, so it runs on a thread that may block.
-    pub async fn shown<T: Naming>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
+    pub async fn shown<T: Withhold>(&self, engine: &Arc<dyn Engine>, mut answer: T) -> Option<T> {
         if *self == Self::Privileged {
             return Some(answer);
         }
@@ -113,7 +113,7 @@ impl Viewer {
     pub async fn json(
         &self,
         engine: &Arc<dyn Engine>,
-        answer: impl Naming + Serialize,
+        answer: impl Withhold + Serialize,
     ) -> Response {
         match self.shown(engine, answer).await {
             Some(answer) => Json(answer).into_response(),
@@ -131,7 +131,7 @@ fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
 
 /// An answer that can name databases and files. The implementations list every field and variant, so that a new one does not
 /// compile before somebody has decided on it.
-pub(super) trait Naming: Send + 'static {
+pub(super) trait Withhold: Send + 'static {
     /// Removes the paths that fail the test, and the texts that may name any.
     fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
 }
@@ -142,7 +142,7 @@ fn withhold_text(text: &mut Option<String>) {
     }
 }
 
-impl<T: Naming> Naming for Vec<T> {
+impl<T: Withhold> Withhold for Vec<T> {
     fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         for one in self {
             one.withhold(may_learn);
@@ -150,7 +150,7 @@ impl<T: Naming> Naming for Vec<T> {
     }
 }
 
-impl Naming for Status {
+impl Withhold for Status {
     fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let Self {
             indeterminate,
@@ -206,14 +206,14 @@ impl Naming for Status {
     }
 }
 
-impl Naming for SafetyProblem {
+impl Withhold for SafetyProblem {
     fn withhold(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
         *self = Self::new(self.kind, &self.subject, text.trim_start()).with_level(self.level);
     }
 }
 
-impl Naming for ApplicationStatus {
+impl Withhold for ApplicationStatus {
     fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let Self {
             failure,
@@ -234,8 +234,12 @@ impl Naming for ApplicationStatus {
             operation,
         } = self;
         withhold_text(failure);
-        release.iter_mut().for_each(|release| withhold_text(&mut release.failure));
-        operation.iter_mut().for_each(|operation| withhold_text(&mut operation.trouble));
+        if let Some(release) = release {
+            withhold_text(&mut release.failure);
+        }
+        if let Some(operation) = operation {
+            withhold_text(&mut operation.trouble);
+        }
         if options.directory != *name && !may_learn(&options.directory) {
             options.directory.clear();
         }
@@ -249,7 +253,7 @@ impl Naming for ApplicationStatus {
 /// The events of one batch.
 pub(super) struct Events(pub Vec<Event>);
 
-impl Naming for Events {
+impl Withhold for Events {
     fn withhold(&mut self, may_learn: &mut dyn FnMut(&str) -> bool) {
         let mut may_learn = |name: &DatabaseName| may_learn(name.as_str());
         self.0.retain_mut(|event| match &mut event.data {

@@ -237,7 +237,8 @@ fn check_copies(
     let stored: BTreeSet<_> = target.storage.list(&kept_directory(), "")?.into_iter().collect();
     let blocks: BTreeSet<_> =
         stored_blocks(target)?.iter().filter_map(|name| Block::id_in(name)).collect();
-    let day = (catalog.summary.midnight_ms.unwrap_or_default() / (24 * HOUR_MS)) as usize;
+    let day =
+        (catalog.summary.midnight_ms.unwrap_or_default() / (24 * HOUR_MS)).unsigned_abs() as usize;
     let mut damage = None;
     for (name, history) in catalog.databases() {
         for (at, copy) in history.copies.iter().enumerate() {

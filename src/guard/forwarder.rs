@@ -5,11 +5,11 @@
 //! accepted its connection, so no byte is ever sent twice.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -21,6 +21,7 @@ use super::node::Node;
 use super::settings::Settings;
 use litefs_py_base::applications::ClientSources;
 use litefs_py_mesh::client_source::connect_for;
+use litefs_py_mesh::open_port_with;
 use litefs_py_mesh::relay::{Side, relay};
 
 /// How long a connection waits for an instance, besides the time of an operation.
@@ -35,8 +36,6 @@ const OPENING_MAX: usize = 32;
 
 /// The descriptors that clients cannot take, because the guard needs them for its reports, checks and processes.
 const RESERVED_DESCRIPTORS: usize = 64;
-
-const BACKLOG: i32 = 4096;
 
 /// Keep-alive probes find a client that has vanished.
 const CLIENT_IDLE_TIME: Duration = Duration::from_mins(1);
@@ -73,37 +72,14 @@ pub struct Forwarder {
     places: Arc<Semaphore>,
 }
 
-fn bind(address: SocketAddr, is_shared: bool) -> io::Result<TcpListener> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    sockopt::set_socket_reuseport(&socket, is_shared)?;
-    if address.is_ipv6() {
-        sockopt::set_ipv6_v6only(&socket, false)?;
-    }
-    // The floating address is on the machine only while the instance is.
-    if !address.ip().is_unspecified() {
-        sockopt::set_ip_freebind(&socket, true)?;
-    }
-    rustix::net::bind(&socket, &address)?;
-    rustix::net::listen(&socket, BACKLOG)?;
-    TcpListener::from_std(socket.into())
-}
-
-/// `[::]` stands for all addresses of both families, even on a machine without IPv6. The kernel distributes the clients
-/// of a shared port among the sockets of one user (`socket(7)`, `SO_REUSEPORT`).
+/// The kernel distributes the clients of a shared port among the sockets of one user (`socket(7)`, `SO_REUSEPORT`).
 pub fn listen(address: SocketAddr, is_shared: bool) -> Result<TcpListener, GuardError> {
-    let bound = match bind(address, is_shared) {
-        Err(error)
-            if error.raw_os_error() == Some(libc::EAFNOSUPPORT)
-                && address.ip().is_unspecified() =>
-        {
-            bind((Ipv4Addr::UNSPECIFIED, address.port()).into(), is_shared)
-        }
-        bound => bound,
-    };
-    bound.map_err(|source| GuardError::Listen { address, source })
+    let opened = open_port_with(address, |socket| {
+        sockopt::set_socket_reuseport(socket, is_shared)?;
+        // The floating address is on the machine only while the instance is.
+        sockopt::set_ip_freebind(socket, !address.ip().is_unspecified())
+    });
+    opened.and_then(TcpListener::from_std).map_err(|source| GuardError::Listen { address, source })
 }
 
 impl Forwarder {

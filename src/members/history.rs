@@ -48,7 +48,7 @@ impl History {
         let history = Self { path, changes, incidents, news, saving };
         history.merge_changes(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
         history.update(|list| {
-            list.merge(text.lines().filter_map(|line| serde_json::from_str(line).ok()))
+            list.merge(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
         });
         history
     }

@@ -104,7 +104,7 @@ mod tests {
     use super::Source::{Foreign, Own, Usual};
     use super::*;
 
-    /// Rule 168: Redis, PostgreSQL and many administration pages trust localhost.
+    /// Rule 168: databases and many administration pages trust localhost.
     #[test]
     fn only_a_client_on_localhost_looks_like_it() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();

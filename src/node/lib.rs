@@ -168,13 +168,7 @@ async fn start(
     let (roster, founded) = open_roster(config, &directory)?;
     let certificates = Arc::new(Certificates::read(config)?);
     let mesh = members::make_mesh(config, &roster, &certificates)?;
-    let mut file = config.clone();
-    if file.mount.files.replace(true) == Some(false) && file.has_files() {
-        tracing::warn!(
-            "mount.files has no effect, and the mount holds directories and files; remove the setting"
-        );
-    }
-    let runtime_config = Arc::new(RuntimeConfig::open(&directory, file));
+    let runtime_config = Arc::new(RuntimeConfig::open(&directory, with_files(config)));
     let config = &runtime_config.running();
 
     // The databases come before Raft, which replays its log into them.
@@ -258,6 +252,17 @@ async fn start(
     witness::start(&parts, &services);
     spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);
     Ok((parts, services, listening))
+}
+
+/// The configuration with `mount.files` as it is in effect, whatever the file says.
+fn with_files(config: &Config) -> Config {
+    let mut config = config.clone();
+    if config.mount.files.replace(true) == Some(false) && config.has_files() {
+        tracing::warn!(
+            "mount.files has no effect, and the mount holds directories and files; remove the setting"
+        );
+    }
+    config
 }
 
 /// The members, and whether the cluster is known to be founded. Fails if this node would found it a second time.

@@ -97,7 +97,7 @@ impl Place {
         let names = fs::read_dir(self.0.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        std::collections::BTreeSet::from_iter(names).into_iter().collect()
+        names.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 }
 

@@ -11,7 +11,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from backup import LONG, back_up
-from common import DB, Bench, work
+from common import Bench
 from disk import own_disk
 from gluster import gluster
 from table import Reach

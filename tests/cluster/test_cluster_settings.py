@@ -4,8 +4,6 @@ import json
 import re
 import shutil
 
-import pytest
-
 from harness import LOG_SCHEMA, PROGRAM, DevCluster, run, wait_for
 from harness.backups import TABLE, Target, back_up, backing_up
 from harness.exit_codes import CONFIG

@@ -89,7 +89,9 @@ impl View {
         let Database { version, pages } =
             self.databases.entry(name.clone()).or_insert(Database { version, pages: Vec::new() });
         pages.resize(size as usize, 0);
-        changed.iter().for_each(|at| pages[*at] = number);
+        for at in changed {
+            pages[*at] = number;
+        }
         let checksum = sums(pages, version.page_size).fold(Checksum(0), Checksum::toggle);
         (version.position, version.pages) =
             (Position { txid: Txid(version.position.txid.0 + 1), checksum }, size);

@@ -117,7 +117,7 @@ impl Line {
         file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
         match &base {
             None => {
-                put_sums(target, &sums_path(&directory), &sums, time_ms).inspect_err(discard)?
+                put_sums(target, &sums_path(&directory), &sums, time_ms).inspect_err(discard)?;
             }
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &directory).inspect_err(discard) {

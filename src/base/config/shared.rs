@@ -79,7 +79,7 @@ pub fn hide_tokens<'a>(settings: impl IntoIterator<Item = (&'a String, &'a mut V
             }
             // Its arguments may have a password.
             ("command", Value::Array(words)) => {
-                words.iter_mut().skip(1).for_each(|word| *word = "***".into())
+                words.iter_mut().skip(1).for_each(|word| *word = "***".into());
             }
             _ => {}
         }

@@ -272,9 +272,9 @@ fn is_hindered(error: &GuardError) -> bool {
 pub fn run_guard(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
     let Cluster { config, dev, .. } = Cluster::open(target, name)?;
     if dev.is_some() {
-        logging::init_plain(config.log.level)?
+        logging::init_plain(config.log.level)?;
     } else {
-        logging::init(&config.log)?
+        logging::init(&config.log)?;
     }
     block_on(async {
         let mut station = run::open_station(target, name).await?;

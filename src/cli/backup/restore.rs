@@ -241,7 +241,7 @@ fn with_applications_stopped(
     match &restored {
         Ok(_) => affected.start_all()?,
         Err(error @ Error::Restore(RestoreError::Incomplete { .. })) => {
-            affected.take_back(&error.to_string())
+            affected.take_back(&error.to_string());
         }
         Err(error) => affected.cancel(&error.to_string()),
     }

@@ -66,7 +66,7 @@ impl SourceArgs {
             match open(&url) {
                 Ok(source) => return Ok(source),
                 Err(Failure { message, .. }) => {
-                    tell(&format!("warning: {message}; trying the next target"))
+                    tell(&format!("warning: {message}; trying the next target"));
                 }
             }
         }

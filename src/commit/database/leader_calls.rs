@@ -121,7 +121,7 @@ async fn ask<C: Call>(
             tracing::warn!(node = node.0, %error, "another node's answer cannot be read");
         }
         Err(error) => {
-            tracing::debug!(node = node.0, %error, "a call about a lock was not answered")
+            tracing::debug!(node = node.0, %error, "a call about a lock was not answered");
         }
     }
     answer.ok()

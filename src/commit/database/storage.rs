@@ -153,7 +153,7 @@ impl Storage {
             FileKind::Database => return self.read_database(offset, bytes),
             FileKind::Wal => self.log.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
             FileKind::Shm => self.log.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
-            FileKind::Journal => match self.journal_file()? {
+            FileKind::Journal => match self.journal_file() {
                 Some(journal) => self.log.io(read_full(&journal, offset, &mut bytes))?,
                 None => 0,
             },
@@ -193,7 +193,7 @@ impl Storage {
                 .map_err(|error| self.log.errno(&error)),
             FileKind::Wal => self.log.io(self.files()?.wal().write_all_at(data, offset)),
             FileKind::Shm => self.log.io(self.files()?.shm().write_all_at(data, offset)),
-            FileKind::Journal => match self.journal_file()? {
+            FileKind::Journal => match self.journal_file() {
                 Some(journal) => self.log.io(journal.write_all_at(data, offset)),
                 None => Err(Errno(libc::ENOENT)),
             },
@@ -209,7 +209,7 @@ impl Storage {
                 .map_err(|error| self.log.errno(&error)),
             FileKind::Wal => self.log.io(self.files()?.truncate_wal(len)),
             FileKind::Shm => self.log.io(self.files()?.shm().set_len(len)),
-            FileKind::Journal => match self.journal_file()? {
+            FileKind::Journal => match self.journal_file() {
                 Some(journal) => self.log.io(journal.set_len(len)),
                 None => Err(Errno(libc::ENOENT)),
             },
@@ -226,7 +226,7 @@ impl Storage {
             }
             FileKind::Wal => self.store.handles().wal_len().map_err(|error| self.log.errno(&error)),
             FileKind::Shm => self.store.handles().shm_len().map_err(|error| self.log.errno(&error)),
-            FileKind::Journal => match self.journal_file()? {
+            FileKind::Journal => match self.journal_file() {
                 Some(journal) => of(&journal),
                 None => Err(Errno(libc::ENOENT)),
             },
@@ -237,12 +237,12 @@ impl Storage {
         self.store.files().map_err(|error| self.log.errno(&error))
     }
 
-    fn journal_file(&self) -> Result<Option<Arc<File>>, Errno> {
-        Ok(self.store.rollback_journal().file())
+    fn journal_file(&self) -> Option<Arc<File>> {
+        self.store.rollback_journal().file()
     }
 
     pub(super) fn journal_exists(&self) -> bool {
-        self.store.rollback_journal().file().is_some()
+        self.journal_file().is_some()
     }
 
     /// Whether there is a journal with a header that SQLite would play back.

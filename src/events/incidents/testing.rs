@@ -10,6 +10,9 @@ pub fn spans(list: &List) -> Vec<(&str, i64, Option<i64>)> {
 }
 
 /// The status of n1 with these problems, in which the application web has this state.
+///
+/// # Panics
+/// No application can have that state.
 pub fn status(problems: &[(ProblemKind, &str)], state: &str) -> Status {
     let member = |id| json!({"id": id, "name": format!("n{id}"), "address": "", "role": "voter", "reachable": true});
     let web = json!({

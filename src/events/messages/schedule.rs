@@ -140,8 +140,10 @@ mod tests {
 
         fn note(&mut self, kind: IncidentKind, level: SafetyLevel) {
             let incident = Incident { level, ..Incident::new(kind, "web", "", self.now_ms, "n1") };
-            self.list
-                .merge([Entry { index: Some(self.now_ms as u64), ..incident.momentary().into() }]);
+            self.list.merge([Entry {
+                index: Some(self.now_ms.cast_unsigned()),
+                ..incident.momentary().into()
+            }]);
         }
 
         fn stop(&mut self, name: &str) {

@@ -8,6 +8,7 @@ mod spool;
 mod stage;
 mod state;
 mod stored;
+mod stored_draft;
 mod unseen;
 
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ pub use draft::{Draft, DraftDirectory, LOCAL};
 pub use sent::{Sending, Sent, SentBlock};
 pub use stage::{Failure, Stage};
 pub use state::{Change, DraftState, Opener, Origin, Sharing};
-pub use stored::StoredDraft;
+pub use stored_draft::StoredDraft;
 
 /// The writer's lock of an [`OpenFile`]. A function that needs the content to stay as it is takes this.
 pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;

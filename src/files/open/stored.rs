@@ -1,48 +1,14 @@
 //! The bytes of a [`DraftState`] in a spool or a slot.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 
-use serde::{Deserialize, Serialize};
-
-use super::stage::{Failure, Stage};
-use super::state::{Change, DraftState, Edits, Opener, Origin, Sharing, Users};
+use super::stage::Failure;
+use super::state::{DraftState, Origin, Users};
+use super::stored_draft::StoredDraft;
 use crate::old_formats;
-use crate::tables::Entry;
 
 const VERSION: u8 = 2;
-
-/// As postcard. A node may go back to the release before, which reads the fields before `version` and ignores the rest.
-#[derive(Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
-pub struct StoredDraft {
-    pub entry: Entry,
-    pub base_size: u64,
-    pub change: Change,
-    pub handles: BTreeMap<u64, bool>,
-    is_overdue: bool,
-    is_nameless: bool,
-    is_fenced: bool,
-    last_append: u64,
-    pub openers: BTreeMap<u64, Opener>,
-    pub path: Vec<u8>,
-    has_lost_writes: bool,
-    pub edits: Edits,
-    has_new_permissions: bool,
-    has_found_no_room: bool,
-    has_new_name: bool,
-    version: u8,
-    sharing: Sharing,
-}
-
-impl StoredDraft {
-    fn stage(&self) -> Stage {
-        let failure = if self.has_found_no_room { Failure::NoRoom } else { Failure::Other };
-        let stage = if self.is_overdue { Stage::Overdue(failure) } else { Stage::Live };
-        let stage = if self.is_fenced { stage.fenced() } else { stage };
-        if self.is_nameless { stage.removed() } else { stage }
-    }
-}
 
 pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
     let DraftState { entry, base_size, change, stage, handles, last_append, users, edits, .. } =
@@ -97,6 +63,8 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::open::stage::Stage;
+    use crate::open::state::{Change, Sharing};
 
     /// File 5, "f", mode 0o644, 3 bytes, version 9, rewritten through handle 2. The flags say overdue, nameless, fenced.
     fn head(flags: [u8; 3]) -> Vec<u8> {

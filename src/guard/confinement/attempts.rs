@@ -85,7 +85,7 @@ fn filter() -> Vec<sock_filter> {
             ],
             Effect::Always(_) => vec![notify],
         };
-        program.push(jump(libc::BPF_JEQ, call.number as u32, 0, body.len() as u8));
+        program.push(jump(libc::BPF_JEQ, call.number.cast_unsigned() as u32, 0, body.len() as u8));
         program.extend(body);
     }
     program.push(allow);

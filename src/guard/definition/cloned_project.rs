@@ -28,7 +28,8 @@ pub(super) struct ProjectCloner<'a> {
 fn escape_of(service: &Service) -> Option<&'static str> {
     let is_foreign = |mode: &str| mode == "host" || mode.starts_with("container:");
     let shares = |key| service.rest.get(key).and_then(Value::as_str).is_some_and(is_foreign);
-    let mut sources = service.volumes.iter().filter_map(|entry| entry.bind_source());
+    let mut sources =
+        service.volumes.iter().filter_map(crate::compose::config::Volume::bind_source);
     if service.privileged || service.has_docker_socket() || shares("pid") {
         Some("controls its machine")
     } else if sources.any(|it| {

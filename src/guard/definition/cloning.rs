@@ -114,7 +114,7 @@ impl CloneWishes {
         let is_project = original.project.is_some();
         if original.origin.is_some() {
             usage("a clone cannot be cloned; clone its original".into())
-        } else if !is_project && !(self.image.is_empty() && self.without.is_empty()) {
+        } else if !is_project && (!self.image.is_empty() || !self.without.is_empty()) {
             usage("--image and --without are only for a Compose project".into())
         } else if original.command.is_empty() && !self.command.is_empty() {
             usage("only the clone of a command takes another command".into())
@@ -172,9 +172,9 @@ impl Cloning {
                 return usage(format!("the project has no service {service:?}"));
             }
         }
-        config
-            .iter_mut()
-            .for_each(|it| it.services.retain(|name, _| !wishes.without.contains(name)));
+        if let Some(it) = &mut config {
+            it.services.retain(|name, _| !wishes.without.contains(name));
+        }
         let mut ports = wishes.ports(served.clone(), config.as_ref())?;
         let mut to: Vec<_> = free_ports.take(ports.len()).collect();
         if wishes.allow_outbound && config.is_none() {
@@ -265,9 +265,9 @@ impl Cloning {
         for service in config.services.values_mut() {
             service.depends_on.retain(|name, _| !wishes.without.contains(name));
         }
-        observed
-            .iter_mut()
-            .for_each(|it| it.ports.retain(|name, _| config.services.contains_key(name)));
+        if let Some(it) = observed {
+            it.ports.retain(|name, _| config.services.contains_key(name));
+        }
         self.notes = cloner.change(&mut config)?;
         // A choice about what no service has any more would be refused as a typing error.
         let is_used = |choice: &PathBuf| {

@@ -267,7 +267,9 @@ impl Installation {
                 Project::remove_resources(project.name())?;
             }
         }
-        new.iter().for_each(|new| local_images::pass_on_names(old, new));
+        if let Some(new) = &new {
+            local_images::pass_on_names(old, new);
+        }
         Ok(())
     }
 

@@ -39,7 +39,7 @@ fn change_record(
 /// Notes the images of a definition that is or was installed, so that they are removed in the end.
 pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
     change_record(installation, |all| {
-        all.extend(definition.images().map(|it| it.reference.clone()))
+        all.extend(definition.images().map(|it| it.reference.clone()));
     })
 }
 

@@ -112,7 +112,7 @@ impl Observation {
         let mut seen = Self { observed: last.cloned().unwrap_or_default(), ..Self::default() };
         match &mut settings.workload {
             Workload::Command(_) if is_new && settings.user.is_none() => {
-                settings.user = owner_of_data(settings)?
+                settings.user = owner_of_data(settings)?;
             }
             Workload::Command(_) => {}
             Workload::Units { units, is_derived } => {

@@ -78,12 +78,13 @@ fn kept_settings(printed: &str) -> String {
         }
         let (prefixes, rest) =
             value.split_at(value.len() - value.trim_start_matches(['-', '@', ':', '+']).len());
-        kept += &match key {
+        let line = match key {
             "BindPaths" => format!("BindReadOnlyPaths={value}\n"),
             // Both prefixes mean root, but the first one also lifts the sandbox.
             _ if key.starts_with("Exec") => format!("{key}={}{rest}\n", prefixes.replace('+', "!")),
             _ => format!("{key}={value}\n"),
         };
+        kept.push_str(&line);
     }
     kept
 }

@@ -108,7 +108,9 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         }
         let replaced = self.1.content.lock().as_ref().map(|content| content.len() as u64);
         let meanwhile = self.1.while_sizing.lock().take();
-        meanwhile.into_iter().for_each(|run| run());
+        if let Some(run) = meanwhile {
+            run();
+        }
         replaced.map_or(size, Ok)
     }
 
@@ -144,7 +146,7 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
             let (files, owner, pid) = (Arc::clone(&self.0), writer.owner, (writer.pid)());
             return held.push(Box::new(move |verdict| match verdict {
                 Ok(()) => {
-                    files.write(kind, handle, Writer { owner, pid: &|| pid }, offset, data, reply)
+                    files.write(kind, handle, Writer { owner, pid: &|| pid }, offset, data, reply);
                 }
                 Err(error) => reply(Err(error)),
             }));

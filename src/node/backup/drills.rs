@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{ANSWER_TIMEOUT, DrillCall, DrillOrder};
+use super::peers::{ANSWER_TIMEOUT, DrillCall, DrillOrder, Stage};
 use crate::parts::Parts;
 use litefs_py_backup::{
     BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
@@ -29,20 +28,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The longest delay before a failed drill is retried.
 const RETRY_DELAY: Duration = Duration::from_mins(10);
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Stage {
-    Running,
-    Ended(Findings),
-    /// This node cannot read the leader's catalog, for this reason.
-    Impossible(String),
-}
-
-impl Stage {
-    fn impossible(why: impl std::fmt::Display) -> Self {
-        Self::Impossible(why.to_string())
-    }
-}
 
 /// Why this node cannot begin a drill.
 #[derive(Debug, thiserror::Error)]

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::drills::Stage;
 use crate::bookmarks::BookmarkError;
-use litefs_py_backup::Claim;
+use litefs_py_backup::{Claim, Findings};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRefusal, BackupStatus, Naming};
 use litefs_py_mesh::{Call, CallError, calls};
@@ -47,6 +46,21 @@ pub struct DrillOrder {
     pub claim: Claim,
     /// `None`: all databases.
     pub only: Option<BTreeSet<DatabaseName>>,
+}
+
+/// How far a test restore is.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Stage {
+    Running,
+    Ended(Findings),
+    /// This node cannot read the leader's catalog, for this reason.
+    Impossible(String),
+}
+
+impl Stage {
+    pub fn impossible(why: impl std::fmt::Display) -> Self {
+        Self::Impossible(why.to_string())
+    }
 }
 
 /// Why an exchange with other nodes about the backup failed.

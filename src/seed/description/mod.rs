@@ -185,12 +185,12 @@ impl Reader {
         let mut secrets = backup.unwrap_or_default();
         if let Some(given) = described.notify {
             self.extend(&mut config, location_of(&given), |config| {
-                config.notify.extend(given.value)
+                config.notify.extend(given.value);
             });
         }
         if let Some(given) = described.heartbeat {
             self.extend(&mut config, location_of(&given), |config| {
-                config.heartbeat = Some(given.value)
+                config.heartbeat = Some(given.value);
             });
         }
         secrets.extend(move_urls_to_files(&mut config));

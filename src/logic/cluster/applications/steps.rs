@@ -85,7 +85,9 @@ impl Applications {
         .take(step)?;
         *approval = approved;
         self.histories.insert(name.to_owned(), History { index, ..history });
-        application.iter_mut().for_each(|it| it.index = index);
+        if let Some(it) = &mut application {
+            it.index = index;
+        }
         self.by_name.extend(application.map(|it| (name.to_owned(), it)));
         Ok(())
     }

@@ -198,6 +198,28 @@ class GuardFindings:
 
 
 @dataclass(frozen=True)
+class Release:
+    """The newest release of an application. `litefs-py app history` lists all of them."""
+
+    number: int
+    kind: str
+    outcome: str
+    began_ms: int
+    ended_ms: int | None = None
+    failure: str | None = None
+
+
+@dataclass(frozen=True)
+class Operation:
+    """An addition, update, rollback or restore that is under way. `release` is the number of the one that it makes."""
+
+    release: int
+    kind: str
+    phase: str
+    trouble: str | None = None
+
+
+@dataclass(frozen=True)
 class Application:
     """A guarded application. `node` has its grant, and `standbys` could take it over. Its present definition has run on
     the machines of `proven_on`."""
@@ -216,6 +238,8 @@ class Application:
     port: int | None = None
     proven_on: list[str] = field(default_factory=list)
     machines: dict[str, GuardFindings] = field(default_factory=dict)
+    release: Release | None = None
+    operation: Operation | None = None
 
 
 @dataclass(frozen=True)
@@ -242,7 +266,7 @@ class SafetyProblem:
 
 @dataclass(frozen=True)
 class Safety:
-    """Whether the cluster would survive the loss of a machine, and is backed up. Before 0.3.0, that is unknown."""
+    """Whether the cluster would survive the loss of a machine, and is backed up."""
 
     level: Literal["safe", "unknown", "at_risk", "failing"] = "unknown"
     problems: list[SafetyProblem] = field(default_factory=list)
@@ -297,6 +321,8 @@ class Status:
     safety: Safety = field(default_factory=Safety)
     witness: Witness | None = None
     data_differences: list[DataDifference] = field(default_factory=list)
+    cluster_version: int = 4
+    unfinished_upgrade: list[str] = field(default_factory=list)
 
     @property
     def can_write(self) -> bool:
