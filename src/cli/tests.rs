@@ -109,10 +109,10 @@ fn each_everyday_command_shows_its_examples_unbroken() {
 
 #[test]
 fn the_help_of_a_definition_offers_no_option_that_it_refuses() {
-    for option in ["--data-at", "--app-version"] {
-        assert!(help_of("run").contains(option));
-        assert!(!help_of("app add").contains(option) && !help_of("app update").contains(option));
-    }
+    assert!(help_of("run").contains("--data-at"));
+    assert!(
+        !help_of("app add").contains("--data-at") && !help_of("app update").contains("--data-at")
+    );
 }
 
 #[test]

@@ -70,8 +70,10 @@ mod tests {
             "cluster: c\nnode: {id: 1, name: n1}\nmembers: []",
         )
         .unwrap();
+        let options = Options::of_texts(&texts).unwrap();
         let settings =
-            Options::of_texts(&texts).unwrap().settings("web", &command, &config).unwrap();
+            options.settings_at("web", &command, &config, "/litefs".into(), "web".into());
+        let settings = settings.map_err(|error| error.message).unwrap();
         let port = |text: &&str| {
             let address: std::net::SocketAddr = text.parse().unwrap();
             Port::new(address.ip(), address.port(), Protocol::Tcp)

@@ -187,7 +187,7 @@ impl Options {
         Ok((listen, to))
     }
 
-    fn settings_at(
+    pub(crate) fn settings_at(
         &self,
         name: &str,
         command: &[OsString],

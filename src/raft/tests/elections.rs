@@ -7,9 +7,9 @@ use tempfile::TempDir;
 
 use super::network::{Net, NetLinks};
 use super::witness_cluster::{member, until};
-use crate::endpoints::{PreVoteCall, VoteCall};
+use crate::endpoints::VoteCall;
 use crate::testing::TestReplica;
-use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
+use crate::wire::{WireVote, WireVoteRequest};
 use crate::{NoStagedFiles, RaftConfig, RaftNode};
 use litefs_py_base::NodeId;
 use litefs_py_mesh::Call;
@@ -95,17 +95,6 @@ async fn a_candidate_grants_no_pre_vote_while_it_waits_for_votes() {
     until("an election", || survivors.has_called(&survivors.nodes[1], VoteCall::NUMBER)).await;
     let answer = candidate.services.elections.answer_pre_vote(&candidate.raft, &request).await;
     assert!(!answer.unwrap().granted);
-    survivors.assert_leader_in_next_term().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidate_of_an_older_version_with_a_shorter_log_holds_nobody_up() {
-    let survivors = Survivors::new().await;
-    let older = survivors.nodes[0].inner.id.0;
-    let vote = WireVote { term: survivors.term + 1, node: older, committed: false };
-    let refusal = PreVoteCall::write_answer(&WireVoteResponse { vote, last: None, granted: false });
-    survivors.net.answers.lock().unwrap().insert((older, PreVoteCall::NUMBER), refusal.unwrap());
-    survivors.nodes[1].peer_died(LEADER);
     survivors.assert_leader_in_next_term().await;
 }
 

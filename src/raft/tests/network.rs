@@ -31,8 +31,6 @@ pub struct Net {
     pub loss: Mutex<f64>,
     /// The shortest time that a message takes.
     pub latency: Mutex<Duration>,
-    /// The answers that replace those of a node to a method.
-    pub answers: Mutex<BTreeMap<(u64, u8), Bytes>>,
     /// The next heartbeat to this node that names a previous entry is answered with a conflict.
     pub next_conflict: Mutex<Option<u64>>,
     /// Until this node leaves, no other one is elected by a timer, however slow the machine is.
@@ -53,7 +51,6 @@ impl Net {
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             loss: Mutex::new(0.0),
             latency: Mutex::default(),
-            answers: Mutex::default(),
             next_conflict: Mutex::default(),
             favourite: Mutex::default(),
             starved: Mutex::default(),
@@ -101,7 +98,7 @@ impl Net {
         if method == SampleCall::NUMBER && *self.has_empty_samples.lock().unwrap() {
             return Some(encode(&Sample { term: 0, committed: None, marks: Vec::new() }));
         }
-        self.answers.lock().unwrap().get(&(to, method)).cloned()
+        None
     }
 
     fn lost(&self) -> bool {
