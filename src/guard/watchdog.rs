@@ -77,11 +77,11 @@ pub async fn run(
     exec_socket: Option<&Path>,
     isolation: &Isolation,
 ) -> io::Result<()> {
+    // The application can run without it, for example on a full disk, and `app exec` says that it is missing.
+    let commands = exec_socket.and_then(|path| exec::listen(path).ok());
     let bridges = isolation
         .enter()
         .map_err(|error| io::Error::other(format!("the clone cannot be isolated: {error}")))?;
-    // The application can run without it, for example on a full disk, and `app exec` says that it is missing.
-    let commands = exec_socket.and_then(|path| exec::listen(path).ok());
     set_child_subreaper(Some(getpid()))?;
     // systemd and terminals signal all processes at once. The guard then stops the instance gracefully.
     let _ignored = Signals::new()?;

@@ -1,5 +1,6 @@
 //! The files as a cloned command or service sees them. The mount has only its own data, under both names, and so have the
-//! original's usual paths. The directories for sockets, temporary files, logs and caches are its own too.
+//! original's usual paths. The directories for sockets, temporary files, logs and caches are its own too. All else is
+//! read-only.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,8 +9,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, open};
-use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
+use rustix::fs::{Mode, OFlags, StatVfsMountFlags, open, statvfs};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, MountPropagationFlags, mount_bind, mount_change, mount_remount};
 use serde::{Deserialize, Serialize};
 
 use super::origin::Outbound;
@@ -17,12 +19,15 @@ use crate::places::Place;
 use crate::settings::{Settings, Workload};
 use crate::systemd::PERMITS;
 use crate::tree::remove_directory;
+use litefs_py_base::procfs::mounts;
 
 const RUN: &str = "/run";
 
 /// Each with the number of levels of directories that are made in it, because programs expect theirs to be there.
 const PRIVATE: [(&str, usize); 6] =
     [(RUN, 2), ("/tmp", 0), ("/var/tmp", 0), ("/dev/shm", 0), ("/var/log", 2), ("/var/cache", 2)];
+
+const OF_THE_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// What a service needs of the machine's `/run`. A missing one is skipped.
 const SHARED: [&str; 3] = [PERMITS, "/run/systemd/notify", "/run/systemd/journal"];
@@ -49,6 +54,20 @@ fn make_like(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
     let entries = fs::read_dir(original).into_iter().flatten().flatten();
     let mut below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     below.try_for_each(|entry| make_like(&entry.path(), &copy.join(entry.file_name()), levels))
+}
+
+/// It changes only this namespace's mount. A remount clears the restrictions that it does not name (`mount(2)`).
+fn make_read_only(point: &Path) -> rustix::io::Result<()> {
+    let present = statvfs(point).map_or(StatVfsMountFlags::empty(), |found| found.f_flag);
+    let mut flags = MountFlags::BIND | MountFlags::RDONLY;
+    flags.set(MountFlags::NOSUID, present.contains(StatVfsMountFlags::NOSUID));
+    flags.set(MountFlags::NODEV, present.contains(StatVfsMountFlags::NODEV));
+    flags.set(MountFlags::NOEXEC, present.contains(StatVfsMountFlags::NOEXEC));
+    match mount_remount(point, flags, "") {
+        // Another mount hides it, or it is another user's FUSE mount, so the clone cannot reach it either.
+        Err(Errno::NOENT | Errno::INVAL | Errno::ACCESS) => Ok(()),
+        remounted => remounted,
+    }
 }
 
 impl View {
@@ -131,6 +150,19 @@ impl View {
         let sources = opened.collect::<io::Result<Vec<_>>>()?;
         self.binds.keys().zip(&sources).try_for_each(|(path, source)| {
             mount_bind(format!("/proc/self/fd/{}", source.as_raw_fd()), path).map_err(about(path))
-        })
+        })?;
+        // On a `dev` cluster, the clone shares /tmp, which may be on any mount.
+        if !self.is_own(Path::new("/tmp")) {
+            return Ok(());
+        }
+        // Landlock would refuse these writes too, but a kernel may lack it.
+        let is_open = |point: &Path| {
+            self.binds.keys().any(|path| point.starts_with(path))
+                || OF_THE_KERNEL.iter().any(|path| point.starts_with(path))
+        };
+        let points = mounts()?.into_iter().map(|mount| mount.point);
+        points
+            .filter(|point| !is_open(point))
+            .try_for_each(|point| make_read_only(&point).map_err(about(&point)))
     }
 }
