@@ -179,6 +179,7 @@ def test_an_application_is_moved_stopped_started_and_restored(cluster, visit, tm
             expect(ask(page, "Restore shop", at=before)).to_contain_text("take that back")
             expect(visit(first).locator("#last-restore")).to_contain_text("take that back")
         assert guards[0].get("/count")["count"] == 2
+        page.keyboard.press("Escape")
         card.get_by_text("Releases").first.click()
         releases = part(card, "release-list").locator("li")
         expect(releases).to_contain_text(
