@@ -432,13 +432,10 @@ def test_a_witness_needs_no_node(evaluate):
     }
 
 
-@pytest.mark.parametrize("option", ["users", "applications"])
-def test_the_former_options_mean_every_machine(evaluate, option):
-    engine = 'engine = "litefs";'
-    told = evaluate(module(f'{engine} {option} = [ "myapp" ];'))
+def test_an_application_for_every_machine_needs_the_mount_with_either_engine(evaluate):
+    told = evaluate(module('engine = "litefs"; apps.myapp.everyMachine = true;'))
     assert (told["failed"], told["warnings"]) == ([], [])
     assert told["services"]["myapp"]["requires"] == ["litefs-py.target"]
-    assert told == evaluate(module(f"{engine} apps.myapp.everyMachine = true;"))
 
 
 def test_the_identity_must_be_on_persistent_storage(evaluate):

@@ -198,8 +198,11 @@ def test_nixos_machines_have_the_same_tools_as_debian_machines():
 
 
 def test_the_module_and_the_guard_agree_on_what_belongs_to_the_machine():
-    of_the_guard = list_after("const OF_THE_MACHINE: [&str; ", "src/guard/places.rs")
-    wanted = [word.strip('",') for word in of_the_guard]
+    wanted = [
+        word.strip('",')
+        for kind in ("DIRECTORIES", "FILES")
+        for word in list_after(f"const {kind}_OF_THE_MACHINE: [&str; ", "src/guard/places.rs")
+    ]
     assert list_after("ofTheMachine =", "nixos/modules/units.nix") == wanted
 
 
