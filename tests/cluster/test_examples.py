@@ -45,7 +45,7 @@ BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page
 
 # Blocks are identified by how they begin.
 SHOWN = [
-    *("clients", "litefs-py: cluster", "event: position"),
+    *("clients", "litefs-py: cluster", "event: position", "[app] At risk"),
     *("application (anything", "data_dir/", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {

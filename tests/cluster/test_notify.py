@@ -67,6 +67,7 @@ def test_ntfy_and_a_chat_hear_once_of_a_lost_leader_and_of_its_return(cluster, t
             said = re.findall(
                 rf"(Since|This is over).*: {lost.name}: it cannot be", "\n".join(texts)
             )
+            assert len(said) == len(set(said)), said
             return said == ["Since", "This is over"]
 
         wait_for(lambda: about_loss(one["message"] for one in messages()), LONG, "ntfy")

@@ -36,13 +36,20 @@ pub struct Entry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Told {
-    /// A message is owed, even if the incident ends before one arrives.
-    Owed,
+    /// A message is owed, even if the incident ends before one arrives. A node last began to send it at this time.
+    Owed(i64),
     Begun(SafetyLevel),
+    /// The same for the message of its end.
+    EndOwed(i64),
     Ended,
 }
 
 impl Told {
+    /// A node begins to send a message about this incident.
+    pub fn attempt(incident: &Incident, now_ms: i64) -> Self {
+        if incident.is_open() { Self::Owed(now_ms) } else { Self::EndOwed(now_ms) }
+    }
+
     /// What a receiver knows after a message about this incident.
     pub fn all_of(incident: &Incident) -> Self {
         if incident.is_open() { Self::Begun(incident.level) } else { Self::Ended }
@@ -212,7 +219,7 @@ mod tests {
             entry.told.insert("phone".to_owned(), told);
             entry
         };
-        let stale = list([told(entry("n2", 10, None), Told::Owed)]);
+        let stale = list([told(entry("n2", 10, None), Told::Owed(15))]);
         let leader = list([told(entry("n2", 10, Some(20)), Told::Ended), entry("n2", 30, None)]);
         let mut apart = list([entry("n2", 12, Some(22)), entry("n3", 12, None)]);
         apart.merge([told(entry("n2", 31, None), Told::Begun(SafetyLevel::AtRisk))]);

@@ -10,6 +10,9 @@ use litefs_py_base::engine::{SafetyLevel, Status};
 /// How long something that happened at one moment stays news. Within this time, a repetition of it is none.
 const NEWS_MS: i64 = 10 * 60_000;
 
+/// How long a delivery may take until every node knows its outcome. A node that has lost the leadership finishes its own.
+const ATTEMPT_MS: i64 = 12_000;
+
 /// What the node that speaks knows.
 pub struct Situation<'a> {
     pub status: &'a Status,
@@ -45,7 +48,9 @@ impl Situation<'_> {
         may_tell
             && match entry.told.get(id) {
                 Some(Told::Ended) => false,
-                Some(Told::Owed) => true,
+                Some(Told::Owed(at_ms) | Told::EndOwed(at_ms)) => {
+                    distance_ms(self.now_ms, *at_ms) >= ATTEMPT_MS
+                }
                 Some(Told::Begun(level)) => {
                     !incident.is_open()
                         || (incident.level == SafetyLevel::Failing && *level < incident.level)
@@ -79,7 +84,7 @@ impl Situation<'_> {
 }
 
 /// The entries with the note that a receiver is owed their message, or has got it.
-pub fn with_told(entries: &[Entry], id: &str, told: fn(&Incident) -> Told) -> Vec<Entry> {
+pub fn with_told(entries: &[Entry], id: &str, told: impl Fn(&Incident) -> Told) -> Vec<Entry> {
     let note = |entry: &Entry| Entry {
         told: [(id.to_owned(), told(&entry.incident))].into(),
         ..entry.clone()
@@ -120,7 +125,7 @@ mod tests {
                 let situation = Situation { status, list: &self.list, voice, now_ms };
                 self.has_called_heartbeat |= situation.allows_heartbeat();
                 let due = situation.due("phone", Duration::from_secs(30));
-                self.list.merge(with_told(&due, "phone", |_| Told::Owed));
+                self.list.merge(with_told(&due, "phone", |one| Told::attempt(one, now_ms)));
                 if self.is_heard && !due.is_empty() {
                     self.list.merge(with_told(&due, "phone", Told::all_of));
                     let sign = |one: &Incident| if one.is_open() { '+' } else { '-' };
@@ -177,7 +182,15 @@ mod tests {
         leader.sees(40, &[(BackupFailing, "s3")]);
         leader.sees(60, &[]);
         leader.is_heard = true;
-        assert_eq!(leader.sees(100, &[]), ["100 -s3"]);
+        assert_eq!(leader.sees(100, &[]), ["102 -s3"]);
+    }
+
+    #[test]
+    fn a_message_that_may_still_be_on_its_way_is_not_sent_again() {
+        let mut leader = Leader { is_heard: false, ..Leader::new() };
+        leader.sees(31, &[(BackupFailing, "s3")]);
+        leader.is_heard = true;
+        assert_eq!(leader.sees(100, &[(BackupFailing, "s3")]), ["42 +s3"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Sends the messages that are due, and calls the heartbeat's URL.
 //!
-//! That a receiver has got a message is a part of the history, so the next node that speaks does not repeat it. Only a
+//! That a message is on its way, or has arrived, is a part of the history, so the next node that speaks does not repeat it. Only a
 //! node that dies between the receiver's answer and the next exchange causes a second one.
 
 use std::collections::BTreeSet;
@@ -114,7 +114,7 @@ impl Notifier {
                     Situation { status, list, voice, now_ms }.due(&channel.id(), receiver.after);
                 let due = without_own_failure(due, channel);
                 if !due.is_empty() {
-                    list.merge(with_told(&due, &channel.id(), |_| Told::Owed));
+                    list.merge(with_told(&due, &channel.id(), |one| Told::attempt(one, now_ms)));
                     let message =
                         Message::of(due.iter().map(|one| one.incident.clone()).collect(), status);
                     let told = with_told(&due, &channel.id(), Told::all_of);
