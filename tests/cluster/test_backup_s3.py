@@ -1,5 +1,6 @@
 """Backups to a real S3 server that is killed, full, slow or overloaded, or denies access."""
 
+import re
 import ssl
 import sys
 import threading
@@ -80,12 +81,19 @@ def test_s3_refusals_come_with_advice(node, s3):
 
 
 def test_a_change_takes_few_requests_and_an_idle_database_none(node, db, s3, relay):
+    def has_settled():
+        """a file, a moment and the head"""
+        puts = "\n".join(path for method, path in list(relay.requests) if method == "PUT")
+        return re.search(r"\.ltx.*/moments/[^\n]*\n[^\n]*/head$", puts, re.DOTALL)
+
     node.sql(db, WAL, TABLE)
     with backing_up([node], s3.target(f"backups/{db}", relay.server_port), interval="100ms"):
         back_up(node)
-        relay.requests.clear()
-        node.sql(db, ROWS)
-        wait_for(lambda: any("/head" in path for _, path in relay.requests), 30)
+        # The requests of the first change can mix with the last ones of the backup before it.
+        for _ in range(2):
+            relay.requests.clear()
+            node.sql(db, ROWS)
+            wait_for(has_settled, 30)
         before = list(relay.requests)
         # The file, the claim and the moment. When no more changes come, the claim and the head.
         assert [method for method, _ in before][-7:] == ["PUT", *["GET", "GET", "PUT"] * 2]
@@ -312,7 +320,9 @@ def test_a_restore_does_not_wait_for_a_wrong_target(s3, relay, tmp_path):
         assert "keeps trying" not in refusal(done)
 
 
-def test_a_repeated_restore_starts_the_application_that_it_stopped(photos, s3, relay, tmp_path):
+def test_the_cluster_starts_the_application_that_a_killed_restore_has_stopped(
+    photos, s3, relay, tmp_path
+):
     node, released = photos[0], threading.Event()
     with running(node, "shop"), backing_up([node], s3.target("backups/shop", relay.server_port)):
         back_up(node)
@@ -327,18 +337,24 @@ def test_a_repeated_restore_starts_the_application_that_it_stopped(photos, s3, r
             node.config,
         ]
 
+        def phase():
+            return status_of(node, "shop").get("operation", {}).get("phase")
+
         def holds_while_stopped(_):
-            if status_of(node, "shop").get("state") == "stopped":
+            if phase() == "paused":
                 released.wait()
 
         relay.is_refused = holds_while_stopped
         first = spawn(*command, log=tmp_path / "log")
         try:
-            wait_for_state(node, "shop", "stopped")
+            wait_for(lambda: phase() == "paused", 30, "the stop")
         finally:
             first.kill()
             end_process(first)
             released.set()
+        wait_for(lambda: phase() is None, 60, "the way back")
+        wait_for_state(node, "shop", "running")
+        assert status_of(node, "shop")["release"]["outcome"] == "taken_back"
         assert "shop is running" in run(*command).stderr
         run(PROGRAM, "app", "stop", "shop", "--config", node.config)
         wait_for_state(node, "shop", "stopped")

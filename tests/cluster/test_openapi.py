@@ -132,6 +132,8 @@ def test_responses_match_the_document(cluster, db, document, tmp_path):
     seen |= {("get", "/diverged/{id}/export"), ("delete", "/diverged/{id}")}
     # Its success is an upgrade of the connection, which the second guard of `applications` has used.
     seen.add(("post", "/applications/{name}/connections"))
+    # So is this one's, which tests/cluster/test_app_exec.py uses.
+    seen.add(("post", "/applications/{name}/commands"))
     described = {(m, path) for path, methods in document["paths"].items() for m in methods}
     assert seen == described, "each was answered with success by one of them"
 
@@ -169,10 +171,15 @@ def applications(node, cluster):
         assert node.ask("POST", path + "/connections?epoch=1", **web) == 400
         assert node.ask("POST", path + "/move?timeout=20s", {"to": "n2"}, **web) == 200
         assert node.ask("POST", path + "/move", {"to": "n3"}, **web) == 412
-        for verb in ("stop", "start"):
+        for verb in ("stop", "start", "restart"):
             assert node.ask("POST", path + f"/{verb}?timeout=20s", **web) == 200
             assert node.ask("POST", path + f"/{verb}", name="none") == 404
             assert node.ask("POST", path + f"/{verb}", by_socket=False, **web) == 403
+        begin = {"begin": {"kind": "restore", "revision": None, "software": ""}}
+        for action in (begin, {"cancel": {"why": "a test"}}):
+            step = {"worker": 1, "action": action, "ticket": None}
+            assert node.ask("POST", path + "/operation", step, **web) == 200, node.answer
+        assert node.ask("GET", path + "/history", **web) == 200
         for method in ("POST", "DELETE"):
             assert node.ask(method, "/members/{name}/drain?timeout=20s", name="n3") == 200
         assert node.ask("DELETE", path, **web) == 412

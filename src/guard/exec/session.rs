@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, ChildStdin};
 use tokio::sync::{Mutex, mpsc};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{ExecRequest, Frame, PIECE_BYTES};
 use super::likeness::Likeness;
@@ -106,11 +106,11 @@ async fn prepare(
 }
 
 /// Returns the exit code, or `None` if the client is gone.
-async fn attend(child: &mut Child, mut from: OwnedReadHalf, client: &Client) -> Option<u8> {
+async fn attend(child: &mut Child, from: &mut OwnedReadHalf, client: &Client) -> Option<u8> {
     let (stdin, stdout, stderr) = (child.stdin.take()?, child.stdout.take(), child.stderr.take());
     let (pass_on, pieces) = mpsc::channel(1);
     let until_gone = async {
-        while let Ok(Frame::Input(piece)) = Frame::read(&mut from).await {
+        while let Ok(Frame::Input(piece)) = Frame::read(from).await {
             // It fails if the command has closed its input.
             let _ = pass_on.send(piece).await;
         }
@@ -162,7 +162,15 @@ pub async fn run(running: &Running) -> io::Result<()> {
     connection.set_nonblocking(true)?;
     let (mut from, to) = UnixStream::from_std(connection)?.into_split();
     let client = Client(Mutex::new(to));
-    let Frame::Request(request) = Frame::read(&mut from).await? else {
+    serve(running, &mut from, &client).await?;
+    // The client may still be sending input. If that met a closed socket, the nodes would drop the connection, with the
+    // exit code that is on its way. The client closes it when it has the code.
+    let _ = timeout(STOP_TIME, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
+    Ok(())
+}
+
+async fn serve(running: &Running, from: &mut OwnedReadHalf, client: &Client) -> io::Result<()> {
+    let Frame::Request(request) = Frame::read(from).await? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     let marker = format!("{:032x}", rand::random::<u128>());
@@ -179,7 +187,7 @@ pub async fn run(running: &Running) -> io::Result<()> {
             return client.refuse(&format!("cannot run {program}: {error}"), code).await;
         }
     };
-    if attend(&mut child, from, &client).await.is_none() {
+    if attend(&mut child, from, client).await.is_none() {
         stop(&mut child, &marker).await;
     }
     Ok(())

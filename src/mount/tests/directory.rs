@@ -33,6 +33,12 @@ fn delete(databases: &dyn Databases, database: &str) {
 
 #[test]
 fn the_directory_lists_what_is_there() {
+    // The node switches each unused database to WAL mode, at a time of its own choice.
+    let names = |fixture: &Fixture| {
+        let mut all = names(fixture);
+        all.retain(|name| !name.ends_with("-wal") && !name.ends_with("-shm"));
+        all
+    };
     let fixture = Fixture::start();
     assert_eq!(names(&fixture), [".lag"]);
     fixture.node.commit(&name("b.db"), "CREATE TABLE t(n)");
