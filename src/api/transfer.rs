@@ -63,6 +63,7 @@ pub(super) struct BeginBody {
     bytes: u64,
     sha256: String,
     /// The database's owner and mode. The default is those of the mount's settings. LiteFS ignores this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     permissions: Option<FilePermissions>,
 }
 

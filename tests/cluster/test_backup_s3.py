@@ -84,7 +84,7 @@ def test_a_change_takes_few_requests_and_an_idle_database_none(node, db, s3, rel
     def has_settled():
         """a file, a moment and the head"""
         puts = "\n".join(path for method, path in list(relay.requests) if method == "PUT")
-        return re.search(r"\.ltx.*/moments/[^\n]*\n[^\n]*/head$", puts, re.DOTALL)
+        return re.search(r"\.ltx.*/moments/[^\n]*\n[^\n]*/head\?$", puts, re.DOTALL)
 
     node.sql(db, WAL, TABLE)
     with backing_up([node], s3.target(f"backups/{db}", relay.server_port), interval="100ms"):

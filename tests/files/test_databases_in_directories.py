@@ -153,10 +153,10 @@ def test_a_program_moves_a_database_that_it_alone_has_open(programs, program_on,
     assert sql(b, "old.db", COUNT) == "40"
 
 
-def test_the_root_directory_behaves_like_the_flat_mount(cluster, program_in, settle):
+def test_a_database_in_the_root_directory_keeps_its_mode_on_all_nodes(cluster, program_in, settle):
     a, b = (program_in(node.mount) for node in cluster.followers())
     a("write('private.db', ''); os.chmod('private.db', 0o600)")
-    for name, mode in [("new.db", 0o100660), ("private.db", 0o100600)]:
+    for name, mode in [("new.db", 0o100644), ("private.db", 0o100600)]:
         sql(a, name, TABLE)
         settle()
         assert b(f"os.stat('{name}').st_mode") == mode

@@ -5,7 +5,7 @@ import os
 import pytest
 from file_calls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 
-from harness import run, wait_for
+from harness import LONG, run, wait_for
 
 PIECE = 64 << 10
 SCRIPT = "printf '#!/bin/sh\\necho %s\\n' {} > script; chmod +x script"
@@ -59,7 +59,7 @@ def test_the_mount_honours_neither_set_user_id_nor_devices(programs):
 
 def test_a_setting_turns_execution_off(make_cluster, program_in):
     """programs-run: with `mount.exec: false` nothing on the mount is executed."""
-    (node,) = make_cluster(nodes=1, settings={"files: null": "exec: false"}).nodes
+    (node,) = make_cluster(nodes=1, settings={"exec: true": "exec: false"}).nodes
     program = program_in(node.mount)
     program.sh(SCRIPT.format("one"))
     assert program.errno("os.execv('./script', ['script'])") == "EACCES"
@@ -82,7 +82,9 @@ def test_the_root_directory_takes_an_owner_and_a_mode(cluster, settle):
         settle()
         assert rights(a, ".lag", ".primary") == own
         cluster.restart(b)
-        assert [rights(node, ".") for node in cluster.nodes] == ["1001:1002 751"] * 3
+        assert [rights(node, ".") for node in (a, b)] == ["1001:1002 751"] * 2
+        # The kernel of another node keeps the top directory's attributes for a second (`DIRECTORY_TTL`).
+        wait_for(lambda: {rights(one, ".") for one in cluster.nodes} == {"1001:1002 751"}, LONG)
     finally:
         run("chown", owner, a.mount, check=False)
         run("chmod", mode, a.mount, check=False)

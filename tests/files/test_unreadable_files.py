@@ -23,7 +23,8 @@ def blocks_of(machine):
 
 
 def status(machine):
-    return machine.ask_cli("status", check=False).stdout
+    """Each problem is on one line with its next step."""
+    return machine.ask_cli("status", check=False).stdout.replace("\n    next: ", "; ")
 
 
 @pytest.mark.parametrize("count", [3, slow(5)])

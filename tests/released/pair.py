@@ -51,9 +51,9 @@ def running(place, command):
 @contextmanager
 def guarded(place):
     """Does what the units of an added application do, because these machines have no systemd."""
-    approval = place.directory / "var/lib/litefs-py-apps/notes/approval.json"
+    approvals = place.directory / "var/lib/litefs-py/approvals.json"
     with running(place, "litefs-py app serve"):
-        wait_for(lambda: approval.exists() and approval.read_text(), 60, "the installation")
+        wait_for(lambda: approvals.exists() and "notes" in approvals.read_text(), 60, "approval")
         with running(place, "litefs-py app guard notes"):
             yield
 

@@ -21,7 +21,8 @@ WIDER = {
     # An input may accept more, but not less.
     "takes": at_least,
     "choices": lambda old, new: new is None or (old is not None and at_least(old, new)),
-    "type": lambda old, new: (old or "") in (new or ""),
+    # The type of a NixOS option may gain alternatives at the end of its innermost list.
+    "type": lambda old, new: (old or "").rstrip(")") in (new or ""),
     "required": lambda old, new: bool(old) or not new,
     # This is only shown to people.
     "called": lambda old, new: True,

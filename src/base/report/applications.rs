@@ -245,8 +245,10 @@ pub struct GuardFindings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart: Option<u32>,
     /// The revision of the definition on this machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// Clients reach the application only through the guard's ports or the floating address, so it can make them wait.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub holds_clients: bool,
 }
 

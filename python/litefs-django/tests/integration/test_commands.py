@@ -164,7 +164,7 @@ def test_backup_and_restore(migrated, tmp_path):
         assert connection.execute(users).fetchall() == []
         migrated.manage(node, "litefs_restore", "--position", said.split()[-1], "--noinput")
         assert connection.execute(users).fetchall() == [("late",)]
-        early = ["--at", "2020-01-01", "--file", str(tmp_path / "early.db")]
+        early = ["--at", "2020-01-01T00:00Z", "--file", str(tmp_path / "early.db")]
         code, said = migrated.manage(node, "litefs_restore", *early, check=False)
         assert code == 1
         assert "begins at" in said
