@@ -92,7 +92,12 @@ def test_an_application_follows_a_kill_an_update_and_a_restart_of_the_cluster(cl
     wait_for(lambda: instances(cluster), 30, "the start")
     app("remove", "web", "--yes")
     assert not instances(cluster)
-    wait_for(lambda: not list(cluster.directory.glob("n*/apps/*")), 10, "the installations to go")
+
+    def left():
+        """The installations, and the copy of the data for an update, in a directory that all applications share."""
+        return [path for path in cluster.directory.glob("n*/apps/**/*") if path.name != ".undo"]
+
+    wait_for(lambda: not left(), 10, "the installations to go")
 
 
 def test_a_command_that_fails_leaves_its_reason_in_the_log(app):

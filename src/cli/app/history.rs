@@ -5,13 +5,14 @@ use crate::operation::history;
 use crate::output::{json, print, table, utc};
 use crate::{Exit, Failure, block_on};
 use litefs_py_base::applications::ApplicationStatus;
+use litefs_py_base::date::utc_seconds;
 use litefs_py_base::releases::{Release, ReleaseHistory, ReleaseKind};
 
 /// When it began, to the second.
 fn time_of(release: &Release) -> String {
     match release.kind {
         ReleaseKind::Found => "-".to_owned(),
-        _ => crate::output::time(release.began_ms.unsigned_abs() / 1000),
+        _ => utc_seconds(release.began_ms.unsigned_abs() / 1000),
     }
 }
 
