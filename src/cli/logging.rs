@@ -65,12 +65,14 @@ fn targets(level: LogLevel) -> Targets {
     };
     let quiet = level <= LevelFilter::INFO;
     let others = if quiet { LevelFilter::ERROR.min(level) } else { level };
-    // It logs an error for each message that another node sends while this one stops.
+    // It logs an error for each message that another node sends while this one stops, and for an entry that its worker
+    // still applies then. The worker also hands each failure to the core, and the node reports why that has ended.
     let stopping = if quiet { LevelFilter::OFF } else { level };
     Targets::new()
         .with_default(level)
         .with_target("openraft", others)
         .with_target("openraft::raft::raft_inner", stopping)
+        .with_target("openraft::core::sm::worker", stopping)
 }
 
 /// systemd.exec(5): `$JOURNAL_STREAM` holds the device and inode of the journal's end of standard

@@ -109,6 +109,8 @@ def test_a_copy_for_tests_leaves_the_backup_of_the_original_alone(machines, firs
 
 def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, first, target):
     """Rule 26."""
+    # It would go on writing there, for example to note the day in the catalog.
+    first.stop()
     other, before = machines[1].init().start(), target.files()
     send_to(target, other)
     assert "another cluster" in refusal(back_up(other, check=False))
@@ -116,7 +118,7 @@ def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, 
     assert other.sql(DB, ROWS, COUNT) == [[80]]
     assert target.files() == before
     back_up(other, "--take-over")
-    first.sql(DB, "DELETE FROM t")
+    first.start().sql(DB, "DELETE FROM t")
     assert "another cluster" in refusal(back_up(first, check=False))
     assert restored_rows(target) == 80
 
