@@ -1,5 +1,6 @@
 """Backups of clusters that are lost, rolled back, recovered from one node, or have a wrong clock."""
 
+import json
 import os
 import shutil
 import signal
@@ -37,6 +38,15 @@ def first(machines, target):
     node.sql(DB, "PRAGMA journal_mode = wal", TABLE, ROWS)
     send_to(target, node)
     back_up(node)
+
+    def is_at_rest():
+        """the note of the day in the catalog, and the head at the newest moment, which follow a round later"""
+        catalog = target.directory / ".catalog"
+        summary = json.loads(max(catalog.glob("0*")).read_text())["summary"]
+        newest = max(catalog.glob("moments/*/0*")).name
+        return summary["midnight_ms"] and newest in (catalog / "head").read_text()
+
+    wait_for(is_at_rest, 30)
     return node
 
 
@@ -109,8 +119,6 @@ def test_a_copy_for_tests_leaves_the_backup_of_the_original_alone(machines, firs
 
 def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, first, target):
     """Rule 26."""
-    # It would go on writing there, for example to note the day in the catalog.
-    first.stop()
     other, before = machines[1].init().start(), target.files()
     send_to(target, other)
     assert "another cluster" in refusal(back_up(other, check=False))
@@ -118,7 +126,7 @@ def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, 
     assert other.sql(DB, ROWS, COUNT) == [[80]]
     assert target.files() == before
     back_up(other, "--take-over")
-    first.start().sql(DB, "DELETE FROM t")
+    first.sql(DB, "DELETE FROM t")
     assert "another cluster" in refusal(back_up(first, check=False))
     assert restored_rows(target) == 80
 
