@@ -170,7 +170,6 @@ def test_only_root_gives_an_operation_its_definition(shop, cluster):
     assert history(shop)["operation"] is None and outcomes(shop) == ["add passed"]
 
 
-@pytest.mark.slow
 def test_a_release_that_fails_after_its_first_check_keeps_what_clients_wrote(shop, tmp_path):
     with Customer(shop.add().port) as customer:
         words = shop.words("update", *shop.version("v2", "late", tmp_path / "now"))
@@ -188,7 +187,6 @@ def test_a_release_that_fails_after_its_first_check_keeps_what_clients_wrote(sho
     assert shop.lost(customer) == set()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_backup", [True, False])
 def test_data_that_clients_could_reach_go_back_only_when_the_operator_says_so(shop, has_backup):
     if not has_backup:
@@ -205,7 +203,6 @@ def test_data_that_clients_could_reach_go_back_only_when_the_operator_says_so(sh
     assert {customer.acknowledged[number] for number in shop.lost(customer)} == {"bad"}
 
 
-@pytest.mark.slow
 def test_without_a_backup_a_broken_update_goes_back_from_a_copy(shop):
     set_backup(shop.cluster, "[]")
     with Customer(shop.add().port) as customer:
@@ -218,7 +215,6 @@ def test_without_a_backup_a_broken_update_goes_back_from_a_copy(shop):
     assert not list(shop.cluster.directory.glob(f"n*/apps/.undo/{shop.name}"))
 
 
-@pytest.mark.slow
 def test_a_rollback_to_a_time_brings_the_release_of_that_time(shop):
     with Customer(shop.add().port) as customer:
         until_served(customer, "v1")
