@@ -1,6 +1,6 @@
 """make bench: this program beside the plain file, in one run, on one disk.
 
-    bench.py [--quick] [--rounds N] [--runs N] [PART ...]     parts: see PARTS below; default all
+    bench.py [--quick] [--rounds N] [--runs N] [--case CASE] [PART ...]     parts: see PARTS below; default all
 
 Medians and ranges as a Markdown table on stdout, every single value in tests/bench/results/<date>.json. All
 nodes and their clients share this machine: absolute figures do not travel, ratios do. Nothing is
@@ -27,10 +27,11 @@ from backup import backup
 from common import Bench, Skipped
 from counts import counts
 from deploys import deploys
-from directories import files, growth
+from directories import files, starts
 from distance import distance
 from elections import elections
 from five import five
+from growth import CASES, growth
 from guarded import guarded, pgbench, scattered
 from half_faults import half_faults
 from large import joining, large, twenty
@@ -57,7 +58,8 @@ PARTS = {
     for part in (
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
         switchover, failover, restarts, real, guarded, scattered, pgbench, adding, deploys, wear, applications, half_faults,
-        elections, peers, distance, amplification, backup, files, growth, five, witness, large, joining, twenty, litefs,
+        elections, peers, distance, amplification, backup, files, starts, five, witness, large, joining, twenty, litefs,
+        growth,
     )
 }  # fmt: skip
 
@@ -68,6 +70,10 @@ def read_options():
     parser.add_argument("--quick", action="store_true", help="3 rounds, 3 short runs, small data")
     parser.add_argument("--rounds", type=int, help="of each failover and switchover (20)")
     parser.add_argument("--runs", type=int, help="of everything else (5)")
+    parser.add_argument(
+        "--case", dest="cases", action="append", choices=CASES, help="of the part growth (all)"
+    )
+    parser.add_argument("--size", type=int, help="the smaller size of those cases (their own)")
     parser.add_argument(
         "--program", type=Path, default=SHIPPED, help="default: that of `make static`"
     )

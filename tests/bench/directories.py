@@ -153,7 +153,7 @@ def anonymous_bytes(node: Node) -> int:
     return 1024 * int(words[words.index("RssAnon:") + 1])
 
 
-def growth(bench: Bench) -> None:
+def starts(bench: Bench) -> None:
     """The start and the memory of a node, with ten times as many bytes, and with ten times as many files."""
     large_mb, count = (200, 5000) if bench.options.quick else (1000, 100_000)
     bench.needs(12e6 * large_mb)

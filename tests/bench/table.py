@@ -1,6 +1,7 @@
 """What was measured, as rows of one table, each held against what the project aims for."""
 
 from dataclasses import dataclass, field
+from itertools import groupby
 from statistics import median
 
 
@@ -66,6 +67,8 @@ class Row:
     # What the plain file's figure stands for, where it is not the same thing.
     beside: str = field(default="")
 
+    HEADINGS = ("what", "unit", "plain", "ours", "ratio", "reach", "got")
+
     def ratio(self):
         plain = median(self.plain) if self.plain else 0
         return f"{median(self.ours) / plain:.2f}" if plain else ""
@@ -88,9 +91,10 @@ class Row:
         }  # fmt: skip
 
 
-HEADINGS = ["what", "unit", "plain", "ours", "ratio", "reach", "got"]
-
-
 def markdown(rows):
-    lines = [HEADINGS, ["---"] * len(HEADINGS), *(row.cells() for row in rows)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    """One table for each kind of row."""
+    tables = []
+    for headings, group in groupby(rows, lambda row: row.HEADINGS):
+        lines = [headings, ["---"] * len(headings), *(row.cells() for row in group)]
+        tables.append("\n".join(f"| {' | '.join(line)} |" for line in lines))
+    return "\n\n".join(tables)
