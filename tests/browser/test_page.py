@@ -320,6 +320,11 @@ def test_a_hidden_page_and_an_old_one_do_not_say_safe(cluster, visit):
     page.unroute_all(behavior="wait")
 
 
+def follow(page, link):
+    """The open page removes the link's fragment at once, which `goto` can take for an interruption."""
+    page.evaluate("link => location.assign(link)", link)
+
+
 def test_a_wrong_link_is_refused_and_logging_out_ends_a_right_one(cluster, visit):
     node, other, _ = cluster.nodes
     link, foreign = (
@@ -327,16 +332,17 @@ def test_a_wrong_link_is_refused_and_logging_out_ends_a_right_one(cluster, visit
     )
     page = visit(node)
     log_out = page.get_by_role("button", name="Log out")
-    page.goto(f"{page.url}#{urlsplit(foreign).fragment}")
+    follow(page, f"{page.url}#{urlsplit(foreign).fragment}")
     expect(page.locator("#login-error")).to_contain_text("only on the node that made it")
     page.get_by_role("button", name="Cancel").click()
     expect(page.get_by_role("button", name="Log in")).to_be_visible()
     expect(log_out).to_be_hidden()
-    page.goto(link)
-    with page.expect_navigation():
+    follow(page, link)
+    expect(log_out).to_be_visible()
+    with page.expect_event("load"):
         log_out.click()
     expect(page.get_by_role("button", name="Log in")).to_be_visible()
-    page.goto(link)
+    follow(page, link)
     expect(page.locator("#login-error")).to_contain_text("until you log out")
     expect(log_out).to_be_hidden()
 
@@ -449,7 +455,8 @@ def test_on_a_new_cluster_a_login_restores_a_directory_from_a_phone(make_cluster
     expect(page.locator("#files")).to_contain_text("iB on each node")
     expect(page.locator("#doctor-node")).to_contain_text(node.name)
     assert page.locator("html").evaluate("html => html.scrollHeight") < 3000
-    page.goto(cluster.command("login", "--config", node.config).stdout.strip())
+    follow(page, cluster.command("login", "--config", node.config).stdout.strip())
+    expect(page.get_by_role("button", name="Log out")).to_be_visible()
     with backing_up(cluster.nodes, Target.in_directory(tmp_path / "backup")):
         expect(ask(page, "Back up now")).to_contain_text("has everything")
         assert "token" not in page.url

@@ -58,11 +58,13 @@ def test_the_backup_and_a_replacement_go_on_although_a_block_may_be_in_a_broken_
         invoice = upload(first, "invoice")
 
         def is_backed_up():
-            restored = sound.command("restore", "invoice", tmp_path / "restored", check=False)
-            return restored.returncode == 0
+            """A backup between the upload's open and its close has an empty file."""
+            restored = tmp_path / "restored"
+            restored.unlink(missing_ok=True)
+            done = sound.command("restore", "invoice", restored, check=False)
+            return done.returncode == 0 and restored.read_bytes() == invoice
 
         wait_for(is_backed_up, LONG, "the other file in the backup")
-        assert (tmp_path / "restored").read_bytes() == invoice
 
         first.ask_cli("member", "remove", dead.name)
         wait_for(lambda: dead.name not in first.members(), LONG, "the removal")
