@@ -19,7 +19,14 @@ def begin_upgrade(node, options=""):
 
 
 def outcome(node):
-    code = int(node.wait_until_succeeds("grep . /root/code", timeout=180))
+    def has_ended(last):
+        if last:
+            for each in filter(lambda one: one.is_up(), nodes):
+                each.log(each.execute("tail -n 3 /root/upgrade; litefs-py app list")[1])
+        return node.execute("test -s /root/code")[0] == 0
+
+    retry(has_ended, timeout_seconds=180)
+    code = int(node.succeed("cat /root/code"))
     output = node.succeed("cat /root/upgrade")
     node.log(output)
     return code, output

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from .place import CGROUPS, remove_tree
 
-# The size of the disk for everything that a machine writes, including its databases.
-DISK = "384m"
+# The size of the disk for everything that a machine writes, including its databases. After an upgrade it has two copies
+# of the unstripped program, and the node is unfit unless about a third is still free.
+DISK = "768m"
 DISK_WITH_DOCKER = "4g"
 
 

@@ -294,9 +294,12 @@ impl Machine {
             let mut own =
                 status.applications.iter().filter(|it| claim.applications.contains(&it.name));
             if let Some(application) = own.find(|it| !it.guards.contains(&self.name)) {
+                let member = status.members.iter().find(|member| member.name == self.name);
+                let fault = member.and_then(|member| member.disk.as_ref()?.fault.as_deref());
                 return Ok(Some(format!(
-                    "{} cannot run here yet; litefs-py app list says why",
-                    application.name
+                    "{} cannot run on this machine yet: {}",
+                    application.name,
+                    fault.unwrap_or("litefs-py app list says why")
                 )));
             }
             if status.drained.contains(&self.name) && !claim.was_drained {
