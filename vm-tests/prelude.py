@@ -58,10 +58,11 @@ def ready(machine, timeout=60):
 
 
 def choose_engine(machine):
-    """A newly written configuration has the default engine."""
+    """The release before has no `init --engine`, and its `join` writes no engine."""
     if ENGINE != "embedded":
         config = "/etc/litefs-py/config.yml"
-        machine.succeed(f"echo 'engine: {ENGINE}' >> {config} && sync {config}")
+        machine.succeed(f"grep -q ^engine: {config} || echo 'engine: {ENGINE}' >> {config}")
+        machine.succeed(f"sync {config}")
 
 
 def begin(machine):

@@ -148,6 +148,7 @@ in
         else
           ${program} join - --server ${lib.escapeShellArg (lib.concatStringsSep "," cfg.join.servers)} \
             --name ${lib.escapeShellArg cfg.join.name} --address ${lib.escapeShellArg cfg.join.address} \
+            --engine ${lib.escapeShellArg (cfg.settings.engine or cfg.engine)} \
             <"$CREDENTIALS_DIRECTORY/token" || true
         fi
         [ -e "$own" ] || exit 0

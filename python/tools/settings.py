@@ -39,7 +39,7 @@ def sections(name: str, schema: dict[str, Any]) -> list[str]:
     classes: list[str] = []
     fields: list[str] = []
     for key, value in schema["properties"].items():
-        inner = f"{'' if name == 'Config' else name}{key.capitalize()}"
+        inner = f"{'' if name == 'Config' else name}{key.title().replace('_', '')}"
         if value.get("type") == "object":
             classes += sections(inner, value)
             kind, default = inner, f"default_factory={inner}"

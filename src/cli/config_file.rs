@@ -22,10 +22,14 @@ pub fn load_config(path: &Path) -> Result<Config, Failure> {
         return load_own_config(path);
     }
     let own = parse_unchecked(&read_config(path)?).map_err(|error| config_failure(path, &error))?;
+    with_overrides(path, &own, &overrides)
+}
+
+fn with_overrides(path: &Path, own: &Config, overrides: &Path) -> Result<Config, Failure> {
     let mut whole = serde_json::to_value(own)
         .map_err(|error| Failure::new(Exit::Config, format!("{}: {error}", path.display())))?;
-    let settings = parse_value(&read_config(&overrides)?)
-        .map_err(|error| config_failure(&overrides, &error))?;
+    let settings =
+        parse_value(&read_config(overrides)?).map_err(|error| config_failure(overrides, &error))?;
     // A file with only comments changes nothing.
     if !settings.is_null() {
         merge(&mut whole, settings);
@@ -37,6 +41,15 @@ pub fn load_config(path: &Path) -> Result<Config, Failure> {
         }
         config_failure(format!("{} with {}", path.display(), overrides.display()).as_ref(), &error)
     })
+}
+
+/// Checks a configuration that is about to be written, together with the overrides beside its file.
+pub fn check_with_overrides(path: &Path, own: &Config) -> Result<Config, Failure> {
+    let overrides = path.with_extension("override.yml");
+    if overrides.symlink_metadata().is_err() {
+        return Ok(own.clone());
+    }
+    with_overrides(path, own, &overrides)
 }
 
 /// Reads and checks a configuration file without the overrides beside it.

@@ -15,8 +15,8 @@ use litefs_py_node::{Conversion, ConvertError, Converted, DataDirectoryError, Pa
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The engine to convert to.
-    #[arg(long, value_name = "ENGINE")]
-    to: Engine,
+    #[arg(long, value_name = "ENGINE", value_parser = super::engine::parser())]
+    to: EngineKind,
     #[command(flatten)]
     config: ConfigFile,
     /// The data directory to read. If the configuration names the old engine, the default is that engine's data
@@ -36,21 +36,10 @@ pub struct Args {
     json: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Engine {
-    /// The built-in engine.
-    Embedded,
-    /// LiteFS, run by the daemon.
-    Litefs,
-}
-
 pub fn run(args: &Args) -> Result<(), Failure> {
     let file = args.config.path()?;
     let config = load_config(&file)?;
-    let to = match args.to {
-        Engine::Embedded => EngineKind::Embedded,
-        Engine::Litefs => EngineKind::Litefs,
-    };
+    let to = args.to;
     let is_new = config.engine == to;
     let from = directory("--from", args.from.as_deref(), !is_new, &config, &file)?;
     let into = directory("--into", args.into.as_deref(), is_new, &config, &file)?;
@@ -84,10 +73,7 @@ fn directory(
             EngineKind::Litefs => config.litefs_dir(),
         }),
         (None, false) => {
-            let engine = match config.engine {
-                EngineKind::Embedded => "embedded",
-                EngineKind::Litefs => "litefs",
-            };
+            let engine = config.engine;
             let why = format!(
                 "{} has engine: {engine}, and names only the other directory; give this one with {option} DIR",
                 file.display()
@@ -137,9 +123,9 @@ fn shown(to: EngineKind, converted: &Converted) -> String {
     let head = ["DATABASE", "POSITION", ">PAGES", ">SIZE", "BEFORE", "AFTER"];
     let from = converted.from.display();
     let into = converted.into.display();
-    let (engine, key) = match to {
-        EngineKind::Embedded => ("embedded", "data_dir"),
-        EngineKind::Litefs => ("litefs", "litefs.data_dir"),
+    let key = match to {
+        EngineKind::Embedded => "data_dir",
+        EngineKind::Litefs => "litefs.data_dir",
     };
     let next = match converted.part {
         Some(Part::Founder) => {
@@ -151,7 +137,7 @@ fn shown(to: EngineKind, converted: &Converted) -> String {
         None => "",
     };
     format!(
-        "{}{from} is unchanged. To continue, set engine: {engine} and {key}: {into} in the configuration.\n{next}",
+        "{}{from} is unchanged. To continue, set engine: {to} and {key}: {into} in the configuration.\n{next}",
         table(head, &rows)
     )
 }

@@ -6,11 +6,11 @@ use std::io::{BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use super::backup::new_cluster::RestoreArgs;
-use super::config_file::load_own_config;
+use super::config_file::{check_with_overrides, load_own_config};
 use super::output::{print, tell};
 use super::{CONFIG_PATH, Exit, Failure, block_on};
 use litefs_py_base::clock::{unix_ms, unix_seconds};
-use litefs_py_base::config::{self, Config, Member, Reach};
+use litefs_py_base::config::{self, Config, EngineKind, Member, Reach};
 use litefs_py_base::text;
 use litefs_py_guard::normalize;
 use litefs_py_mesh::{
@@ -39,6 +39,10 @@ pub struct NodeSetup {
     /// The mount point, where applications find the databases.
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
+    /// The cluster's engine. `init` chooses it, and the default is `embedded`. `join` takes it from the cluster, and with
+    /// this option refuses another one.
+    #[arg(long, value_parser = super::engine::parser())]
+    engine: Option<EngineKind>,
     /// Set up a machine again that already has a node. It leaves its present cluster, but keeps its other settings. The
     /// old configuration is saved as FILE.old, and the old certificates and keys in a directory beside the new ones.
     #[arg(long)]
@@ -94,7 +98,7 @@ pub fn warn_of_flat() {
 
 /// Returns the path of the CA's key.
 pub fn found(setup: &NodeSetup, cluster: &str, backup: &RestoreArgs) -> Result<PathBuf, Failure> {
-    let mut config = setup.begin(cluster, 1, vec![setup.member(1)])?;
+    let mut config = setup.begin(cluster, 1, vec![setup.member(1)], setup.engine)?;
     config.bootstrap = true;
     let data_dir = &config.data_dir;
     let failed = |error: DataDirectoryError| {
@@ -118,7 +122,7 @@ pub fn found(setup: &NodeSetup, cluster: &str, backup: &RestoreArgs) -> Result<P
     let (key_pem, request) = request_certificate().map_err(|error| certificate(&error))?;
     let (chain_pem, _) =
         ca.sign(&setup.name, &request, tls.validity).map_err(|error| certificate(&error))?;
-    let restored = backup.download(&config)?;
+    let restored = backup.download(&check_with_overrides(&setup.config, &config)?)?;
     // This comes last, because from here on only the disk can fail.
     let kept = DataDirectory::vacate(data_dir).map_err(failed)?;
     if let Some(kept) = kept {
@@ -166,7 +170,8 @@ pub fn enter(
     servers: &[String],
 ) -> Result<Admission, Failure> {
     // Mistakes on this machine are found before the token is used.
-    setup.begin("checked", 1, vec![setup.member(1)])?;
+    let check = |engine| setup.begin("checked", 1, vec![setup.member(1)], engine).map(drop);
+    check(setup.engine)?;
     let here = |address: &str| Reach::of(address) == Reach::ThisMachine;
     if here(&setup.address) && !servers.iter().any(|server| here(server)) {
         let why = format!(
@@ -176,21 +181,44 @@ pub fn enter(
         return Err(Failure::new(Exit::Usage, why));
     }
     let (key_pem, request_pem) = request_certificate().map_err(|error| certificate(&error))?;
-    let request = JoinRequest {
+    let mut request = JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret(),
         name: setup.name.clone(),
         address: setup.address.clone(),
         request_pem,
         unix_ms: unix_ms(),
+        engine: None,
     };
-    let admission = block_on(ask_all(servers, token, &request))?;
+    let admission = loop {
+        match block_on(ask_all(servers, token, &request))? {
+            Decision::Admitted(admission) => break admission,
+            Decision::Engine(engine) => {
+                if let Some(wanted) = request.engine.or(setup.engine).filter(|it| *it != engine) {
+                    let why = format!(
+                        "the cluster has engine: {engine}, and this machine is to have engine: {wanted}; nothing was changed"
+                    );
+                    return Err(Failure::new(Exit::Config, why));
+                }
+                check(Some(engine))?;
+                request.engine = Some(engine);
+            }
+        }
+    };
     let members = admission.members.iter().map(|member| Member {
         id: member.id.0,
         name: member.name.clone(),
         address: member.address.clone(),
     });
-    let mut config = setup.begin(&admission.cluster, admission.node.0, members.collect())?;
+    let engine = request.engine.or(setup.engine);
+    let mut config =
+        setup.begin(&admission.cluster, admission.node.0, members.collect(), engine)?;
+    if request.engine.is_none() {
+        tell(&format!(
+            "the cluster is not fully upgraded, and has not named its engine; this node gets engine: {}",
+            config.engine
+        ));
+    }
     // The cluster may still go back to the release before, which needs this.
     config.mount.files = Some(true);
     let tls = config.mesh.tls.clone();
@@ -212,7 +240,7 @@ pub fn enter(
             off / 1000
         ));
     }
-    Ok(admission)
+    Ok(*admission)
 }
 
 pub fn read_token(text: &str) -> Result<JoinToken, Failure> {
@@ -242,19 +270,26 @@ fn typed_token(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<St
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
+enum Decision {
+    Admitted(Box<Admission>),
+    /// The node has to ask again, with this engine.
+    Engine(EngineKind),
+}
+
 /// Asks the nodes one after the other. The first answer counts, unless it says to try another node.
 async fn ask_all(
     servers: &[String],
     token: &JoinToken,
     request: &JoinRequest,
-) -> Result<Admission, Failure> {
+) -> Result<Decision, Failure> {
     let mut last = Failure::new(Exit::Usage, "no node to ask: --server".to_owned());
     for _ in 0..ATTEMPTS_MAX {
         for server in servers {
             match ask_to_join(server, token, request).await {
                 Ok(JoinAnswer::Admitted(admission) | JoinAnswer::AdmittedFlat(admission)) => {
-                    return Ok(*admission);
+                    return Ok(Decision::Admitted(admission));
                 }
+                Ok(JoinAnswer::Engine(engine)) => return Ok(Decision::Engine(engine)),
                 Ok(JoinAnswer::Refused(why)) => {
                     let why = format!("{server} refuses: {why}");
                     return Err(Failure::new(Exit::NoPermission, why));
@@ -282,17 +317,33 @@ async fn ask_all(
 }
 
 impl NodeSetup {
+    /// A new cluster gets the engine of `settings`. A node that joins gets that of its cluster.
     pub fn with_settings(name: String, address: String, config: PathBuf, settings: Config) -> Self {
         let settings = Some(Box::new(settings));
-        Self { name, address, config, data_dir: None, mount: None, replace: false, settings }
+        Self {
+            name,
+            address,
+            config,
+            data_dir: None,
+            mount: None,
+            engine: None,
+            replace: false,
+            settings,
+        }
     }
 
     fn member(&self, id: u64) -> Member {
         Member { id, name: self.name.clone(), address: self.address.clone() }
     }
 
-    /// The configuration to write. With `--replace`, it is based on the present one.
-    fn begin(&self, cluster: &str, id: u64, members: Vec<Member>) -> Result<Config, Failure> {
+    /// The configuration to write. With `--replace`, it is based on the present one. `engine` replaces that of the settings.
+    fn begin(
+        &self,
+        cluster: &str,
+        id: u64,
+        members: Vec<Member>,
+        engine: Option<EngineKind>,
+    ) -> Result<Config, Failure> {
         if Reach::of(&self.address) == Reach::Nobody {
             let why = format!(
                 "--address: {} is no address that others can reach; give the one that they connect to",
@@ -334,10 +385,19 @@ impl NodeSetup {
                 *set = normalize(path);
             }
         }
+        config.engine = engine.unwrap_or(config.engine);
         config.check().map_err(|error| {
             let lines: Vec<String> = error.0.iter().map(ToString::to_string).collect();
             Failure::new(Exit::Usage, lines.join("\n"))
         })?;
+        let running = check_with_overrides(&self.config, &config)?.engine;
+        if let Some(engine) = engine.filter(|engine| *engine != running) {
+            let why = format!(
+                "the cluster has engine: {engine}, and the overrides of {} say engine: {running}; nothing was changed",
+                self.config.display()
+            );
+            return Err(Failure::new(Exit::Config, why));
+        }
         Ok(config)
     }
 

@@ -20,6 +20,7 @@ mod databases;
 mod dev;
 mod diverged;
 mod doctor;
+mod engine;
 mod export;
 mod failure;
 mod files;

@@ -18,6 +18,8 @@ pub struct Admission {
     left_requests: Mutex<Vec<Reply<()>>>,
     /// The node is a learner: it replicates, and its applications only read.
     read_only: AtomicBool,
+    /// The cluster has been used with both engines, so nobody may write.
+    suspended: AtomicBool,
 }
 
 impl Admission {
@@ -35,8 +37,16 @@ impl Admission {
         self.read_only.swap(read_only, Ordering::AcqRel)
     }
 
+    pub fn suspend(&self) {
+        self.suspended.store(true, Ordering::Release);
+    }
+
+    pub fn resume(&self) {
+        self.suspended.store(false, Ordering::Release);
+    }
+
     pub fn is_read_only(&self) -> bool {
-        self.read_only.load(Ordering::Acquire)
+        self.read_only.load(Ordering::Acquire) || self.suspended.load(Ordering::Acquire)
     }
 
     /// Whether no new write transaction may begin.

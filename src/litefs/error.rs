@@ -20,8 +20,8 @@ pub enum LeaseError {
     LogNotApplied,
     #[error("the change of the lease timed out after {0:?}")]
     Timeout(Duration),
-    #[error("{member} does not run `engine: litefs`: all members must use the same engine")]
-    Unsupported { member: String },
+    #[error(transparent)]
+    Refused(#[from] Refused),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]

@@ -14,7 +14,7 @@ use litefs_py_mesh::{Call, calls};
 pub const LITEFS_METHOD: u8 = HelloCall::NUMBER;
 
 calls! {
-    /// Is LiteFS your engine?
+    /// Is LiteFS your engine? Only the release before asks this.
     pub HelloCall = 90: Json<()> as "Hello" => Json<()>;
     /// To the leader: change the lease.
     pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), Refused>>;

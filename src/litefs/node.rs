@@ -22,6 +22,7 @@ use super::settings::Settings;
 use super::tunnel::Tunnels;
 use super::wal_indexes::WalIndexes;
 use litefs_py_base::NodeId;
+use litefs_py_base::config::EngineKind;
 use litefs_py_logic::cluster::Lease;
 use litefs_py_mesh::Mesh;
 use litefs_py_raft::RaftNode;
@@ -90,10 +91,6 @@ pub struct LeaseState {
     /// Sessions for which the lease was requested. The log may have granted it although LiteFS was
     /// told otherwise.
     pub requested: Mutex<BTreeSet<String>>,
-    /// Members that are known to support leases.
-    pub supporters: Mutex<BTreeSet<NodeId>>,
-    /// Why the lease cannot be used at all.
-    pub failure: Mutex<Option<String>>,
 }
 
 /// To which primary LiteFS may attach, and what was set aside for that.
@@ -165,6 +162,11 @@ impl Litefs {
         let membership = self.raft.membership();
         let membership = membership.borrow();
         membership.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
+    /// Whether the log allows LiteFS to write. It does not once another engine has been used too.
+    pub(super) fn has_engine(&self) -> bool {
+        self.raft.state().engine().admits(EngineKind::Litefs)
     }
 
     /// Whether so few voters can be reached that nothing can be committed.
@@ -250,11 +252,10 @@ impl Litefs {
         status.positions
     }
 
-    /// Why LiteFS does not run here, and why the lease cannot be used. Empty if all is well.
+    /// Why LiteFS does not run here. Empty if all is well.
     #[must_use]
     pub fn troubles(&self) -> Vec<String> {
-        let troubles = [self.lease.failure.lock().clone(), self.process.failure.lock().clone()];
-        troubles.into_iter().flatten().collect()
+        self.process.failure.lock().iter().cloned().collect()
     }
 
     /// Databases that were set aside since the start.

@@ -40,10 +40,7 @@ impl Membership {
         }
         let admitted = timeout(JOIN_TIMEOUT, self.let_in(&request)).await;
         match admitted.unwrap_or_else(|_| Err(unavailable("not decided in time; try again"))) {
-            Ok(admission) => {
-                tracing::info!(name = request.name, node = %admission.node, "admitted a new node");
-                JoinAnswer::Admitted(Box::new(admission))
-            }
+            Ok(answer) => answer,
             Err(MemberRefusal::NoLeader(why) | MemberRefusal::Unavailable(why)) => {
                 JoinAnswer::Retry(why)
             }
@@ -54,7 +51,8 @@ impl Membership {
         }
     }
 
-    async fn let_in(&self, request: &JoinRequest) -> Result<Admission, MemberRefusal> {
+    async fn let_in(&self, request: &JoinRequest) -> Result<JoinAnswer, MemberRefusal> {
+        let engine = self.engine_to_confirm().await;
         let _one_change = self.busy.lock().await;
         let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
@@ -64,6 +62,9 @@ impl Membership {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
         litefs_py_base::config::check_member(&request.name, &request.address)?;
+        if let Some(engine) = engine?.filter(|engine| request.engine != Some(*engine)) {
+            return Ok(JoinAnswer::Engine(engine));
+        }
         let authority = self.authority().await?;
         let ca = ca_of(&authority)?;
         let validity = self.certificates.validity();
@@ -109,14 +110,15 @@ impl Membership {
             name: member.name,
             address: member.address,
         });
-        Ok(Admission {
+        tracing::info!(name = request.name, %node, "admitted a new node");
+        Ok(JoinAnswer::Admitted(Box::new(Admission {
             cluster: self.config.cluster.clone(),
             node,
             chain_pem,
             ca_pem: authority.trusted_pem(),
             members: members.collect(),
             unix_ms: unix_ms(),
-        })
+        })))
     }
 
     /// On the leader: signs a new certificate for a member whose own expires soon.

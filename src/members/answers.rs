@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::endpoints::{
-    AdministerCall, HandOverCall, HereCall, HistoryCall, IdentityCall, JoinCall, LeaveCall,
-    MembersCall, ProposeCall, RenewCall, SwitchoverCall, WaitingCall, WitnessCall,
+    AdministerCall, EngineCall, HandOverCall, HereCall, HistoryCall, IdentityCall, JoinCall,
+    LeaveCall, MembersCall, ProposeCall, RenewCall, SwitchoverCall, WaitingCall, WitnessCall,
 };
 use super::membership::Membership;
 use super::proposing::propose_here;
@@ -17,7 +17,7 @@ use litefs_py_mesh::{Call, HandlerError};
 
 impl Membership {
     /// The numbers of the calls that [`Membership::answer`] answers.
-    pub const METHODS: [u8; 13] = [
+    pub const METHODS: [u8; 14] = [
         SwitchoverCall::NUMBER,
         AdministerCall::NUMBER,
         IdentityCall::NUMBER,
@@ -31,6 +31,7 @@ impl Membership {
         HandOverCall::NUMBER,
         HistoryCall::NUMBER,
         ProposeCall::NUMBER,
+        EngineCall::NUMBER,
     ];
 
     /// Answers another node.
@@ -85,6 +86,7 @@ impl Membership {
                 let change = ProposeCall::read_request(request)?;
                 ProposeCall::write_answer(&propose_here(&self.raft, change).await)
             }
+            EngineCall::NUMBER => EngineCall::write_answer(&self.config.engine),
             _ => Err(HandlerError::UnknownMethod(method)),
         }
     }

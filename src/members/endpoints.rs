@@ -8,6 +8,7 @@ use super::certificates::Shown;
 use super::proposing::ChangeFailure;
 use super::roster::Known;
 use litefs_py_base::NodeId;
+use litefs_py_base::config::EngineKind;
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_logic::cluster::{Change, Registration};
@@ -40,6 +41,8 @@ calls! {
     pub HistoryCall = 81: Postcard<()> => Json<Report>;
     /// Put this change into the log, and answer with an index at which it is applied.
     pub ProposeCall = 100: Postcard<Change> => Postcard<Result<u64, ChangeFailure>>;
+    /// Which engine do you run?
+    pub EngineCall = 135: Postcard<()> => Json<EngineKind>;
 }
 
 /// What a leader tells the others before it hands over.
@@ -84,6 +87,7 @@ mod tests {
         let members = r#"{"members":{"1":{"name":"a","address":"a:1"}},"voters":[1],"index":7,"removed":{"2":"b"}}"#;
         MembersCall::assert_wire(76, b"", members.as_bytes());
         HandOverCall::assert_wire(80, br#"{"term":3,"cause":"switchover","asked":"me"}"#, b"");
+        EngineCall::assert_wire(135, b"", br#""litefs""#);
         HistoryCall::assert_wire(81, b"", br#"{"leading":3,"changes":[]}"#);
     }
 }

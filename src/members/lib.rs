@@ -17,6 +17,7 @@ mod caretaker;
 mod certificates;
 mod commit_pause;
 mod endpoints;
+mod engine;
 mod founding;
 mod group;
 mod history;
@@ -43,6 +44,7 @@ mod witness;
 
 pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tell_mesh};
 pub use certificates::Certificates;
+pub use engine::OtherEngine;
 pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
 pub use group::NodeGroup;
 pub use history::History;

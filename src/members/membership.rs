@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::certificates::{Certificates, Shown};
 use super::endpoints::IdentityCall;
+use super::engine::OtherEngine;
 use super::leaders::Leaders;
 use super::peers::Peers;
 use super::roster::{Known, Roster};
@@ -57,6 +58,7 @@ pub struct Membership {
     pub(super) me: NodeId,
     /// The configuration that this node was started with.
     pub(super) config: Config,
+    pub(super) peers: Peers,
     pub(super) mesh: Mesh,
     pub(super) raft: Arc<RaftNode>,
     pub(super) leaders: Arc<Leaders>,
@@ -71,6 +73,8 @@ pub struct Membership {
     pub(super) wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
     /// Set to the reason when this node is removed from the cluster.
     pub(super) removed: watch::Sender<Option<String>>,
+    /// Set when the cluster turns out to have another engine.
+    pub(super) other_engine: watch::Sender<Option<OtherEngine>>,
 }
 
 #[allow(clippy::needless_pass_by_value)] // for `map_err`
@@ -97,6 +101,7 @@ impl Membership {
         Arc::new(Self {
             me: peers.me(),
             config,
+            peers: peers.clone(),
             mesh: peers.mesh,
             raft,
             leaders,
@@ -108,6 +113,7 @@ impl Membership {
             busy: Mutex::default(),
             wait_reasons: parking_lot::Mutex::default(),
             removed: watch::Sender::default(),
+            other_engine: watch::Sender::default(),
         })
     }
 

@@ -87,7 +87,7 @@ impl Membership {
         present: &raft::Membership,
         reasons: &mut Reasons,
     ) -> Result<bool, MemberRefusal> {
-        let mut choices = self.choices_with_quorum(present, reasons);
+        let mut choices = self.choices_with_quorum(present, reasons).await;
         while !choices.is_empty() {
             let voters = match self.first_with_blocks(&choices).await {
                 Ok(index) => choices.remove(index),
@@ -120,19 +120,20 @@ impl Membership {
     }
 
     /// The sets of voters to which the Raft log allows a change now.
-    fn choices_with_quorum(
+    async fn choices_with_quorum(
         &self,
         present: &raft::Membership,
         reasons: &mut Reasons,
     ) -> Vec<Voters> {
-        let state = self.raft.state();
         let progress = self.raft.status();
-        let mut changing = steps::changing(state.registry().nodes(), present);
+        let mut changing = steps::changing(self.raft.state().registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
             if !self.mesh.is_up(*id) {
                 reasons.insert(*id, "the leader cannot reach it".into());
             } else if !progress.has_caught_up(*id) {
                 reasons.insert(*id, "it has not caught up with the log yet".into());
+            } else if let Some(why) = self.engine_obstacle(*id).await {
+                reasons.insert(*id, why);
             }
         }
         changing.retain(|id| !reasons.contains_key(id));

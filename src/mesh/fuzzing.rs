@@ -73,8 +73,8 @@ pub fn joining(bytes: &[u8]) {
     if let Ok(token) = String::from_utf8_lossy(bytes).parse::<JoinToken>() {
         assert_eq!(token.to_string().parse(), Ok(token));
     }
-    if let Some(request) = messages::decode::<JoinRequest>(bytes) {
-        assert_eq!(messages::decode(&messages::encode(&request)), Some(request));
+    if let Some(request) = messages::decode_request(bytes) {
+        assert_eq!(messages::decode_request(&messages::encode(&request)), Some(request));
     }
     if let Some(answer) = messages::decode::<JoinAnswer>(bytes) {
         assert_eq!(messages::decode(&messages::encode(&answer)), Some(answer));
@@ -89,6 +89,7 @@ pub fn joinings() -> Vec<Vec<u8>> {
         address: "10.0.0.4:4321".into(),
         request_pem: "-----BEGIN CERTIFICATE REQUEST-----".into(),
         unix_ms: 1_700_000_000_000,
+        engine: None,
     };
     let text = format!("lfs1.{}.{}.{}", "ab".repeat(32), request.token_id, "07".repeat(16));
     let refused = JoinAnswer::Refused("no".into());

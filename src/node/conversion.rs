@@ -214,7 +214,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     check_apart(from, into)?;
     must_be_free(into, &["lock"])?;
     if config.engine == EngineKind::Litefs && config.data_dir.join("raft").exists() {
-        // LiteFS would refuse to start: the log holds databases of the embedded engine.
+        // The node would refuse to start, because its log is that of the embedded engine.
         let path = config.data_dir.clone();
         let what = "a node's log".to_owned();
         return Err(ConvertError::NotEmpty { path, what });

@@ -2,7 +2,7 @@
 
 use super::accounts::UnknownAccount;
 use super::data_directory::DataDirectoryError;
-use litefs_py_members::{DuplicateNode, TlsFileError};
+use litefs_py_members::{DuplicateNode, OtherEngine, TlsFileError};
 
 /// An error that keeps a node from starting, or stops it. Each message says what failed, on what, and what to do.
 #[derive(Debug, thiserror::Error)]
@@ -25,11 +25,8 @@ pub enum NodeError {
     Account(#[from] UnknownAccount),
     #[error(transparent)]
     Litefs(#[from] litefs_py_litefs::LitefsError),
-    #[error(
-        "{path} belongs to a cluster with the engine {found}, and the configuration says engine: {wanted}; \
-         correct it, or give the node another data_dir"
-    )]
-    OtherEngine { path: String, found: &'static str, wanted: &'static str },
+    #[error(transparent)]
+    OtherEngine(#[from] OtherEngine),
     #[error(
         "this node's data directory has no log, and its cluster was created before, with no other member that \
          is known ({remembered}): put its data back from a backup; or begin a new cluster with litefs-py \
@@ -89,7 +86,7 @@ impl NodeError {
                 DataDirectoryError::Removed { .. } | DataDirectoryError::Converting(_),
             )
             | NodeError::Account(_)
-            | NodeError::OtherEngine { .. }
+            | NodeError::OtherEngine(_)
             | NodeError::Lost { .. }
             | NodeError::Raft(litefs_py_raft::RaftError::Halted(_))
             | NodeError::Mesh(_)

@@ -200,7 +200,6 @@ async fn start(
     let raft =
         Arc::new(RaftNode::start(raft_config, mesh.clone(), recorder.clone(), staged).await?);
     group.follow(Arc::clone(&raft), &tasks);
-    litefs::check_engine(config, &directory, &raft.state())?;
     let litefs = litefs::build(config, &directory, &mesh, &raft);
 
     // The other nodes can connect from here on.
@@ -223,6 +222,7 @@ async fn start(
         Arc::clone(&databases),
         Arc::clone(&blocks),
     );
+    membership.check_engine()?;
     membership.bridge_expiry();
     members::tell_mesh(&membership);
     let arbiter = Arc::clone(&service.arbiter);
@@ -322,6 +322,7 @@ fn spawn_tasks(
     let shared = || Arc::clone(membership);
     tasks.spawn(shared().watch_for_duplicates(failure.clone()));
     tasks.spawn(shared().watch_for_newer_logs());
+    tasks.spawn(shared().follow_engine());
     tasks.spawn(members::listen_for_removal(shared()));
     tasks.spawn(shared().begin_or_fail(is_resuming, failure.clone()));
     tasks.spawn(Arc::clone(arbiter).run());

@@ -20,6 +20,7 @@ MANY = (
     "WITH RECURSIVE s(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM s WHERE k < {n}) "
     "INSERT INTO log SELECT '{who}', k FROM s"
 )
+SECTION = re.compile(r"(?m)^litefs:\n(  .*\n)+")
 
 
 def many(who, n=2000):
@@ -39,6 +40,11 @@ def set_config(node, engine, data):
     """The node has another engine, and another data directory, from its next start on."""
     file = node / "config.yml"
     text = re.sub(r"(?m)^engine: .*$", f"engine: {engine}", file.read_text())
+    # The embedded engine refuses LiteFS's settings, so they wait in a file of their own.
+    kept = node / "litefs-settings"
+    if engine == "embedded":
+        kept.write_text(SECTION.search(text)[0])
+    text = SECTION.sub("", text) + (kept.read_text() if engine == "litefs" else "")
     file.write_text(re.sub(r"(?m)^data_dir: .*$", f"data_dir: {node / data}", text))
 
 

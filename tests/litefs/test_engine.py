@@ -380,7 +380,8 @@ def test_another_engine_is_refused(cluster):
     text = config.read_text()
     cluster.kill(node, signal.SIGTERM)
     try:
-        config.write_text(text.replace("engine: litefs", "engine: embedded"))
+        other = text.replace("engine: litefs", "engine: embedded")
+        config.write_text(other.replace(f"port: {node.port}", "port: 20202"))
         ended = cluster.command("node", "--config", config, check=False, deadline=20)
         assert ended.returncode == 78, ended
         assert "belongs to a cluster with the engine litefs" in ended.stderr

@@ -146,7 +146,7 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
     half_faults = ("half_faults", chosen, f"--minutes={10 * scale}")
     plans = f"{seed}..{seed + 3 * scale}"
     upgrades = ("tests/cluster/test_rolling_upgrade.py", "tests/cluster/test_upgrade_of_mounts.py")
-    upgrade = suite(5, *upgrades)
+    upgrade = suite(5, *upgrades, "tests/litefs/test_cluster_engine.py")
     programs = "tests/sqlite_programs"
     image = [sys.executable, "images/packaging/qcow2.py"]
     compose = ("compose_failover", "compose_trials", "compose_shapes", "compose_gitea")

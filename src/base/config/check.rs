@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::parse::{ConfigError, Problem};
-use super::{BackupTarget, Config, EngineKind};
+use super::{BackupTarget, Config, EngineKind, flat};
 use crate::report::members::MemberRefusal;
 
 /// The largest transaction that is sent in the log itself. It must fit into one message between
@@ -36,6 +36,18 @@ pub const LITEFS_TTL_MIN: Duration = Duration::from_secs(1);
 /// After a primary fails, nobody can write for this long.
 pub const LITEFS_TTL_MAX: Duration = Duration::from_mins(1);
 
+/// The settings and sections that only the embedded engine uses.
+const EMBEDDED_ONLY: [&str; 8] = [
+    "backup",
+    "mount.exec",
+    "mount.passthrough",
+    "raft.staged_above",
+    "scrub_interval",
+    "wal_warn_bytes",
+    "webhooks",
+    "write",
+];
+
 impl Config {
     /// Checks that the settings fit together.
     ///
@@ -47,6 +59,7 @@ impl Config {
         check_members(self, &mut problems);
         check_paths(self, &mut problems);
         check_times(self, &mut problems);
+        check_engine(self, &mut problems);
         check_litefs(self, &mut problems);
         check_backup(self, &mut problems);
         check_webhooks(self, &mut problems);
@@ -255,10 +268,6 @@ fn check_paths(config: &Config, problems: &mut Problems) {
 
 fn check_backup(config: &Config, problems: &mut Problems) {
     let backup = &config.backup;
-    problems.unless(
-        backup.targets.is_empty() || config.engine == EngineKind::Embedded,
-        "backup.targets needs engine: embedded",
-    );
     for (at, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
         let is_same =
             |other: &BackupTarget| other.url.trim_end_matches('/') == url.trim_end_matches('/');
@@ -298,10 +307,6 @@ fn check_backup(config: &Config, problems: &mut Problems) {
 }
 
 fn check_webhooks(config: &Config, problems: &mut Problems) {
-    problems.unless(
-        config.webhooks.is_empty() || config.engine == EngineKind::Embedded,
-        "webhooks needs engine: embedded",
-    );
     let mut urls = BTreeSet::new();
     for url in config.webhooks.iter().map(|webhook| &webhook.url) {
         let uri = url.parse::<hyper::Uri>().unwrap_or_default();
@@ -345,7 +350,27 @@ fn check_notify(config: &Config, problems: &mut Problems) {
     }
 }
 
-/// Checks the settings of LiteFS, if it is the engine. Otherwise they may stay in the file unused.
+/// Checks that the settings of the other engine have their defaults.
+fn check_engine(config: &Config, problems: &mut Problems) {
+    let (other, its_keys) = match config.engine {
+        EngineKind::Embedded => (EngineKind::Litefs, &["litefs"][..]),
+        EngineKind::Litefs => (EngineKind::Embedded, &EMBEDDED_ONLY[..]),
+    };
+    let values = |config: &Config| flat(&serde_json::to_value(config).unwrap_or_default());
+    let defaults = values(&Config::new("", 0, Vec::new()));
+    for (key, value) in values(config) {
+        let section = key.split('.').next().unwrap_or_default();
+        let is_unused = its_keys.contains(&key.as_str()) || its_keys.contains(&section);
+        if is_unused && defaults.get(&key) != Some(&value) {
+            let engine = config.engine;
+            problems.add(format!(
+                "{key} needs engine: {other}, and has no effect with engine: {engine}; remove it"
+            ));
+        }
+    }
+}
+
+/// Checks the settings of LiteFS, if it is the engine.
 fn check_litefs(config: &Config, problems: &mut Problems) {
     if config.engine != EngineKind::Litefs {
         return;
@@ -372,6 +397,10 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
     problems.unless(
         litefs.exec.first().is_none_or(|program| !program.is_empty()),
         "litefs.exec: the first element must name the program",
+    );
+    problems.unless(
+        litefs.before_exec.iter().all(|it| it.command.first().is_some_and(|it| !it.is_empty())),
+        "litefs.before_exec: the first element of each command must name the program",
     );
     let directory = config.litefs_dir();
     let parts = [("litefs.data_dir", Some(&directory)), ("litefs.binary", litefs.binary.as_ref())];

@@ -8,7 +8,7 @@ use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN, TIMEOUT_PATTERN
 use super::{Config, LIVE, Member, show};
 
 /// The sections of the file in their order; the empty name is the top.
-const SECTIONS: [&str; 14] = [
+const SECTIONS: [&str; 15] = [
     "",
     "node",
     "members",
@@ -19,6 +19,7 @@ const SECTIONS: [&str; 14] = [
     "raft",
     "write",
     "litefs",
+    "litefs.before_exec",
     "backup",
     "backup.targets",
     "webhooks",

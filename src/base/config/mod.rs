@@ -27,7 +27,8 @@ pub use parse::{
 pub use shared::{hide_tokens, is_shared, patch_of, shared_digests, without_tokens};
 pub use types::{
     ApiSettings, BackupSettings, BackupTarget, Config, EngineKind, Immutable, JournalPolicy,
-    LogFormat, LogLevel, LogSettings, Member, Passthrough, TlsSettings, WebhookSettings,
+    LogFormat, LogLevel, LogSettings, Member, Passthrough, StartCommand, TlsSettings,
+    WebhookSettings,
 };
 pub use units::{DURATION_PATTERN, DurationText, UnitError, parse_duration, show_duration};
 

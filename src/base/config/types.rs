@@ -29,7 +29,8 @@ pub struct Config {
     /// node has data.
     #[serde(default)]
     pub bootstrap: bool,
-    /// The replication engine.
+    /// The replication engine of the cluster, which `init --engine` chooses and `join` writes here. A node with another
+    /// one does not start. A setting that the engine does not use is an error.
     #[serde(default)]
     pub engine: EngineKind,
     /// The journal mode of new databases.
@@ -107,14 +108,23 @@ pub struct Member {
 }
 
 /// The replication engine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
     /// The built-in engine, which runs Raft and FUSE in one process.
     #[default]
     Embedded,
-    /// The daemon runs an unmodified LiteFS, which replicates asynchronously. All members must use the same engine.
+    /// The daemon runs LiteFS, which replicates asynchronously.
     Litefs,
+}
+
+impl std::fmt::Display for EngineKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Embedded => "embedded",
+            Self::Litefs => "litefs",
+        })
+    }
 }
 
 /// The journal mode of new databases. Applications can change it at any time, on each node separately.
@@ -153,8 +163,7 @@ pub struct MountSettings {
     /// It has no effect, and `false` causes a warning. The mount of the embedded engine always holds directories and
     /// ordinary files.
     pub files: Option<bool>,
-    /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect. LiteFS ignores
-    /// this setting.
+    /// Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect.
     pub exec: bool,
 }
 
@@ -284,14 +293,20 @@ pub struct WriteSettings {
 /// The settings for `engine: litefs`. LiteFS gets the mount, the node's name and the log level from the other sections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools)] // as LiteFS's own configuration has them
 pub struct LitefsSettings {
-    /// The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, then on PATH, and
-    /// then uses the one of the Debian package.
+    /// The path of [our build of LiteFS](../internals/litefs.md#the-patch). By default, the node uses the one that was
+    /// installed with it.
     pub binary: Option<PathBuf>,
     /// LiteFS's data directory, which may be that of an earlier installation. The default is `litefs` in `data_dir`.
     pub data_dir: Option<PathBuf>,
-    /// The port of LiteFS's HTTP server. It has no authentication, so it listens on loopback only.
+    /// The port of LiteFS's HTTP API, on loopback. It answers only root, the node's user, and users who may write to the
+    /// mount.
     pub port: u16,
+    /// Whether this node may become the primary. A learner never does.
+    pub candidate: bool,
+    /// Whether a candidate makes itself the primary when it starts, so that the commands of `before_exec` can write.
+    pub promote: bool,
     /// How long a primary may be silent before its lease can go to another node. The range is 1s to 1m.
     #[serde(with = "units::duration")]
     #[schemars(with = "DurationText")]
@@ -321,6 +336,25 @@ pub struct LitefsSettings {
     /// A program and its arguments. The node starts it once it is ready, passes signals on to it, and stops it before
     /// LiteFS. When the program exits, the node exits with the same code.
     pub exec: Vec<String>,
+    /// Commands that run one after the other before `exec`, such as a migration.
+    #[serde(deserialize_with = "section")]
+    pub before_exec: Vec<StartCommand>,
+    /// Whether the node exits when a command of `before_exec` fails, or a program cannot be started. Otherwise it goes on
+    /// without `exec`, and is not ready.
+    pub exit_on_error: bool,
+    /// Whether you back the databases up yourself. The node cannot check that, so its safety is `unknown` until you set this.
+    pub external_backup: bool,
+}
+
+/// A command that runs before the application.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StartCommand {
+    /// A program and its arguments.
+    pub command: Vec<String>,
+    /// Whether it is skipped on a node that cannot become the primary.
+    #[serde(default)]
+    pub if_candidate: bool,
 }
 
 /// Continuous backup of all databases. The leader makes the backup, so use the same settings on every node.
@@ -528,6 +562,8 @@ impl Default for LitefsSettings {
             binary: None,
             data_dir: None,
             port: 20202,
+            candidate: true,
+            promote: false,
             ttl: Duration::from_secs(3),
             reconnect_delay: Duration::from_millis(100),
             retention: Duration::from_mins(10),
@@ -537,6 +573,9 @@ impl Default for LitefsSettings {
             snapshot_timeout: Duration::ZERO,
             trace: None,
             exec: Vec::new(),
+            before_exec: Vec::new(),
+            exit_on_error: true,
+            external_backup: false,
         }
     }
 }

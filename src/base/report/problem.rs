@@ -119,6 +119,7 @@ pub enum ProblemKind {
     ApplicationNotAdded,
     NoStandby,
     NoBackup,
+    BackupNotChecked,
     BackupFailing,
     TestRestoreFailed,
     BackupUnusable,
@@ -161,7 +162,7 @@ impl ProblemKind {
     #[expect(clippy::too_many_lines, reason = "it is a table")]
     pub fn describe(self) -> Description {
         use SafetyArea::{Applications, Backup, Files, Quorum};
-        use SafetyLevel::{AtRisk, Failing};
+        use SafetyLevel::{AtRisk, Failing, Unknown};
         let (area, level, meaning, next_step) = match self {
             Self::NoQuorum => (
                 Quorum,
@@ -283,6 +284,12 @@ impl ProblemKind {
                 AtRisk,
                 "A mistake or the loss of all machines cannot be undone.",
                 "set a target with litefs-py config set backup.targets URL",
+            ),
+            Self::BackupNotChecked => (
+                Backup,
+                Unknown,
+                "Without a backup of your own, a mistake or the loss of all machines cannot be undone.",
+                "back the databases up, for example with litefs-py export, and then set litefs.external_backup: true on all nodes",
             ),
             Self::BackupFailing => (
                 Backup,

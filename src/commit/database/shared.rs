@@ -133,6 +133,15 @@ impl Shared {
         self.admission.is_read_only()
     }
 
+    /// Makes the mount read-only until [`Self::resume_writes`].
+    pub fn suspend_writes(&self) {
+        self.admission.suspend();
+    }
+
+    pub fn resume_writes(&self) {
+        self.admission.resume();
+    }
+
     /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is opened
     /// on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
     pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {

@@ -159,7 +159,8 @@ impl Litefs {
         let holds = |holder: &Holder| holder.node == self.me && holder.session == session;
         let ended =
             self.lease.confirmation.lock().has_ended(&session) && lease.holder().is_some_and(holds);
-        if ended || !lease.is_free_for(self.me, &session) || self.is_retiring() {
+        let may_write = self.has_engine() && !self.is_retiring();
+        if ended || !may_write || !lease.is_free_for(self.me, &session) {
             return Reply::Refused;
         }
         if lease.holder().is_some_and(holds) {

@@ -1,6 +1,5 @@
 //! Changes and renews the lease, through the leader of the Raft group.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,17 +8,14 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::LeaseError;
-use crate::messages::{ChangeCall, HelloCall, RenewCall, Renewal};
+use crate::messages::{ChangeCall, RenewCall, Renewal};
 use crate::node::Litefs;
-use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_logic::cluster::{Change, End, LeaseChange, Refused};
-use litefs_py_mesh::{Call, CallError, PeerEventKind};
+use litefs_py_mesh::Call;
 
 /// The delay before a request to the leader is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How long a node may take to say that it supports leases.
-const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Litefs {
     /// The term in which this node leads the Raft group. `None`: it does not lead, or has not
@@ -80,36 +76,10 @@ impl Litefs {
         &self,
         change: LeaseChange,
     ) -> Result<Result<(), Refused>, LeaseError> {
-        self.check_members().await?;
-        Ok(self.raft.change_registry(Change::Lease(change)).await?)
-    }
-
-    /// Checks that all reachable members run this engine. A node with the other one has no use for a lease.
-    async fn check_members(&self) -> Result<(), LeaseError> {
-        let members = self.raft.membership().borrow().members.clone();
-        let up = |node: &NodeId| self.mesh.peer_state(*node) == Some(PeerEventKind::Up);
-        let up: BTreeSet<NodeId> =
-            members.keys().filter(|id| **id != self.me && up(id)).copied().collect();
-        let unknown: Vec<NodeId> = {
-            let mut known = self.lease.supporters.lock();
-            known.retain(|node| up.contains(node));
-            up.difference(&known).copied().collect()
-        };
-        for node in unknown {
-            match HelloCall::call(&self.mesh, node, &(), HELLO_TIMEOUT).await {
-                Ok(()) => _ = self.lease.supporters.lock().insert(node),
-                Err(CallError::UnknownMethod { .. }) => {
-                    let member =
-                        members.get(&node).map_or_else(|| node.to_string(), |m| m.name.clone());
-                    let error = LeaseError::Unsupported { member };
-                    *self.lease.failure.lock() = Some(error.to_string());
-                    return Err(error);
-                }
-                // It has just become unreachable.
-                Err(_) => {}
-            }
+        if !self.has_engine() {
+            return Err(Refused::OtherEngine.into());
         }
-        Ok(())
+        Ok(self.raft.change_registry(Change::Lease(change)).await?)
     }
 
     /// Renews a session through the leader. Returns false if the session has ended.

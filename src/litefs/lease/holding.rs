@@ -32,6 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 impl Litefs {
     /// Answers a renewal of LiteFS.
     pub(crate) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
+        if !self.has_engine() {
+            return self.end_holding(session);
+        }
         let fresh = timing::confirmed(self.settings.ttl);
         let state = self.raft.state();
         if state.lease().holder().is_none_or(|holder| holder.node != self.me) {

@@ -150,4 +150,6 @@ pub enum Refusal {
     Invalid,
     #[error("its directory belongs to an application that this node does not run now")]
     Grant,
+    #[error("the cluster does not have the embedded engine")]
+    Engine,
 }

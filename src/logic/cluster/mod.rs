@@ -4,6 +4,7 @@
 //! - [`State`]: the databases with their positions, and the verdicts on the latest transactions. [`State::apply`] is
 //!   total and deterministic: the same entries produce the same state on every node, and no input causes a panic.
 //! - [`Registry`]: the intended members, the join tokens, and the cluster's CA.
+//! - [`ClusterEngine`]: which engine may write.
 //! - [`Lease`]: which node is primary under the LiteFS engine, and which may become primary.
 //! - [`applications`]: which node runs each application, and so may write its directory.
 //! - [`Settings`], [`Cursors`], [`Claims`] and the approvals of applications.
@@ -22,6 +23,7 @@ mod claims;
 mod command;
 mod cursors;
 mod encoding;
+mod engine;
 mod fingerprint;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -43,6 +45,7 @@ pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
 pub use claims::{Claim, Claims};
 pub use command::{Command, Commit, Payload, Refusal, Verdict};
 pub use cursors::Cursors;
+pub use engine::ClusterEngine;
 pub use fingerprint::{Digests, Fingerprint, Positions};
 pub use imported::Imported;
 pub use lease::{End, Holder, Lease, LeaseChange, Tenure};

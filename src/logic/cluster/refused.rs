@@ -37,4 +37,6 @@ pub enum Refused {
     TooLong,
     #[error("the application has changed since")]
     ApplicationChanged,
+    #[error("this is not the cluster's engine")]
+    OtherEngine,
 }

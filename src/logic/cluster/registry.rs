@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::applications::ApplicationChange;
 use super::{Authority, Claims, Cursors, Imported, LeaseChange, Refused, Registration};
 use litefs_py_base::approvals::Approval;
+use litefs_py_base::config::EngineKind;
 use litefs_py_base::{ClusterVersion, DatabaseName, Incarnation, NodeId, Position};
 
 /// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
@@ -157,6 +158,8 @@ pub enum Change {
         name: String,
         approval: Approval,
     },
+    /// Records the cluster's engine. It is refused if the cluster has another one.
+    Engine(EngineKind),
 }
 
 /// Lets the page size of a database change with the transaction that is made on `base`.

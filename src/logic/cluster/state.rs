@@ -13,6 +13,7 @@ use super::{
     Registry, Resize, Setting, Settings, Verdict,
 };
 use litefs_py_base::approvals::{Approval, Approvals};
+use litefs_py_base::config::EngineKind;
 use litefs_py_base::{
     ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
@@ -60,7 +61,7 @@ impl Effect {
 
 /// The result of applying the log so far: the databases, the latest verdicts, the registry, LiteFS's lease, the
 /// applications with their approvals, the witness, the records that the tree may not have yet, the cluster's version and
-/// settings, the webhooks' cursors and the backup's claims.
+/// settings, the webhooks' cursors, the backup's claims and the engine.
 ///
 /// # Life cycle
 ///
@@ -95,6 +96,7 @@ pub struct State {
     pub(super) cursors: Arc<Cursors>,
     pub(super) claims: Arc<Claims>,
     pub(super) approvals: Arc<Approvals>,
+    pub(super) engine: Option<EngineKind>,
 }
 
 impl State {
@@ -200,6 +202,8 @@ impl State {
     pub fn change(&mut self, entry: EntryId, change: &Change) -> Result<(), Refused> {
         self.applied = entry;
         match change {
+            Change::Engine(engine) => self.record_engine(*engine),
+            Change::Lease(_) if self.refuses(EngineKind::Litefs) => Err(Refused::OtherEngine),
             Change::Lease(change) => self.lease.change(change),
             Change::Resize(resize) => self.resize(resize),
             Change::Application(change) => self.change_application(entry.index, change),
@@ -290,6 +294,7 @@ impl State {
         let is_late =
             |batch: &Batch| !self.applications.has_grant(id.node, &batch.directory, batch.epoch);
         let judged = match command {
+            _ if self.refuses(EngineKind::Embedded) => Err(Refusal::Engine),
             _ if command.database().is_some_and(is_fenced) => Err(Refusal::Grant),
             _ if command.batch().is_some_and(is_late) => Err(Refusal::Grant),
             Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {

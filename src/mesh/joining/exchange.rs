@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::messages::{JoinAnswer, JoinHandler, JoinRequest, decode, encode};
+use super::messages::{JoinAnswer, JoinHandler, JoinRequest, decode, decode_request, encode};
 use crate::framing::frame::Connection;
 use crate::identity::names;
 use crate::identity::token::{JoinToken, der_sha256};
@@ -93,7 +93,7 @@ pub async fn serve(
 ) {
     let answered = timeout(ANSWER_TIMEOUT, async {
         let request = connection.receiver.recv().await.ok().flatten()?;
-        let answer = match (decode::<JoinRequest>(&request), release) {
+        let answer = match (decode_request(&request), release) {
             (_, Err(why)) => JoinAnswer::Refused(format!("the new node {why}")),
             (Some(request), Ok(())) => handler.join(request).await,
             (None, Ok(())) => JoinAnswer::Refused(

@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::NodeId;
+use litefs_py_base::config::EngineKind;
 
 /// A difference of the clocks above this is reported, in milliseconds.
 pub const CLOCK_OFF: u64 = 10_000;
@@ -39,6 +40,9 @@ pub struct JoinRequest {
     pub request_pem: String,
     /// Its clock: milliseconds since 1970.
     pub unix_ms: u64,
+    /// The engine that it will run, once the cluster has named it. A request without it is one that 0.4.0 can read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<EngineKind>,
 }
 
 /// The answer to a [`JoinRequest`].
@@ -52,6 +56,8 @@ pub enum JoinAnswer {
     #[serde(rename = "Later")]
     Retry(String),
     Admitted(Box<Admission>),
+    /// The cluster has this engine. The node is admitted when it asks again with that one.
+    Engine(EngineKind),
 }
 
 /// Everything that a new node needs to start.
@@ -81,6 +87,11 @@ pub fn encode<T: Serialize>(message: &T) -> Bytes {
     // This cannot fail, because it writes to memory. The receiver would refuse an incomplete
     // message.
     postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
+}
+
+/// Postcard has no optional fields, so a missing `engine` is added as the byte of `None`.
+pub fn decode_request(bytes: &[u8]) -> Option<JoinRequest> {
+    decode(bytes).or_else(|| decode(&[bytes, &[0]].concat()))
 }
 
 pub fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {

@@ -47,6 +47,7 @@ fn request(token: &JoinToken) -> JoinRequest {
         address: "h:1".into(),
         request_pem,
         unix_ms: 7,
+        engine: None,
     }
 }
 

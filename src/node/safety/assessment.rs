@@ -6,6 +6,7 @@ use super::condition::{Condition, Conditions, NoCondition};
 use super::{clocks, witness};
 use litefs_py_base::QuorumSet;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
+use litefs_py_base::config::Config;
 use litefs_py_base::engine::SafetyLevel::{Safe, Unknown};
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DataDifference, DiskCondition, MemberRole, ProblemKind as Kind,
@@ -15,7 +16,7 @@ use litefs_py_base::releases::{OperationPhase, ReleaseKind};
 
 const BACKUP_BEHIND_MAX_MS: u64 = 60_000;
 
-/// Completes a status that has only this node's own blocks, and no verdict.
+/// Completes a status that has only this node's own blocks and problems, and no verdict.
 pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
     witness::count_copies(&mut status, conditions);
     for application in &mut status.applications {
@@ -33,7 +34,27 @@ pub fn complete(mut status: Status, conditions: &Conditions) -> Status {
 
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
     let areas = [quorum, files, applications, backup];
-    let mut problems: Vec<_> = areas.iter().flat_map(|area| area(status, conditions)).collect();
+    let found = areas.iter().flat_map(|area| area(status, conditions));
+    judge(status.safety.problems.iter().cloned().chain(found).collect())
+}
+
+/// The safety of a cluster with this engine, which has no backup of ours and takes no witness.
+pub fn with_litefs(safety: Safety, config: &Config) -> Safety {
+    let adapt = |problem: Problem| match problem.kind {
+        Kind::NoBackup => (!config.litefs.external_backup).then(|| {
+            let text =
+                "whether there is a backup was not checked, because engine: litefs makes none";
+            Problem::new(Kind::BackupNotChecked, "", text)
+        }),
+        Kind::FewVoters => {
+            Some(problem.with_next_step("add a machine with litefs-py token create and join"))
+        }
+        _ => Some(problem),
+    };
+    judge(safety.problems.into_iter().filter_map(adapt).collect())
+}
+
+fn judge(mut problems: Vec<Problem>) -> Safety {
     problems.sort_by_key(|problem| Reverse(problem.level));
     Safety { level: problems.first().map_or(Safe, |worst| worst.level), problems }
 }

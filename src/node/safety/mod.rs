@@ -10,6 +10,6 @@ mod stop_check;
 mod tests;
 mod witness;
 
-pub use assessment::complete;
+pub use assessment::{complete, with_litefs};
 pub use condition::{Clock, Condition, Conditions, MemberHealth, NoCondition};
 pub use stop_check::check_stop;

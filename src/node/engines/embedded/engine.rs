@@ -259,6 +259,8 @@ impl EmbeddedEngine {
         if stopping {
             not_ready.push("the node is stopping".to_owned());
         }
+        let dispute = self.membership.engine_dispute();
+        not_ready.extend(dispute.as_ref().map(|problem| problem.text.clone()));
         if leading && !self.arbiter.is_open() {
             not_ready.push("the new leader asks who holds which write lock".to_owned());
         }
@@ -346,7 +348,7 @@ impl EmbeddedEngine {
             applications: self.services.applications.list(),
             drained: self.services.applications.drained(),
             witness: witness::status(&self.raft, &self.peers),
-            safety: Safety::default(),
+            safety: Safety { problems: Vec::from_iter(dispute), ..Safety::default() },
         }
     }
 }

@@ -104,6 +104,7 @@ pub async fn run(
             let path = config.mount.path.display().to_string();
             Ended::Stopped(Err(NodeError::MountEnded(path)))
         }
+        other = parts.membership.until_other_engine() => Ended::Stopped(Err(other.into())),
         why = parts.removed() => Ended::Removed(why),
         why = parts.halted() => Ended::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),

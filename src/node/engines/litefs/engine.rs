@@ -142,7 +142,10 @@ impl Engine for LitefsEngine {
             status.not_ready.push("LiteFS is not attached to the primary".to_owned());
         }
         status.serving = seen.running && mounted && !self.tasks.is_stopping();
-        safety::complete(status, &self.common.services.health.conditions())
+        let services = &self.common.services;
+        let status = safety::complete(status, &services.health.conditions());
+        let safety = safety::with_litefs(status.safety, &services.runtime_config.running());
+        Status { safety, ..status }
     }
 
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {

@@ -4,4 +4,4 @@ mod engine;
 mod import;
 mod run;
 
-pub use run::{build, check_engine, run};
+pub use run::{build, run};

@@ -22,7 +22,6 @@ use litefs_py_base::NodeId;
 use litefs_py_base::config::{Config, EngineKind, Immutable, LogLevel};
 use litefs_py_commit::before_stopping;
 use litefs_py_litefs::{Application, Litefs, Parts as LitefsParts, Settings};
-use litefs_py_logic::cluster::{Lease, State};
 use litefs_py_mesh::Mesh;
 use litefs_py_mount::{BareDirectory, IfForeign, end_by_force};
 use litefs_py_raft::RaftNode;
@@ -61,23 +60,6 @@ pub fn build(
             Ok(Box::new(bare.map_err(std::io::Error::other)?))
         }),
     }))
-}
-
-/// The log shows which engine its cluster has: it holds databases for the embedded one, a lease for LiteFS.
-///
-/// # Errors
-/// The configuration says another engine.
-pub fn check_engine(
-    config: &Config,
-    directory: &DataDirectory,
-    state: &State,
-) -> Result<(), NodeError> {
-    let (found, wanted) = match config.engine {
-        EngineKind::Embedded if *state.lease() != Lease::default() => ("litefs", "embedded"),
-        EngineKind::Litefs if state.databases().len() > 0 => ("embedded", "litefs"),
-        _ => return Ok(()),
-    };
-    Err(NodeError::OtherEngine { path: directory.path().display().to_string(), found, wanted })
 }
 
 /// Serves until a signal, the end of the application, the removal of the node, or a failure.
@@ -122,6 +104,7 @@ pub async fn run(
             let code = code.map_err(NodeError::io("start litefs.exec"))?;
             Ended::Stopped(Err(NodeError::Application { code }))
         }
+        other = parts.membership.until_other_engine() => Ended::Stopped(Err(other.into())),
         why = parts.removed() => Ended::Removed(why),
         why = parts.halted() => Ended::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),

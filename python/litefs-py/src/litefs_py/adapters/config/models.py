@@ -98,12 +98,28 @@ class Backup(Section):
     )
 
 
+class LitefsBefore_exec(Section):
+    """A command that runs before the application."""
+
+    command: list[str] = Field(description="A program and its arguments.")
+    if_candidate: bool = Field(
+        default=False, description="Whether it is skipped on a node that cannot become the primary."
+    )
+
+
 class Litefs(Section):
     """The settings for `engine: litefs`."""
 
+    before_exec: list[LitefsBefore_exec] = Field(
+        default_factory=list,
+        description="Commands that run one after the other before `exec`, such as a migration.",
+    )
     binary: str | None = Field(
         default=None,
-        description="The path of LiteFS 0.5. By default, the node looks for `litefs` beside this program, then on PATH, and then uses the one of the Debian package.",
+        description="The path of [our build of LiteFS](../internals/litefs.md#the-patch). By default, the node uses the one that was installed with it.",
+    )
+    candidate: bool = Field(
+        default=True, description="Whether this node may become the primary. A learner never does."
     )
     compress: bool = Field(
         default=True, description="Whether LiteFS compresses its transaction files."
@@ -116,9 +132,21 @@ class Litefs(Section):
         default_factory=list,
         description="A program and its arguments. The node starts it once it is ready, passes signals on to it, and stops it before LiteFS. When the program exits, the node exits with the same code.",
     )
+    exit_on_error: bool = Field(
+        default=True,
+        description="Whether the node exits when a command of `before_exec` fails, or a program cannot be started. Otherwise it goes on without `exec`, and is not ready.",
+    )
+    external_backup: bool = Field(
+        default=False,
+        description="Whether you back the databases up yourself. The node cannot check that, so its safety is `unknown` until you set this.",
+    )
     port: Annotated[int, Field(ge=0)] = Field(
         default=20202,
-        description="The port of LiteFS's HTTP server. It has no authentication, so it listens on loopback only.",
+        description="The port of LiteFS's HTTP API, on loopback. It answers only root, the node's user, and users who may write to the mount.",
+    )
+    promote: bool = Field(
+        default=False,
+        description="Whether a candidate makes itself the primary when it starts, so that the commands of `before_exec` can write.",
     )
     reconnect_delay: Annotated[str, Field(pattern=_DURATION)] = Field(
         default="100ms", description="How often LiteFS looks for a primary while it has none."
@@ -212,7 +240,7 @@ class Mount(Section):
     )
     exec: bool = Field(
         default=True,
-        description="Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect. LiteFS ignores this setting.",
+        description="Whether programs and libraries on the mount can be executed. Set-user-ID bits never take effect.",
     )
     files: bool | None = Field(
         default=None,
@@ -364,7 +392,8 @@ class Config(Section):
         description="The directory in which the node stores its data. It must be an absolute path outside the mount.",
     )
     engine: Literal["embedded", "litefs"] = Field(
-        default="embedded", description="The replication engine."
+        default="embedded",
+        description="The replication engine of the cluster, which `init --engine` chooses and `join` writes here. A node with another one does not start. A setting that the engine does not use is an error.",
     )
     heartbeat: str | None = Field(
         default=None,

@@ -1,0 +1,15 @@
+//! The name of an engine on the command line.
+
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+
+use litefs_py_base::config::EngineKind;
+
+pub fn parser() -> impl TypedValueParser<Value = EngineKind> {
+    let names = [
+        PossibleValue::new("embedded").help("The built-in engine"),
+        PossibleValue::new("litefs").help("LiteFS, run by the daemon"),
+    ];
+    let engine =
+        |name: String| if name == "litefs" { EngineKind::Litefs } else { EngineKind::Embedded };
+    PossibleValuesParser::new(names).map(engine)
+}

@@ -1,0 +1,141 @@
+//! Keeps all members on the cluster's engine.
+//!
+//! The log decides ([`ClusterEngine`]). A node with another engine stops, and never becomes a voter. If both engines have
+//! written, no node can know whose data count. So nobody writes until the operator has given all members the same engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::endpoints::EngineCall;
+use super::membership::{ANSWER_TIMEOUT, Membership};
+use litefs_py_base::config::EngineKind;
+use litefs_py_base::engine::{ProblemKind, SafetyProblem};
+use litefs_py_base::members::MemberRefusal;
+use litefs_py_base::{ClusterVersion, NodeId};
+use litefs_py_logic::cluster::{Change, ClusterEngine};
+use litefs_py_mesh::Call;
+
+/// How often the log is looked at until the engine is recorded. A transaction can change what it says, and wakes nobody.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// This node's engine is not that of its cluster.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error(
+    "this node belongs to a cluster with the engine {cluster}, and its configuration says engine: {own}; its data are \
+     kept. Set engine: {cluster}, and start it again. litefs-py convert changes the engine of a whole cluster"
+)]
+pub struct OtherEngine {
+    cluster: EngineKind,
+    own: EngineKind,
+}
+
+impl Membership {
+    /// Compares this node's engine with what it has applied of the log. During a dispute, its mount is read-only.
+    pub fn check_engine(&self) -> Result<(), OtherEngine> {
+        let (engine, own) = (self.raft.state().engine(), self.config.engine);
+        if engine.admits(own) {
+            self.databases.shared().resume_writes();
+        } else {
+            self.databases.shared().suspend_writes();
+        }
+        let other = engine.known().filter(|cluster| *cluster != own);
+        other.map_or(Ok(()), |cluster| Err(OtherEngine { cluster, own }))
+    }
+
+    /// Waits until the cluster turns out to have another engine.
+    pub async fn until_other_engine(&self) -> OtherEngine {
+        let mut found = self.other_engine.subscribe();
+        let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
+        match found {
+            Some(found) => found,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// The problem of a cluster in which both engines have written.
+    pub fn engine_dispute(&self) -> Option<SafetyProblem> {
+        (self.raft.state().engine() == ClusterEngine::Disputed).then(|| {
+            let text = "members have run both engines, and each engine has its own data, so no node accepts writes";
+            SafetyProblem::new(ProblemKind::DataDiffers, "", text).with_next_step(
+                "save the databases of both engines with litefs-py export --stale, then give all members the engine \
+                 whose data are to stay, and restart them",
+            )
+        })
+    }
+
+    /// Runs until the log has recorded the engine, or shows another one than this node's.
+    pub async fn follow_engine(self: Arc<Self>) {
+        // A part of the log can show one engine although the whole shows both.
+        self.raft.catch_up().await;
+        if let Some(problem) = self.engine_dispute() {
+            tracing::error!("{problem}");
+        }
+        let mut changes = self.raft.changes();
+        loop {
+            changes.mark_unchanged();
+            let engine = self.raft.state().engine();
+            if let Err(other) = self.check_engine() {
+                self.other_engine.send_replace(Some(other));
+                return;
+            }
+            if matches!(engine, ClusterEngine::Recorded(_)) {
+                return;
+            }
+            if self.may_record(engine).await {
+                let change = Change::Engine(self.config.engine);
+                if let Err(error) = self.peers.propose(change, "an engine", ANSWER_TIMEOUT).await {
+                    tracing::debug!(%error, "the cluster's engine is not recorded yet");
+                }
+            }
+            if let Ok(Err(_stopped)) = timeout(POLL_INTERVAL, changes.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Whether it is up to this node to make its engine that of the cluster.
+    async fn may_record(&self, engine: ClusterEngine) -> bool {
+        match engine {
+            _ if self.raft.cluster_version() < ClusterVersion::V5 => false,
+            ClusterEngine::Open => self.config.bootstrap,
+            ClusterEngine::Observed(_) => self.leads(),
+            ClusterEngine::Disputed if self.leads() => {
+                let members = self.raft.membership().borrow().members.clone();
+                let others = members.into_keys().filter(|node| *node != self.me);
+                let obstacles = join_all(others.map(|node| self.engine_obstacle(node))).await;
+                obstacles.iter().all(Option::is_none)
+            }
+            ClusterEngine::Disputed | ClusterEngine::Recorded(_) => false,
+        }
+    }
+
+    /// Why another member is not known to run this node's engine. The release before cannot be asked.
+    pub(super) async fn engine_obstacle(&self, node: NodeId) -> Option<String> {
+        if self.raft.cluster_version() < ClusterVersion::V5 {
+            return None;
+        }
+        let own = self.config.engine;
+        match EngineCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await {
+            Ok(engine) if engine == own => None,
+            Ok(engine) => Some(format!("it runs engine: {engine}; set engine: {own} there")),
+            Err(error) => Some(format!("it has not said which engine it runs: {error}")),
+        }
+    }
+
+    /// The engine that a new node has to confirm. `None`: it may be of the release before, which runs the embedded one.
+    pub(super) async fn engine_to_confirm(&self) -> Result<Option<EngineKind>, MemberRefusal> {
+        if let Some(problem) = self.engine_dispute() {
+            return Err(MemberRefusal::Refused(problem.to_string()));
+        }
+        let engine = self.raft.state().engine().known().unwrap_or(self.config.engine);
+        let feature = "joining a cluster with engine: litefs";
+        match self.peers.require(ClusterVersion::V5, feature).await {
+            Ok(()) => Ok(Some(engine)),
+            Err(_) if engine == EngineKind::Embedded => Ok(None),
+            Err(why) => Err(MemberRefusal::Refused(why.to_string())),
+        }
+    }
+}
