@@ -43,10 +43,12 @@ impl Tree {
 
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         let key = (parent, name.to_vec());
+        let revision = self.revision();
+        let known = |file| self.entry(file).ok().flatten().filter(|_| self.revision() == revision);
         self.remember(
             |recent| &mut recent.children,
             key,
-            |tables| tables.entries().child(parent, name),
+            |tables| tables.entries().child_of_known(parent, name, known),
         )
     }
 

@@ -1,13 +1,12 @@
 //! Finds, makes, removes and renames the names of the mount. Rule 31: a quorum has each change before it returns, unless
 //! its application has write-behind. So two nodes never both take one name.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::finding::{Found, POSITION, find_at, find_to_change, last_name_of, remove_entry};
-use super::hiding::COMPANIONS;
+use super::hiding::main_path_of;
 use super::lock_check::LockCheck;
 use super::open_files::OpenFiles;
 use super::publish::{Cause, Publisher};
@@ -95,22 +94,62 @@ impl Names {
         find_at(&self.tree, path, || self.tree.child(parent, name))
     }
 
-    /// The entries of a directory, and the databases in it. Most databases have an entry, too.
-    pub fn list(&self, directory: FileId) -> Result<(Vec<Entry>, Vec<DatabaseName>)> {
-        let (path, mut entries) = self.tree.read(|tables| {
-            Ok((tables.entries().path(directory)?, tables.entries().children(directory)?))
-        })?;
+    /// The databases in a directory, without those further below. Most of them have an entry, too.
+    pub fn databases_in(&self, directory: FileId) -> Result<Vec<DatabaseName>> {
+        let path = self.tree.path(directory)?;
         let mut databases = self.tree.databases_below(&path)?;
         databases.retain(|name| name.split().0.as_bytes() == path);
-        drop_hidden(&mut entries, &databases);
-        Ok((entries, databases))
+        Ok(databases)
     }
 
-    /// The entries that these names of a directory have now.
+    /// The name that comes last in a directory. It is empty if there is none.
+    pub fn last_name(&self, directory: FileId) -> Result<Vec<u8>> {
+        self.tree.read(|tables| tables.entries().last_name(directory))
+    }
+
+    /// Looks at the first `count` names behind `after` and up to `last`. Returns those that no companion of a database
+    /// hides, each with the id and the mode of its file, and the last of all if more may follow.
+    #[expect(clippy::type_complexity, reason = "the rows of one query")]
+    pub fn list(
+        &self,
+        directory: FileId,
+        (after, last): (&[u8], &[u8]),
+        count: u32,
+    ) -> Result<(Vec<(Vec<u8>, FileId, u32)>, Option<Vec<u8>>)> {
+        let path = self.tree.path(directory)?;
+        let mut rows =
+            self.tree.read(|tables| tables.entries().list(directory, (after, last), count))?;
+        let next = rows.last().filter(|_| rows.len() == count as usize).map(|row| row.0.clone());
+        // A socket of this node can have the name of a file that another node has made.
+        rows.dedup_by(|one, other| one.0 == other.0);
+        let mut shown = Vec::new();
+        for row in rows {
+            let main = main_path_of(&row.0).map(|main| self.tree.database_at(&join(&path, main)));
+            if main.transpose()?.flatten().is_none() {
+                shown.push(row);
+            }
+        }
+        Ok((shown, next))
+    }
+
+    /// The entries that these names of a directory have now. A further name of a file gives only its own row.
     pub fn entries_named(&self, directory: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         self.tree.read(|tables| {
-            names.iter().map(|name| tables.entries().child(directory, name)).collect()
+            names.iter().map(|name| tables.entries().row_named(directory, name)).collect()
         })
+    }
+
+    /// The ids and the modes of the files that have these names.
+    pub fn files_named(
+        &self,
+        directory: FileId,
+        names: &[&[u8]],
+    ) -> Result<Vec<Option<(FileId, u32)>>> {
+        let file = |tables: &Tables<'_>, name: &[u8]| {
+            let entry = tables.entries().child(directory, name)?.filter(|it| !it.is_tombstone());
+            Ok(entry.map(|entry| (entry.id, entry.permissions.mode)))
+        };
+        self.tree.read(|tables| names.iter().map(|name| file(tables, name)).collect())
     }
 
     pub fn read_link(&self, link: FileId) -> Result<Vec<u8>> {
@@ -299,31 +338,5 @@ fn movable(
             libc::EBUSY,
             "the name belongs to a database; close that, and move or remove its main file alone",
         )),
-    }
-}
-
-/// Drops the tombstones of a directory, and the entries that the companions of its databases hide.
-fn drop_hidden(entries: &mut Vec<Entry>, databases: &[DatabaseName]) {
-    let names: BTreeSet<_> = databases.iter().map(|name| name.split().1.as_bytes()).collect();
-    let is_hidden = |name: &[u8]| {
-        COMPANIONS.iter().any(|suffix| {
-            name.strip_suffix(suffix.as_bytes()).is_some_and(|base| names.contains(base))
-        })
-    };
-    entries.retain(|entry| !entry.is_tombstone() && !is_hidden(&entry.name));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tables::TOMBSTONE;
-
-    #[test]
-    fn a_listing_lacks_tombstones_and_what_the_companions_of_a_database_hide() {
-        let entry = |name: &str, stamp| Entry { name: name.into(), stamp, ..Entry::default() };
-        let shown = [entry("db", 0), entry("db-pos", 0), entry("other-wal", 0)];
-        let mut entries = [&shown[..], &[entry("db-wal", 0), entry("gone", TOMBSTONE)]].concat();
-        drop_hidden(&mut entries, &[DatabaseName::of_path("web/db").unwrap()]);
-        assert_eq!(entries, shown);
     }
 }

@@ -268,9 +268,14 @@ impl DirectoryListing {
         true
     }
 
+    /// How much room a name takes in an answer to READDIR.
+    pub fn plain_len(name: &OsStr) -> usize {
+        (DIRENT_LEN + name.len()).next_multiple_of(8)
+    }
+
     /// How much room a name takes in an answer to READDIRPLUS.
     pub fn plus_len(name: &OsStr) -> usize {
-        ENTRY_LEN + (DIRENT_LEN + name.len()).next_multiple_of(8)
+        ENTRY_LEN + Self::plain_len(name)
     }
 
     /// Adds what precedes each name in an answer to READDIRPLUS (`struct fuse_direntplus`). The caller has checked that

@@ -150,7 +150,7 @@ impl FileType {
     }
 
     /// The file type bits of `st_mode`.
-    pub(super) fn mode(self) -> u32 {
+    pub fn mode(self) -> u32 {
         match self {
             Self::Directory => libc::S_IFDIR,
             Self::RegularFile => libc::S_IFREG,

@@ -48,10 +48,6 @@ impl Shared {
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
             Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
             Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
-            Operation::ReadDirectory { handle, offset, len, .. } => {
-                self.read_directory(*handle, *offset, *len, reply);
-            }
-            Operation::ReleaseDirectory { handle } => self.close_directory(*handle, reply),
             Operation::FileSystem => self.statfs(reply),
             // After ENOSYS, the kernel would stop sending this request for all files.
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
@@ -61,6 +57,8 @@ impl Shared {
             | Operation::Link { .. }
             | Operation::Rename { .. }
             | Operation::OpenDirectory
+            | Operation::ReadDirectory { .. }
+            | Operation::ReleaseDirectory { .. }
             | Operation::GetXattr { .. }
             | Operation::ListXattrs { .. }
             | Operation::SetXattr { .. }

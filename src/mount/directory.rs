@@ -1,19 +1,17 @@
-//! The names of the files of databases: lookups, listings and unlinking.
+//! The names of the files of databases: lookups and unlinking.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
 
-use super::listings::Entry;
 use super::locks::done;
-use super::nodes::special;
 use super::shared::Shared;
 use super::{process, reach};
 use crate::nodes::caching::NO_CACHING;
-use crate::nodes::inodes::{GENERATION, Inode};
-use crate::nodes::names::{self, BadName, Name, Part, Special};
+use crate::nodes::inodes::GENERATION;
+use crate::nodes::names::{self, BadName, Name, Part};
 use crate::nodes::table::KnownDatabase;
 use litefs_py_base::{DatabaseName, NameError};
-use litefs_py_fuse::{DirectoryListing, Errno, FileAttr, FileHandle, FileType, Reply, Request};
+use litefs_py_fuse::{Errno, FileAttr, Reply, Request};
 
 /// The errno for an invalid name.
 pub(super) fn refusal(why: &BadName) -> Errno {
@@ -86,59 +84,6 @@ impl Shared {
             }
             None => true,
         }
-    }
-
-    pub(super) fn new_listing(&self) -> FileHandle {
-        let handle = self.next_handle();
-        self.listings.0.lock().insert(handle.0, None);
-        handle
-    }
-
-    /// What only the root directory lists: the generated files, and all files of its databases, as LiteFS does.
-    pub(super) fn list_root(&self) -> Vec<Entry> {
-        let mut entries = Vec::new();
-        let mut add = |inode: Inode, name: String| {
-            if let Some(inode) = inode.number() {
-                entries.push(Entry { inode, kind: FileType::RegularFile, name: name.into() });
-            }
-        };
-        for which in Special::ALL {
-            if special::content(which, self.inodes.databases.as_ref()).is_some() {
-                add(Inode::Special(which), which.name().to_owned());
-            }
-        }
-        for files in self.inodes.databases.list().into_iter().filter(|files| files.name().is_flat())
-        {
-            let name = files.name();
-            let slot = files.slot();
-            for part in Part::ALL {
-                if part.file().is_none_or(|kind| part == Part::Database || files.exists(kind)) {
-                    add(Inode::Part { slot, part }, format!("{name}{}", part.suffix()));
-                }
-            }
-        }
-        entries
-    }
-
-    /// `offset` is the number of entries that were already returned. `len` is the size of the kernel's buffer in bytes.
-    pub(super) fn read_directory(&self, handle: FileHandle, offset: u64, len: u32, reply: Reply) {
-        let Some(listing) = self.listings.0.lock().get(&handle.0).cloned().flatten() else {
-            return reply.error(Errno::EBADF);
-        };
-        let given = usize::try_from(offset).unwrap_or(usize::MAX);
-        let rest = listing.get(given..).unwrap_or_default();
-        let mut listed = DirectoryListing::new(len);
-        for (entry, next) in rest.iter().zip(offset.saturating_add(1)..) {
-            if !listed.add(entry.inode, next, entry.kind, &entry.name) {
-                break;
-            }
-        }
-        reply.data(listed.bytes());
-    }
-
-    pub(super) fn close_directory(&self, handle: FileHandle, reply: Reply) {
-        self.listings.0.lock().remove(&handle.0);
-        reply.ok();
     }
 
     /// Removes a file beside a database. Unlinking a journal is a commit point, so the write path answers the request.

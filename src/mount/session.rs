@@ -224,6 +224,7 @@ fn mount(
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
     shared.inodes.bindings.clear().map_err(failed)?;
+    shared.listings.clear().map_err(failed)?;
     // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
     let for_files = Features::ATOMIC_O_TRUNC
         .union(Features::FLOCK_LOCKS)

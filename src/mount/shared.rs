@@ -63,7 +63,7 @@ impl Shared {
             ownership,
             top_directory: Mutex::new(ownership.directory()),
             texts: Texts::default(),
-            listings: Listings::default(),
+            listings: Listings::new(config.data.join("files/listings")),
             lock_caches: Offers::default(),
             refusals: Refusals::default(),
             path: config.path.clone(),

@@ -70,7 +70,9 @@ pub struct History {
 
 impl History {
     pub fn read(&self, files: &Files, connection: &Connection) -> Option<Found> {
-        let (entries, _) = files.names.list(self.directory).ok()?;
+        let (listed, _) = files.names.list(self.directory, (b"", &[u8::MAX]), u32::MAX).ok()?;
+        let names: Vec<_> = listed.iter().map(|(name, ..)| &name[..]).collect();
+        let entries = files.names.entries_named(self.directory, &names).ok()?;
         let mut found = Found {
             numbers: BTreeSet::new(),
             are_files_whole: true,
@@ -79,6 +81,7 @@ impl History {
             last_row: 0,
         };
         for entry in entries {
+            let entry = entry?;
             let name = String::from_utf8_lossy(&entry.name);
             let read = || {
                 with_open(files, &entry, false, |instance| {

@@ -1,8 +1,13 @@
 //! The names of the tree, and what `stat` shows of each.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry as Known;
+
 use rusqlite::{Params, params};
 
-use super::entry::{Entry, Expected, FileId, Name, Permissions, REMOVED, ROOT, Subject, join};
+use super::entry::{
+    Entry, Expected, FileId, Name, Permissions, REMOVED, ROOT, Subject, TOMBSTONE, join,
+};
 use super::layout::{PieceId, decode};
 use super::schema::FILE_BYTES_MAX;
 use super::transaction::Transaction;
@@ -20,6 +25,21 @@ const HARD_LINKS_MAX: u32 = 64_999;
 const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
 pub(super) const PATH_BYTES_MAX: usize = 4095;
+
+/// It counts no links, so each row costs the same.
+const LIST: &str = "SELECT own.name, coalesce(file.id, own.id), coalesce(file.mode, own.mode)
+    FROM entries AS own LEFT JOIN entries AS file ON own.mode = 0 AND file.id = own.version
+    WHERE own.parent = ? AND own.name > ? AND own.name <= ? AND +own.node IN (0, ?) AND own.stamp IS NOT ?
+    ORDER BY own.name LIMIT ?";
+
+/// The file of which this row is only a further name.
+fn linked_file(row: &Entry) -> Option<FileId> {
+    (row.permissions.mode == HARD_LINK).then_some(row.version)
+}
+
+fn under_name_of(row: Entry, file: &Entry) -> Entry {
+    Entry { parent: row.parent, name: row.name, link_row: Some(row.id), ..*file }
+}
 
 /// The table `entries`.
 pub struct Entries<'a> {
@@ -61,11 +81,10 @@ impl<'a> Entries<'a> {
 
     /// Gives the file in place of a row that is a further name of it.
     fn follow(&self, row: Entry) -> Result<Entry> {
-        if row.permissions.mode != HARD_LINK {
-            return Ok(row);
+        match linked_file(&row) {
+            Some(file) => Ok(under_name_of(row, &self.get(file)?.ok_or(Errno(libc::EIO))?)),
+            None => Ok(row),
         }
-        let file = self.get(row.version)?.ok_or(Errno(libc::EIO))?;
-        Ok(Entry { parent: row.parent, name: row.name, link_row: Some(row.id), ..file })
     }
 
     /// Also finds an entry that was removed a moment ago.
@@ -79,6 +98,25 @@ impl<'a> Entries<'a> {
     }
 
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
+        self.row_named(parent, name)?.map(|row| self.follow(row)).transpose()
+    }
+
+    /// Like [`Self::child`], for a caller that may know a file with many names, which are slow to count.
+    pub fn child_of_known(
+        &self,
+        parent: FileId,
+        name: &[u8],
+        known: impl FnOnce(FileId) -> Option<Entry>,
+    ) -> Result<Option<Entry>> {
+        let Some(row) = self.row_named(parent, name)? else { return Ok(None) };
+        match linked_file(&row).and_then(known) {
+            Some(file) => Ok(Some(under_name_of(row, &file))),
+            None => self.follow(row).map(Some),
+        }
+    }
+
+    /// The row of a name, which may be only a further name of a file.
+    pub fn row_named(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         if name.len() > NAME_BYTES_MAX {
             return Err(Errno(libc::ENAMETOOLONG));
         }
@@ -86,7 +124,7 @@ impl<'a> Entries<'a> {
             "parent = ? AND name = ? AND +node IN (0, ?) ORDER BY node",
             params![parent, name, self.transaction.node()],
         )?;
-        rows.pop().map(|row| self.follow(row)).transpose()
+        Ok(rows.pop())
     }
 
     pub fn existing(&self, name: &Name) -> Result<Entry> {
@@ -96,7 +134,34 @@ impl<'a> Entries<'a> {
     pub fn children(&self, parent: FileId) -> Result<Vec<Entry>> {
         let rows =
             self.select("parent = ? AND node IN (0, ?)", [parent, self.transaction.node()])?;
-        rows.into_iter().map(|row| self.follow(row)).collect()
+        let mut files = BTreeMap::new();
+        let follow = |row: Entry| {
+            let Some(id) = linked_file(&row) else { return Ok(row) };
+            let file = match files.entry(id) {
+                Known::Occupied(known) => known.into_mut(),
+                Known::Vacant(new) => new.insert(self.get(id)?.ok_or(Errno(libc::EIO))?),
+            };
+            Ok(under_name_of(row, file))
+        };
+        rows.into_iter().map(follow).collect()
+    }
+
+    /// The first `count` names behind `after` and up to `last`, each with the id and the mode of its file. Tombstones are
+    /// left out.
+    pub fn list(
+        &self,
+        parent: FileId,
+        (after, last): (&[u8], &[u8]),
+        count: u32,
+    ) -> Result<Vec<(Vec<u8>, FileId, u32)>> {
+        let values = params![parent, after, last, self.transaction.node(), TOMBSTONE, count];
+        self.transaction.rows(LIST, values, |row| row.try_into())
+    }
+
+    /// It is empty if the directory is.
+    pub fn last_name(&self, parent: FileId) -> Result<Vec<u8>> {
+        let query = "SELECT name FROM entries WHERE parent = ? ORDER BY name DESC LIMIT 1";
+        Ok(self.transaction.value(query, [parent])?.unwrap_or_default())
     }
 
     pub fn at(&self, path: &[u8]) -> Result<Option<Entry>> {
@@ -166,9 +231,16 @@ impl<'a> Entries<'a> {
     pub fn paths(&self, file: &Entry) -> Result<Vec<Vec<u8>>> {
         let mut paths = vec![self.path(file.id)?];
         if file.hard_links > 0 {
-            let query = "SELECT id FROM entries WHERE mode = 0 AND version = ?";
-            for row in self.transaction.rows(query, [file.id], |row| row.get(0))? {
-                paths.push(self.path(row)?);
+            let query = "SELECT parent, name FROM entries WHERE mode = 0 AND version = ?";
+            let names: Vec<(FileId, Vec<u8>)> =
+                self.transaction.rows(query, [file.id], |row| row.try_into())?;
+            let mut directories = BTreeMap::new();
+            for (parent, name) in names {
+                let directory = match directories.entry(parent) {
+                    Known::Occupied(known) => known.into_mut(),
+                    Known::Vacant(new) => new.insert(self.path(parent)?),
+                };
+                paths.push(join(directory, &name));
             }
         }
         Ok(paths)
@@ -457,6 +529,38 @@ mod tests {
         );
         tables.entries().remove(&last, Expected::File).unwrap();
         tables.entries().insert(ROOT, b"more", FILE, b"").unwrap();
+    }
+
+    #[test]
+    fn listing_a_name_costs_the_same_however_many_names_its_file_and_its_directory_have() {
+        let steps = [20, 200].map(|count| {
+            let sql = tree();
+            let tables = on(&sql, 1, 0);
+            let entries = tables.entries();
+            let file = entries.insert(ROOT, b"file", FILE, b"").unwrap();
+            for number in 0..count {
+                let name = format!("{number:03}");
+                entries.link(&file, tables.next_number().unwrap(), ROOT, name.as_bytes()).unwrap();
+            }
+            let listed = entries.list(ROOT, (b"004", b"file"), 2).unwrap();
+            assert_eq!(listed, [b"005", b"006"].map(|name| (name.to_vec(), file.id, FILE.mode)));
+            sql.prepare_cached(LIST).unwrap().get_status(rusqlite::StatementStatus::VmStep)
+        });
+        assert!(steps[0] > 0 && steps[0] == steps[1], "{steps:?}");
+    }
+
+    #[test]
+    fn a_listing_lacks_tombstones_and_the_sockets_of_other_nodes() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let entries = tables.entries();
+        let gone = entries.insert(ROOT, b"gone", FILE, b"").unwrap();
+        entries.update(&mut Entry { stamp: TOMBSTONE, ..gone }).unwrap();
+        let socket = Permissions { mode: libc::S_IFSOCK, ..FILE };
+        on(&sql, 2, 0).entries().insert(ROOT, b"other", socket, b"").unwrap();
+        let own = entries.insert(ROOT, b"own", socket, b"").unwrap();
+        let last = entries.last_name(ROOT).unwrap();
+        assert_eq!(entries.list(ROOT, (b"", &last), 9).unwrap(), [(own.name, own.id, socket.mode)]);
     }
 
     #[test]

@@ -12,18 +12,17 @@ use std::time::{Duration, Instant};
 use super::call::{Answer, Call, Result, errno};
 use super::forms::call_of;
 use super::xattrs::is_about_xattrs;
-use crate::listings::Entry;
 use crate::nodes::inodes::{Inode, instance_of, node_of};
 use crate::nodes::names::Part;
 use crate::nodes::table::{CachedPages, KnownDatabase};
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::Except;
-use litefs_py_commit::file_api::{self, Access, FileKind, Handle};
+use litefs_py_commit::file_api::{Access, FileKind, Handle};
 use litefs_py_files::{
     self as files, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener,
 };
-use litefs_py_fuse::{Attributes, FileType, OpenFlags, Operation};
+use litefs_py_fuse::{Attributes, OpenFlags, Operation};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -356,39 +355,5 @@ impl Call<'_> {
             known.is_wal_removed.store(true, Ordering::Relaxed);
         }
         Ok(Answer::Done)
-    }
-
-    /// Lists the companion files that a copy needs, and the main files.
-    pub fn list_databases(&self, names: &[DatabaseName]) -> (Vec<Entry>, Vec<Entry>) {
-        let mut companions = Vec::new();
-        let mut main_files = Vec::new();
-        for (name, files) in names
-            .iter()
-            .filter_map(|name| Some((name.split().1, self.shared.inodes.databases.get(name)?)))
-        {
-            let entry = |part: Part| {
-                let inode = Inode::Part { slot: files.slot(), part }.number()?;
-                Some(Entry {
-                    inode,
-                    kind: FileType::RegularFile,
-                    name: format!("{name}{}", part.suffix()).into(),
-                })
-            };
-            companions
-                .extend(entry(Part::Journal).filter(|_| files.exists(file_api::FileKind::Journal)));
-            companions.extend(entry(Part::Wal).filter(|_| files.is_used() && files.has_frames()));
-            main_files.extend(entry(Part::Database));
-        }
-        (companions, main_files)
-    }
-
-    /// Whether to list a name of [`Shared::list_root`](crate::shared::Shared::list_root).
-    pub fn is_listed(&self, entry: &Entry) -> bool {
-        match Inode::of(entry.inode) {
-            Some(Inode::Part { slot, part: Part::Wal | Part::Shm }) => {
-                self.shared.inodes.of(slot).is_none_or(|known| shows_wal(&known))
-            }
-            _ => true,
-        }
     }
 }

@@ -11,6 +11,7 @@ mod directory_locks;
 mod forms;
 mod interrupts;
 mod kernel;
+mod listing;
 mod locks;
 mod names;
 mod routing;

@@ -1,9 +1,7 @@
 //! Requests about the names in a directory.
 
-use std::collections::HashSet;
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::sync::Arc;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
 
 use rustix::fs::RenameFlags;
@@ -11,8 +9,7 @@ use rustix::fs::RenameFlags;
 use super::call::{Answer, Call, Result, directory_of, errno};
 use super::content::Attempt;
 use super::databases::path_of;
-use crate::listings::Entry;
-use crate::nodes::inodes::{GENERATION, instance_of, number_of};
+use crate::nodes::inodes::instance_of;
 use crate::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::process;
 use litefs_py_base::DatabaseName;
@@ -22,9 +19,7 @@ use litefs_py_files::{
     Asked, CacheTimes, Expected, FileError, FileId, Found, Instance, Links, NewEntry, Permissions,
     ROOT, Renaming, Subject,
 };
-use litefs_py_fuse::{
-    DirectoryListing, FileAttr, FileHandle, FileType, INodeNo, OpenFlags, Operation, Request,
-};
+use litefs_py_fuse::{FileAttr, FileType, INodeNo, OpenFlags, Operation, Request};
 
 fn is_reserved(directory: FileId, name: &OsStr) -> bool {
     directory == ROOT
@@ -298,94 +293,6 @@ impl Call<'_> {
             Err(FileError::Errno(libc::ENOENT)) if self.request.is_resent() => Ok(Answer::Done),
             done => done.map(|()| Answer::Done),
         }
-    }
-
-    pub fn open_directory(&self, directory: FileId) -> Answer {
-        let handle = self.shared.new_listing();
-        let inode = number_of(directory).0;
-        self.directories.directory_locks.note_opened(handle, inode, self.request.thread);
-        Answer::Opened { handle, keeps_cache: false }
-    }
-
-    /// READDIRPLUS. Names whose entries the kernel may not cache are only listed.
-    pub async fn list_plus(
-        &self,
-        directory: FileId,
-        handle: FileHandle,
-        offset: u64,
-        len: u32,
-    ) -> Result<Answer> {
-        self.list(directory, handle, offset).await?;
-        let listing = self.shared.listings.0.lock().get(&handle.0).cloned().flatten();
-        let listing = listing.ok_or(FileError::Errno(libc::EBADF))?;
-        let mut room = Some(len as usize);
-        let fits = |entry: &&Entry| {
-            room = room.and_then(|room| room.checked_sub(DirectoryListing::plus_len(&entry.name)));
-            room.is_some()
-        };
-        let part: Vec<_> = listing.iter().skip(offset as usize).take_while(fits).collect();
-        let revision = self.files.revision();
-        let mut answer = DirectoryListing::new(len);
-        let names: Vec<_> = part.iter().map(|entry| entry.name.as_bytes()).collect();
-        // The names are listed even if the tree cannot be read now.
-        let mut found =
-            self.files.names.entries_named(directory, &names).unwrap_or_default().into_iter();
-        for (listed, next) in part.into_iter().zip(offset.saturating_add(1)..) {
-            let entry = found.next().flatten();
-            let entry =
-                entry.filter(|entry| number_of(entry.id) == listed.inode && !entry.is_tombstone());
-            let shown =
-                entry.and_then(|entry| self.show_cached(entry, revision, Asked::Listing).ok());
-            let cached = shown.as_ref().filter(|(_, times)| !times.name.is_zero());
-            let lookup =
-                cached.map(|(attributes, times)| (attributes, times.name, times.attributes));
-            answer.add_lookup(lookup, GENERATION);
-            answer.add(listed.inode, next, listed.kind, &listed.name);
-        }
-        Ok(Answer::Data(answer.bytes().to_vec()))
-    }
-
-    /// Makes the listing, which is then handed out in parts.
-    pub async fn list(&self, directory: FileId, handle: FileHandle, offset: u64) -> Result<Answer> {
-        if offset > 0 && self.shared.listings.0.lock().get(&handle.0).is_some_and(Option::is_some) {
-            return Ok(Answer::Database);
-        }
-        self.files.await_announced(Subject::Listing(directory)).await;
-        // A large directory takes long, and the FUSE workers are needed for commits.
-        let files = Arc::clone(&self.directories.files);
-        let (entries, databases) =
-            self.files.listing_pool.run(move || files.names.list(directory)).await??;
-        let parent = self
-            .files
-            .attributes
-            .stat(Instance { file: directory, number: 0 })?
-            .entry
-            .parent
-            .max(ROOT);
-        let dots = [(".", directory), ("..", parent)];
-        let mut listing = Vec::from(dots.map(|(name, id)| Entry {
-            inode: number_of(id),
-            kind: FileType::Directory,
-            name: name.into(),
-        }));
-        let (companions, main_files) = self.list_databases(&databases);
-        listing.extend(companions);
-        listing.extend(entries.into_iter().filter_map(|entry| {
-            Some(Entry {
-                inode: number_of(entry.id),
-                kind: FileType::of(entry.permissions.mode)?,
-                name: OsString::from_vec(entry.name),
-            })
-        }));
-        listing.extend(main_files);
-        if directory == ROOT {
-            listing
-                .extend(self.shared.list_root().into_iter().filter(|entry| self.is_listed(entry)));
-        }
-        let mut seen = HashSet::new();
-        listing.retain(|entry| seen.insert(entry.name.clone()));
-        self.shared.listings.0.lock().insert(handle.0, Some(Arc::new(listing)));
-        Ok(Answer::Database)
     }
 }
 

@@ -171,10 +171,7 @@ impl Call<'_> {
             Operation::Read { offset, len, .. } => self.read(instance, offset, len).await,
             Operation::ReadLink => self.files.names.read_link(instance.file).map(Answer::Data),
             Operation::OpenDirectory => Ok(self.open_directory(directory)),
-            Operation::ReleaseDirectory { handle } => {
-                self.directories.directory_locks.note_closed(handle);
-                Ok(Answer::Database)
-            }
+            Operation::ReleaseDirectory { handle } => Ok(self.close_directory(handle)),
             Operation::ReadDirectory { handle, offset, len, is_plus: true } => {
                 Box::pin(self.list_plus(directory, handle, offset, len)).await
             }
@@ -184,8 +181,8 @@ impl Call<'_> {
             _ if is_about_xattrs(&self.request.operation) => {
                 Box::pin(self.on_xattrs(Some(instance.file))).await
             }
-            Operation::ReadDirectory { handle, offset, .. } => {
-                Box::pin(self.list(directory, handle, offset)).await
+            Operation::ReadDirectory { handle, offset, len, .. } => {
+                Box::pin(self.list(directory, handle, offset, len)).await
             }
             _ if self.request.operation.describe().1.is_some() => {
                 Box::pin(self.change_name(directory)).await
