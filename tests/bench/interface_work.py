@@ -10,9 +10,8 @@ import time
 from collections.abc import Callable
 from statistics import median
 
-from playwright.sync_api import sync_playwright
-
 import litefs_py
+from playwright.sync_api import sync_playwright
 
 RUNS = 5
 
