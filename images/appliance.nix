@@ -63,9 +63,9 @@ in
   };
   # Its package has Compose and Buildx.
   virtualisation.docker.enable = lib.mkDefault true;
-  environment.systemPackages = lib.optional (cfg.litefsPackage != null) cfg.litefsPackage ++ [
-    pkgs.sqlite
-  ];
+  environment.systemPackages =
+    lib.optional (cfg.litefsPackage != null) (import ../nixos/patch-litefs.nix cfg.litefsPackage)
+    ++ [ pkgs.sqlite ];
 
   systemd.services.litefs-py-seed = lib.mkIf (cfg.seedFile != null) {
     environment.LITEFS_PY_WHOLE_MACHINE = "true";

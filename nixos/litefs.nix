@@ -1,15 +1,18 @@
-# The LiteFS of nixpkgs as the wheel and the container carry it: the static program, and the licences of all its modules.
+# The LiteFS of nixpkgs as the wheel and the container carry it: the static program with our patch, and the licences of all its modules.
 {
   binutils,
   litefs,
   runCommand,
 }:
 
+let
+  patched = import ./patch-litefs.nix litefs;
+in
 runCommand "litefs-py-litefs-${litefs.version}" { nativeBuildInputs = [ binutils ]; } ''
-  install -D ${litefs}/bin/litefs $out/litefs
+  install -D ${patched}/bin/litefs $out/litefs
   readelf --program-headers $out/litefs > headers
   if grep INTERP headers; then
-    echo "${litefs}/bin/litefs is linked dynamically, so it would not run outside of Nix" >&2
+    echo "${patched}/bin/litefs is linked dynamically, so it would not run outside of Nix" >&2
     exit 1
   fi
 

@@ -31,7 +31,7 @@ let
     };
     # The daemon finds LiteFS on its PATH. The scenarios write the engine into the configuration.
     systemd.services.litefs-py.path = [
-      pkgs.litefs
+      (import ./patch-litefs.nix pkgs.litefs)
       pkgs.fuse3
     ];
     # What scenarios use; and the Django site of one.

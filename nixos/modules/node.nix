@@ -10,6 +10,7 @@ let
   inherit (lib) mkIf mkOption types;
   cfg = config.services.litefs-py;
   hasSeed = cfg.seedFile != null;
+  litefsCommands = (cfg.settings.litefs.exec or [ ]) ++ (cfg.settings.litefs.before_exec or [ ]);
   mountPoint = cfg.settings.mount.path;
   # This needs no overlay, which a machine with fixed packages (a VM test) would refuse.
   packages.litefs-py = pkgs.litefs-py or (pkgs.callPackage ../package.nix { });
@@ -33,7 +34,7 @@ in
       ];
       default = "embedded";
       description = ''
-        What replicates the databases: the daemon, or an unmodified LiteFS under it (docs/reference/litefs.md). All machines of a
+        What replicates the databases: the daemon, or LiteFS under it (docs/reference/litefs.md). All machines of a
         cluster need the same.
       '';
     };
@@ -73,7 +74,7 @@ in
       cfg.package
     ]
     # What `litefs.exec` starts would inherit the unit's hardening.
-    ++ lib.optional ((cfg.settings.litefs.exec or [ ]) != [ ]) (
+    ++ lib.optional (litefsCommands != [ ]) (
       pkgs.writeTextDir "lib/systemd/system/litefs-py.service.d/exec.conf" (
         builtins.readFile ../../images/packaging/exec.conf
       )
@@ -81,7 +82,7 @@ in
     # Where the daemon looks for LiteFS, and LiteFS for fusermount3. A seed may choose that engine too.
     systemd.services.litefs-py = {
       path = lib.optionals ((cfg.engine == "litefs" || hasSeed) && cfg.litefsPackage != null) [
-        cfg.litefsPackage
+        (import ../patch-litefs.nix cfg.litefsPackage)
         pkgs.fuse3
       ];
       wantedBy = [ "multi-user.target" ];

@@ -1,10 +1,10 @@
-"""Builds the LiteFS that the wheel, the packages and the images contain, from its Go module.
+"""Builds the LiteFS that the wheel, the packages and the images contain, from its Go module and litefs.patch.
 
     python3 build_litefs.py [--arch aarch64]     prints the program's path
 
 The program is static. The result is kept in target/tools/litefs, so that Go is needed only once.
 
-    LITEFS_PY_LITEFS=/path/to/litefs         a LiteFS that was built elsewhere
+    LITEFS_PY_LITEFS=/path/to/litefs         a LiteFS that was built elsewhere, with the patch
     LITEFS_PY_LITEFS_LICENSES=/path          the file or directory with its licences
     LITEFS_PY_LITEFS=none                    packages without LiteFS
 
@@ -36,6 +36,7 @@ REPOSITORY = HERE.parent.parent
 # An unpacked sdist has no repository around it.
 KEPT = (REPOSITORY if (REPOSITORY / "Cargo.toml").exists() else HERE) / "target/tools/litefs"
 LICENSES = "LiteFS-licenses.txt"
+PATCH = HERE / "litefs.patch"
 # Go's names of the architectures.
 GOARCH = {"x86_64": "amd64", "aarch64": "arm64"}
 # The architectures by their ELF machine numbers.
@@ -81,6 +82,27 @@ def go_build(machine: str, folder: Path, package: str, program: Path, flags: str
     go(machine, folder, "build", *options, "-o", str(program), package)
 
 
+def copy_with_patch(source: Path, copy: Path) -> None:
+    """Copies LiteFS's source, and applies the patch. A machine with Go may lack the program `patch`."""
+    for file in filter(Path.is_file, source.rglob("*")):
+        target = copy / file.relative_to(source)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_bytes(file.read_bytes())
+    _, *parts = re.split(r"(?m)^--- .*\n\+\+\+ b/(.*)\n", PATCH.read_text("utf-8"))
+    for name, hunks in zip(parts[::2], parts[1::2], strict=True):
+        target = copy / name
+        text = target.read_text("utf-8") if target.exists() else ""
+        for hunk in re.split(r"(?m)^@@.*\n", hunks)[1:]:
+            lines = hunk.splitlines(keepends=True)
+            old, new = (
+                "".join(line[1:] for line in lines if line[0] != other) for other in ("+", "-")
+            )
+            if text.count(old) != 1:
+                raise BuildError(f"{PATCH} does not fit {name}")
+            text = text.replace(old, new)
+        target.write_text(text, "utf-8")
+
+
 def licenses_of(machine: str, source: Path) -> str:
     """Returns the licences and notices of LiteFS and of all that is linked into it."""
     template = "{{with .Module}}{{if not .Main}}{{.Path}}@{{.Version}} {{.Dir}}{{end}}{{end}}"
@@ -95,7 +117,8 @@ def licenses_of(machine: str, source: Path) -> str:
         root = next(path for name, path in modules.items() if name.startswith("golang.org/x/"))
     modules["Go's runtime and standard library"] = root
     text = (
-        f"The program `litefs` is LiteFS {VERSION}, built without changes from the modules below.\n"
+        f"The program `litefs` is LiteFS {VERSION}, built from the modules below. LiteFS itself is changed by\n"
+        "litefs.patch, which is in the source of litefs-py.\n"
         "`go mod download MODULE@VERSION` fetches the source of each.\n"
     )
     for name, folder in modules.items():
@@ -109,8 +132,8 @@ def licenses_of(machine: str, source: Path) -> str:
 
 
 def build(machine: str) -> Litefs:
-    """Builds LiteFS for an architecture, unless this version of this script has done so already."""
-    recipe = hashlib.sha256(Path(__file__).read_bytes()).hexdigest()[:12]
+    """Builds LiteFS for an architecture, unless this script has done so already with the same patch."""
+    recipe = hashlib.sha256(Path(__file__).read_bytes() + PATCH.read_bytes()).hexdigest()[:12]
     folder = KEPT / f"{VERSION}-{machine}-{recipe}"
     built = Litefs(folder / "litefs", folder / LICENSES)
     if built.program.exists():
@@ -121,10 +144,10 @@ def build(machine: str) -> Litefs:
     if module["Sum"] != SUM:
         raise BuildError(f"{MODULE}@{VERSION} has the hash {module['Sum']} instead of {SUM}")
     print(f"building LiteFS {VERSION} for {machine}", file=sys.stderr, flush=True)
-    source = Path(module["Dir"])
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder) as name:
-        part = Path(name)
+        part, source = Path(name), Path(name) / "source"
+        copy_with_patch(Path(module["Dir"]), source)
         go_build(machine, source, "./cmd/litefs", part / "litefs", f"-X main.Version={VERSION}")
         (part / LICENSES).write_text(licenses_of(machine, source), "utf-8")
         # The program comes last, because it marks the build as complete.
@@ -145,7 +168,7 @@ def bundled(machine: str) -> Litefs | None:
         except (BuildError, OSError) as error:
             why = str(error)
     print(
-        f"warning: LiteFS is left out, so `engine: litefs` will need a `litefs` on PATH: {why}",
+        f"warning: LiteFS is left out, so `engine: litefs` will need our build of it on PATH: {why}",
         file=sys.stderr,
     )
     return None

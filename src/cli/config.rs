@@ -56,7 +56,7 @@ enum What {
         #[arg(long)]
         json: bool,
     },
-    /// Convert LiteFS's own `litefs.yml` to a configuration, and list what has no counterpart.
+    /// Convert LiteFS's own `litefs.yml` to a configuration. It is refused if a setting cannot keep its meaning.
     ImportLitefs(ImportLitefs),
     /// Print the JSON schema of configuration files.
     Schema,
@@ -151,7 +151,8 @@ fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let cluster = args.cluster.clone();
     let expand_env = !args.no_expand_env;
-    let options = ImportOptions { cluster, id: args.id, hostname, expand_env };
+    let is_root = rustix::process::geteuid().is_root();
+    let options = ImportOptions { cluster, id: args.id, hostname, is_root, expand_env };
     let env = |name: &str| std::env::var(name).ok();
     let made = import_config(&text, &options, &env).map_err(|error| {
         let lines: Vec<String> =

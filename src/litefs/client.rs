@@ -1,7 +1,6 @@
 //! An HTTP client for the LiteFS of this node. Every request has a time limit and its own
 //! connection.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,11 +10,11 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use serde::Deserialize;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::positions::{LitefsStatus, Positions, position};
+use super::sockets::Socket;
 use litefs_py_base::Position;
 use litefs_py_mesh::http::{self, RequestBody, percent_encode};
 
@@ -28,8 +27,8 @@ pub type Pieces = mpsc::Receiver<std::io::Result<Bytes>>;
 /// Why a request failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
-    #[error("LiteFS does not answer on port {port}: {why}")]
-    Unreachable { port: u16, why: String },
+    #[error("LiteFS does not answer at {socket}: {why}")]
+    Unreachable { socket: String, why: String },
     #[error("LiteFS did not answer {what} within {within:?}")]
     Late { what: String, within: Duration },
     #[error("LiteFS refused {what}: {code}, {said}")]
@@ -39,29 +38,26 @@ pub enum ClientError {
 }
 
 /// A LiteFS on this machine.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Client {
-    port: u16,
+    socket: Socket,
 }
 
 impl Client {
-    pub fn new(port: u16) -> Self {
-        Self { port }
-    }
-
-    pub fn address(self) -> SocketAddr {
-        SocketAddr::from((Ipv4Addr::LOCALHOST, self.port))
+    pub(crate) fn new(socket: Socket) -> Self {
+        Self { socket }
     }
 
     /// The present status.
     ///
     /// # Errors
     /// LiteFS does not answer, or gives an unexpected answer.
-    pub async fn status(self, within: Duration) -> Result<LitefsStatus, ClientError> {
+    pub async fn status(&self, within: Duration) -> Result<LitefsStatus, ClientError> {
         let asked = async {
             // This runs several times a second, so both requests share a connection.
             let mut requests = self.connect().await?;
-            let info = self.ask(&mut requests, self.request(Method::GET, "/info")?).await?;
+            // Without `own`, LiteFS would ask the daemon whether it is a candidate.
+            let info = self.ask(&mut requests, self.request(Method::GET, "/info?own")?).await?;
             let (head, info) = info.into_parts();
             let info = self.body(info).await?;
             let variables = self.request(Method::GET, "/debug/vars")?;
@@ -69,21 +65,21 @@ impl Client {
             let variables = self.body(variables.into_body()).await?;
             read(&head.headers, &info, &variables)
         };
-        self.within("a request for its status", within, asked).await
+        within_time("a request for its status", within, asked).await
     }
 
     /// How far it was behind its primary when it last heard from it.
     ///
     /// # Errors
     /// As for [`Self::status`].
-    pub async fn lag(self, within: Duration) -> Result<Duration, ClientError> {
+    pub async fn lag(&self, within: Duration) -> Result<Duration, ClientError> {
         let asked = async {
             let metrics = self.whole(self.request(Method::GET, "/metrics")?).await?;
             let odd =
                 || ClientError::Odd { what: "/metrics".into(), why: "it has no lag metric".into() };
             lag(&String::from_utf8_lossy(&metrics)).ok_or_else(odd)
         };
-        self.within("a request for its lag", within, asked).await
+        within_time("a request for its lag", within, asked).await
     }
 
     /// Takes a HALT lock: until it is released, nobody can write to the database. Returns the
@@ -92,7 +88,7 @@ impl Client {
     /// # Errors
     /// LiteFS is not primary, or a writer did not finish in time.
     pub async fn halt(
-        self,
+        &self,
         database: &str,
         lock: i64,
         within: Duration,
@@ -118,7 +114,7 @@ impl Client {
             position(&halted.pos.txid, &halted.pos.checksum)
                 .ok_or_else(|| odd("no position".into()))
         };
-        self.within(&what, within, asked).await
+        within_time(&what, within, asked).await
     }
 
     /// Releases a HALT lock.
@@ -126,37 +122,37 @@ impl Client {
     /// # Errors
     /// LiteFS does not answer.
     pub async fn unhalt(
-        self,
+        &self,
         database: &str,
         lock: i64,
         within: Duration,
     ) -> Result<(), ClientError> {
         let path = format!("/halt?name={}&id={lock}", percent_encode(database));
         let asked = async { self.whole(self.foreign(Method::DELETE, &path)?).await };
-        self.within("the release of a HALT lock", within, asked).await.map(|_| ())
+        within_time("the release of a HALT lock", within, asked).await.map(|_| ())
     }
 
     /// Hands the lease over to another LiteFS that is attached to this one.
     ///
     /// # Errors
     /// LiteFS is not primary, or the other one is not attached.
-    pub async fn hand_over(self, litefs_id: &str, within: Duration) -> Result<(), ClientError> {
+    pub async fn hand_over(&self, litefs_id: &str, within: Duration) -> Result<(), ClientError> {
         let path = format!("/handoff?nodeID={litefs_id}");
         let asked = async { self.whole(self.request(Method::POST, &path)?).await };
-        self.within("the handoff", within, asked).await.map(|_| ())
+        within_time("the handoff", within, asked).await.map(|_| ())
     }
 
     /// Begins to read the present state of a database.
     ///
     /// # Errors
     /// The database does not exist, or LiteFS does not answer.
-    pub async fn export(self, database: &str, within: Duration) -> Result<Incoming, ClientError> {
+    pub async fn export(&self, database: &str, within: Duration) -> Result<Incoming, ClientError> {
         let path = format!("/export?name={}", percent_encode(database));
         let asked = async {
             let response = self.send(self.request(Method::GET, &path)?).await?;
             Ok(response.into_body())
         };
-        self.within("an export", within, asked).await
+        within_time("an export", within, asked).await
     }
 
     /// Imports a database, and overwrites one of the same name. Only the primary can do this.
@@ -165,7 +161,7 @@ impl Client {
     /// # Errors
     /// LiteFS is not primary, refuses the database, or did not finish in time.
     pub async fn import(
-        self,
+        &self,
         database: &str,
         pieces: Pieces,
         within: Duration,
@@ -179,32 +175,22 @@ impl Client {
             let request = self.request_with(Method::POST, &path, Box::pin(body))?;
             self.whole(request).await
         };
-        self.within("an import", within, asked).await.map(|_| ())
+        within_time("an import", within, asked).await.map(|_| ())
     }
 
-    async fn within<T>(
-        self,
-        what: &str,
-        within: Duration,
-        asked: impl Future<Output = Result<T, ClientError>>,
-    ) -> Result<T, ClientError> {
-        let late = |_| ClientError::Late { what: what.to_owned(), within };
-        timeout(within, asked).await.map_err(late)?
-    }
-
-    fn request(self, method: Method, path: &str) -> Result<Request<Full<Bytes>>, ClientError> {
+    fn request(&self, method: Method, path: &str) -> Result<Request<Full<Bytes>>, ClientError> {
         self.request_with(method, path, Full::default())
     }
 
     /// A request that seems to come from another LiteFS.
-    fn foreign(self, method: Method, path: &str) -> Result<Request<Full<Bytes>>, ClientError> {
+    fn foreign(&self, method: Method, path: &str) -> Result<Request<Full<Bytes>>, ClientError> {
         let mut request = self.request(method, path)?;
         request.headers_mut().insert(ID_HEADER, HeaderValue::from_static(FOREIGN_ID));
         Ok(request)
     }
 
     fn request_with<B>(
-        self,
+        &self,
         method: Method,
         path: &str,
         body: B,
@@ -214,34 +200,36 @@ impl Client {
     }
 
     /// Sends a request and reads the body of the answer.
-    async fn whole<B: RequestBody>(self, request: Request<B>) -> Result<Bytes, ClientError> {
+    async fn whole<B: RequestBody>(&self, request: Request<B>) -> Result<Bytes, ClientError> {
         self.body(self.send(request).await?.into_body()).await
     }
 
-    async fn body(self, body: Incoming) -> Result<Bytes, ClientError> {
+    async fn body(&self, body: Incoming) -> Result<Bytes, ClientError> {
         http::read_body(body).await.map_err(|why| self.unreachable(&why))
     }
 
-    fn unreachable(self, why: &impl ToString) -> ClientError {
-        ClientError::Unreachable { port: self.port, why: why.to_string() }
+    fn unreachable(&self, why: &impl ToString) -> ClientError {
+        ClientError::Unreachable {
+            socket: self.socket.path().display().to_string(),
+            why: why.to_string(),
+        }
     }
 
     /// Sends a request on a new connection.
     async fn send<B: RequestBody>(
-        self,
+        &self,
         request: Request<B>,
     ) -> Result<Response<Incoming>, ClientError> {
         self.ask(&mut self.connect().await?, request).await
     }
 
-    async fn connect<B: RequestBody>(self) -> Result<SendRequest<B>, ClientError> {
-        let stream =
-            TcpStream::connect(self.address()).await.map_err(|error| self.unreachable(&error))?;
+    async fn connect<B: RequestBody>(&self) -> Result<SendRequest<B>, ClientError> {
+        let stream = self.socket.connect().await.map_err(|error| self.unreachable(&error))?;
         http::handshake(stream).await.map_err(|error| self.unreachable(&error))
     }
 
     async fn ask<B: RequestBody>(
-        self,
+        &self,
         requests: &mut SendRequest<B>,
         request: Request<B>,
     ) -> Result<Response<Incoming>, ClientError> {
@@ -257,6 +245,15 @@ impl Client {
         let said = String::from_utf8_lossy(&said).trim().to_owned();
         Err(ClientError::Refused { what, code, said })
     }
+}
+
+async fn within_time<T>(
+    what: &str,
+    within: Duration,
+    asked: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    let late = |_| ClientError::Late { what: what.to_owned(), within };
+    timeout(within, asked).await.map_err(late)?
 }
 
 /// An id that no LiteFS has. With it, the daemon can send requests that LiteFS accepts only from
@@ -326,7 +323,7 @@ fn read(headers: &HeaderMap, info: &[u8], variables: &[u8]) -> Result<LitefsStat
         litefs_id,
         cluster_id: info.cluster_id,
         positions,
-        tenure: None,
+        ..LitefsStatus::default()
     })
 }
 

@@ -37,13 +37,17 @@ pub enum HandoverError {
     NotPrimary,
     #[error("{0} does not vote, so it cannot be primary")]
     NotVoter(String),
+    #[error("{0} has litefs.candidate: false, so it cannot be primary")]
+    Declines(String),
+    #[error("{0} stays primary until its commands of litefs.before_exec have ended")]
+    Preparing(String),
     #[error("{0} is primary already")]
     AlreadyPrimary(String),
     #[error("{0} is not reachable")]
     Unreachable(String),
     #[error("{0}'s LiteFS is not attached to this one")]
     NotAttached(String),
-    #[error("no other node's LiteFS is attached to this one")]
+    #[error("no other candidate's LiteFS is attached to this one")]
     NoneAttached,
     #[error("{0} is no longer attached to this primary")]
     Detached(String),

@@ -62,11 +62,13 @@ impl Litefs {
             .await
             .map_err(|error| unavailable_now(error.0))?;
         check_free(&name, &before)?;
-        let port = if holder.node == self.me {
-            self.settings.port
+        let primary = if holder.node == self.me {
+            self.client.clone()
         } else {
-            let port = self.tunnels.port(holder.node).await;
-            port.map_err(|error| unavailable_now(format!("cannot reach the primary: {error}")))?
+            let tunnel = self.tunnels.open(holder.node).await;
+            let tunnel = tunnel
+                .map_err(|error| unavailable_now(format!("cannot reach the primary: {error}")))?;
+            Client::new(self.settings.socket(&tunnel))
         };
         let bytes = file.bytes();
         let page_size = file.page_size();
@@ -74,7 +76,7 @@ impl Litefs {
         let is_wal = as_wal || file.is_wal();
         let limit = IMPORT_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let pieces = read_ahead(file, is_wal);
-        let sent = Client::new(port).import(name.as_str(), pieces, limit).await;
+        let sent = primary.import(name.as_str(), pieces, limit).await;
         sent.map_err(|error| refused(&name, &error))?;
         let there = self
             .positions_of(holder.node, STATUS_TIMEOUT)

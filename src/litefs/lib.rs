@@ -1,4 +1,4 @@
-//! The second replication engine: an unmodified LiteFS, which the daemon supervises.
+//! The second replication engine: LiteFS with a small patch (`python/litefs-py/litefs.patch`), which the daemon supervises.
 //!
 //! LiteFS mounts the file system and replicates its databases itself, asynchronously. The daemon
 //! starts it, keeps it running, and decides which node's LiteFS is primary. To LiteFS, the daemon
@@ -7,7 +7,7 @@
 //! ```text
 //!   application -- mount -- LiteFS --- /v1/kv, /v1/session ---> consul --+
 //!                             |                                          |  lease: raft, cluster
-//!                             +--- http://127.0.0.1:PORT ---> tunnel     |
+//!                             +--- a Unix socket -----------> tunnel     |
 //!                                                               | mesh, mutual TLS
 //!                                                               v
 //!                                                       the primary's LiteFS
@@ -22,6 +22,8 @@
 //! | [`attachment`] | compares databases before LiteFS attaches to a new primary |
 //! | [`wal_indexes`] | keeps the wal-indexes of a replica in place |
 //! | [`switchover`], [`import`], [`copies`] | the operations that users request |
+//! | [`promotion`] | which nodes may be primary, and how one makes itself that |
+//! | [`access`], [`port`], [`sockets`] | who may reach LiteFS on this machine |
 //! | [`messages`], [`answers`] | requests between the nodes |
 //! | [`data`] | LiteFS's data directory |
 //! | [`yml`] | converts a `litefs.yml` |
@@ -38,11 +40,12 @@
 //!   ([`attachment`]).
 //! - bounded-answer: every request of LiteFS is answered within an eighth of the lease's time to
 //!   live, with the safe answer if there is no better one ([`consul`]).
-//! - authenticated-access: everything listens on 127.0.0.1. Between nodes, LiteFS's traffic goes through
-//!   the mesh ([`tunnel`]).
+//! - authenticated-access: LiteFS uses only private sockets ([`sockets`]). Between nodes, its traffic goes
+//!   through the mesh ([`tunnel`]).
 //! - converges: LiteFS is restarted whenever it exits.
 #![forbid(unsafe_code)]
 
+mod access;
 mod answers;
 mod attachment;
 mod client;
@@ -55,16 +58,20 @@ mod lease;
 mod lifecycle;
 mod messages;
 mod node;
+mod port;
 mod positions;
 mod process;
+mod promotion;
 mod sessions;
 mod settings;
+mod sockets;
 mod switchover;
 mod timing;
 mod tunnel;
 mod wal_indexes;
 mod yml;
 
+pub use access::Access;
 pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};
 pub use lifecycle::LitefsError;
 pub use messages::LITEFS_METHOD;

@@ -1,20 +1,22 @@
 //! Starts and stops LiteFS and everything that belongs to it.
 
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::attachment::keep_attached;
-use super::consul::server::ConsulServer;
 use super::error::HandoverError;
 use super::lease::holding::keep_lease;
 use super::lease::leader::watch_lease;
 use super::node::Litefs;
 use super::process::supervisor::{Launcher, supervise};
+use super::promotion::resign_when_demoted;
 use super::tunnel::incoming_tunnels;
+use super::{consul, port, sockets};
 use litefs_py_base::durable;
 use litefs_py_base::procfs::own_program;
 use litefs_py_mesh::StreamHandler;
@@ -25,12 +27,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Why LiteFS could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum LitefsError {
-    #[error("cannot create the directory {}: {source}", path.display())]
+    #[error("cannot make {} a private directory: {source}", path.display())]
     Directory { path: PathBuf, source: io::Error },
-    #[error("cannot open a port on 127.0.0.1, through which LiteFS gets its lease: {0}")]
-    Port(io::Error),
+    #[error(
+        "cannot listen on 127.0.0.1:{port}: {source}; stop what has that port, or change litefs.port"
+    )]
+    Port { port: u16, source: io::Error },
+    #[error("cannot open the socket {}, through which LiteFS gets its lease: {source}", path.display())]
+    Socket { path: PathBuf, source: io::Error },
     #[error("cannot find the path of this program, which also guards LiteFS: {0}")]
     Program(io::Error),
+}
+
+/// Makes a directory if it is missing, and lets only its owner in.
+fn make_private(path: &Path) -> io::Result<()> {
+    durable::make_directory(path)?;
+    let mode = path.metadata()?.permissions().mode();
+    let private = std::fs::Permissions::from_mode(mode & !0o077);
+    if private.mode() == mode { Ok(()) } else { std::fs::set_permissions(path, private) }
 }
 
 impl Litefs {
@@ -39,20 +53,28 @@ impl Litefs {
     /// # Errors
     /// Nothing was started.
     pub async fn start(self: &Arc<Self>) -> Result<(), LitefsError> {
-        for path in [&self.settings.own, &self.settings.directory] {
-            let failed = |source| LitefsError::Directory { path: path.clone(), source };
-            durable::make_directory(path).map_err(failed)?;
+        let settings = &self.settings;
+        // LiteFS lets everybody read what it stores, and its directory may hold other things too.
+        for path in [settings.own.clone(), settings.directory.join("dbs")] {
+            make_private(&path).map_err(|source| LitefsError::Directory { path, source })?;
         }
-        let server = ConsulServer::open().await.map_err(LitefsError::Port)?;
-        let url = server.url().map_err(LitefsError::Port)?;
+        let socket = settings.socket(sockets::DAEMON);
+        let from_litefs = socket
+            .listen()
+            .map_err(|source| LitefsError::Socket { path: socket.path().to_owned(), source })?;
+        let from_users = port::open(settings.port)
+            .await
+            .map_err(|source| LitefsError::Port { port: settings.port, source })?;
         let program = own_program().map_err(LitefsError::Program)?;
-        self.spawn(server.serve(Arc::clone(self)));
+        self.spawn(consul::server::serve(from_litefs, Arc::clone(self)));
+        self.spawn(port::serve(from_users, settings.access, settings.socket(sockets::LITEFS)));
+        self.spawn(resign_when_demoted(Arc::clone(self)));
         self.spawn(keep_attached(Arc::clone(self)));
         self.spawn(watch_lease(Arc::clone(self)));
         self.spawn(keep_lease(Arc::clone(self)));
         let this = Arc::clone(self);
         self.tasks.running.spawn(async move {
-            supervise(&this, &Launcher { program }, &url).await;
+            supervise(&this, &Launcher { program }).await;
             this.tasks.stopped.cancel();
         });
         Ok(())
@@ -67,7 +89,7 @@ impl Litefs {
     /// The handler for connections of other nodes' LiteFS to this one.
     #[must_use]
     pub fn streams(&self) -> Arc<dyn StreamHandler> {
-        incoming_tunnels(self.client.address())
+        incoming_tunnels(self.settings.socket(sockets::LITEFS))
     }
 
     /// Prepares to stop: a primary hands over to another node, if it can. LiteFS here does not

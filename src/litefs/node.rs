@@ -16,9 +16,11 @@ use tokio_util::task::TaskTracker;
 use super::client::Client;
 use super::data::{litefs_cluster_id, litefs_positions};
 use super::positions::{LitefsStatus, Positions, is_existing};
+use super::process::application::Start;
 use super::sessions::confirmation::Confirmation;
 use super::sessions::renewals::Renewals;
 use super::settings::Settings;
+use super::sockets;
 use super::tunnel::Tunnels;
 use super::wal_indexes::WalIndexes;
 use litefs_py_base::NodeId;
@@ -79,6 +81,8 @@ pub struct ProcessState {
     pub failure: Mutex<Option<String>>,
     /// A database that LiteFS cannot open. LiteFS does not start while it is there.
     pub unopenable: Mutex<Option<String>>,
+    /// How far the application's start is.
+    pub start: Mutex<Start>,
 }
 
 /// This node's part in the lease.
@@ -129,12 +133,13 @@ impl Litefs {
             lag: Mutex::default(),
             failure: Mutex::new(Some("LiteFS is starting".to_owned())),
             unopenable: Mutex::default(),
+            start: Mutex::new(Start::of(&settings)),
         };
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             me,
-            client: Client::new(settings.port),
-            tunnels: Tunnels::new(mesh.clone()),
+            client: Client::new(settings.socket(sockets::LITEFS)),
+            tunnels: Tunnels::new(mesh.clone(), settings.own.clone()),
             mesh,
             raft,
             settings,
@@ -184,6 +189,7 @@ impl Litefs {
         };
         // A node without databases has never followed a primary.
         status.tenure = self.attachment.last_tenure.lock().filter(|_| !status.positions.is_empty());
+        status.declines = !self.settings.candidate;
         status
     }
 
@@ -252,10 +258,14 @@ impl Litefs {
         status.positions
     }
 
-    /// Why LiteFS does not run here. Empty if all is well.
+    /// Why LiteFS or the application does not run here. Empty if all is well.
     #[must_use]
     pub fn troubles(&self) -> Vec<String> {
-        self.process.failure.lock().iter().cloned().collect()
+        let mut troubles = Vec::from_iter(self.process.failure.lock().clone());
+        if let Start::Failed(why) = &*self.process.start.lock() {
+            troubles.push(why.clone());
+        }
+        troubles
     }
 
     /// Databases that were set aside since the start.
@@ -270,7 +280,7 @@ impl Litefs {
     }
 
     #[must_use]
-    pub fn client(&self) -> Client {
-        self.client
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 }

@@ -27,6 +27,9 @@ pub struct LitefsStatus {
     /// The last tenure in which it was primary, or had everything that the primary had.
     #[serde(default)]
     pub tenure: Option<u64>,
+    /// Its node has `litefs.candidate: false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub declines: bool,
 }
 
 /// Parses a position from the hexadecimal digits that LiteFS writes.

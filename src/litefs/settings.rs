@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::access::Access;
+use super::sockets::{self, Socket};
 use super::timing::LITEFS_TTL;
-use litefs_py_base::config::{Config, LogLevel, show_duration};
+use litefs_py_base::config::{Config, LogLevel, StartCommand, show_duration};
 
 /// The part of the node's configuration that this crate uses.
 #[derive(Debug, Clone)]
@@ -17,10 +19,10 @@ pub struct Settings {
     pub directory: PathBuf,
     /// The directory for databases that are set aside.
     pub aside: PathBuf,
-    /// The daemon's directory for LiteFS's configuration file and notes about it.
+    /// The daemon's directory for LiteFS's configuration file, the sockets, and notes about it.
     pub own: PathBuf,
     pub mount: PathBuf,
-    pub allow_other: bool,
+    pub access: Access,
     /// The node's name, which LiteFS shows in `.primary`.
     pub name: String,
     pub port: u16,
@@ -33,13 +35,17 @@ pub struct Settings {
     pub snapshot_timeout: Duration,
     pub trace: Option<PathBuf>,
     pub debug: bool,
+    pub candidate: bool,
+    pub promote: bool,
+    pub before_exec: Vec<StartCommand>,
     pub exec: Vec<String>,
+    pub exit_on_error: bool,
 }
 
 impl Settings {
     /// `own`, `aside`: directories in the node's data directory.
     #[must_use]
-    pub fn new(config: &Config, own: PathBuf, aside: PathBuf) -> Self {
+    pub fn new(config: &Config, access: Access, own: PathBuf, aside: PathBuf) -> Self {
         let litefs = config.litefs.clone();
         Self {
             binary: litefs.binary,
@@ -47,7 +53,7 @@ impl Settings {
             aside,
             own,
             mount: config.mount.path.clone(),
-            allow_other: config.mount.allow_other,
+            access,
             name: config.node.name.clone(),
             port: litefs.port,
             ttl: litefs.ttl,
@@ -57,10 +63,19 @@ impl Settings {
             compress: litefs.compress,
             strict_verify: litefs.strict_verify,
             snapshot_timeout: litefs.snapshot_timeout,
-            trace: litefs.trace,
+            // LiteFS has another working directory.
+            trace: litefs.trace.map(|path| std::path::absolute(&path).unwrap_or(path)),
             debug: matches!(config.log.level, LogLevel::Debug | LogLevel::Trace),
+            candidate: litefs.candidate,
+            promote: litefs.promote,
+            before_exec: litefs.before_exec,
             exec: litefs.exec,
+            exit_on_error: litefs.exit_on_error,
         }
+    }
+
+    pub(super) fn socket(&self, name: &str) -> Socket {
+        Socket::new(&self.own, name)
     }
 
     /// The text of LiteFS's configuration file. It is JSON, which is also YAML and needs no manual
@@ -68,7 +83,8 @@ impl Settings {
     ///
     /// Three features of LiteFS stay off: its proxy needs Fly.io's edge, its backup client can
     /// overwrite the primary, and the daemon starts the application itself.
-    pub(super) fn render(&self, consul_url: &str) -> String {
+    pub(super) fn render(&self) -> String {
+        let Access { uid, gid, mode, allow_other } = self.access;
         let duration = |time: Duration| show_duration(time);
         let mut config = json!({
             "strict-verify": self.strict_verify,
@@ -78,18 +94,23 @@ impl Settings {
                 "retention": duration(self.retention),
                 "retention-monitor-interval": duration(self.retention_monitor_interval),
             },
-            "fuse": {"dir": self.mount, "allow-other": self.allow_other},
-            "http": {"addr": format!("127.0.0.1:{}", self.port)},
+            "fuse": {
+                "dir": self.mount,
+                "allow-other": allow_other,
+                "permissions": {"uid": uid, "gid": gid, "mode": mode},
+            },
+            "http": {"addr": format!("{}:0", sockets::LITEFS)},
             "lease": {
                 "type": "consul",
                 "hostname": self.name,
                 // The daemons tell their own LiteFS how to reach the primary.
-                "advertise-url": format!("http://127.0.0.1:{}", self.port),
+                "advertise-url": format!("http://{}", sockets::LITEFS),
+                // The daemon decides that, because a learner can become a voter while LiteFS runs.
                 "candidate": true,
                 "reconnect-delay": duration(self.reconnect_delay),
                 "demote-delay": duration(self.reconnect_delay),
                 "consul": {
-                    "url": consul_url,
+                    "url": format!("http://{}", sockets::DAEMON),
                     "key": KEY,
                     // Between the nodes, the lease lives for `self.ttl`.
                     "ttl": duration(LITEFS_TTL),
@@ -123,17 +144,18 @@ mod tests {
         config.mount.path = "/a b/\"$HOME\"".into();
         config.litefs.snapshot_timeout = Duration::from_secs(90);
         config.litefs.trace = Some("/var/log/t".into());
-        let settings = Settings::new(&config, "/own".into(), "/aside".into());
-        let text = settings.render("http://:token@127.0.0.1:1");
+        let access = Access { uid: 5, gid: 7, mode: 0o640, allow_other: true };
+        let text = Settings::new(&config, access, "/own".into(), "/aside".into()).render();
         let read: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(read["fuse"]["dir"], "/a b/\"$HOME\"");
+        assert_eq!(read["fuse"]["permissions"], json!({"uid": 5, "gid": 7, "mode": 0o640}));
         assert_eq!(read["data"]["dir"], "/var/lib/litefs-py/litefs");
         assert_eq!(read["data"]["retention"], "10m");
-        assert_eq!(read["http"], json!({"addr": "127.0.0.1:20202", "snapshot-timeout": "90s"}));
+        assert_eq!(read["http"], json!({"addr": "litefs.sock:0", "snapshot-timeout": "90s"}));
         assert_eq!(read["lease"]["hostname"], "n1");
         assert_eq!(read["lease"]["consul"]["ttl"], "1s");
         assert_eq!(read["tracing"], json!({"enabled": true, "path": "/var/log/t"}));
         // authenticated-access
-        assert!(!text.contains("0.0.0.0") && read.get("proxy").is_none());
+        assert!(!text.contains(".0.0.") && read.get("proxy").is_none());
     }
 }

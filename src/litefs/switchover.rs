@@ -18,6 +18,7 @@ use super::error::HandoverError;
 use super::messages::{HandOverCall, Handover, RemoteError, StatusCall};
 use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
+use super::process::application::Start;
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::{NodeId, Position};
 use litefs_py_logic::cluster::LeaseChange;
@@ -72,6 +73,10 @@ impl Litefs {
         if !ours.primary {
             return Err(HandoverError::NotPrimary);
         }
+        // Another node's promotion would make a migration fail here.
+        if *self.process.start.lock() == Start::NeedsPrimary && !self.is_retiring() {
+            return Err(HandoverError::Preparing(self.settings.name.clone()));
+        }
         let (target, seen) = self.target(to, &ours.positions).await?;
         // From now on only the target can acquire the lease, once it is handed over.
         let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
@@ -125,11 +130,15 @@ impl Litefs {
             }
         }
         let answers = self.all_statuses().await;
+        if let Some(to) = to.filter(|to| answers.get(to).is_some_and(|seen| seen.declines)) {
+            return Err(HandoverError::Declines(self.name_of(to)));
+        }
         let fits = |(id, seen): &(NodeId, LitefsStatus)| {
             *id != self.me
                 && to.is_none_or(|to| to == *id)
                 && membership.voters.contains(id)
                 && seen.running
+                && !seen.declines
                 && seen.attached_to.as_deref() == Some(self.settings.name.as_str())
         };
         let lacks = |seen: &LitefsStatus| {

@@ -1,7 +1,7 @@
 //! Tunnels for LiteFS's HTTP between nodes.
 //!
-//! LiteFS has no authentication, so it listens on 127.0.0.1 only (authenticated-access). A tunnel leads
-//! from a local port through the mesh, which uses mutual TLS, to the LiteFS of another node.
+//! LiteFS has no authentication, so it listens on a private socket (authenticated-access). A tunnel leads
+//! from another such socket through the mesh, which uses mutual TLS, to the LiteFS of another node.
 //!
 //! LiteFS reads its replication stream without a time limit. So the tunnel closes a connection when
 //!
@@ -9,19 +9,21 @@
 //! - the other LiteFS is silent: it sends something every second,
 //! - another node becomes primary. Nothing from the previous one may arrive after that.
 
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval, timeout};
 
+use super::sockets::{Socket, tunnel_to};
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Connection, FrameReceiver, FrameSender, Mesh, Purpose, StreamHandler};
 
@@ -38,38 +40,41 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How many bytes are read at once.
 const READ_BUFFER: usize = 64 << 10;
 
-/// The local ports that lead to the LiteFS of other nodes.
+/// The sockets that lead to the LiteFS of other nodes.
 pub struct Tunnels {
     mesh: Mesh,
-    ports: Mutex<BTreeMap<NodeId, (u16, JoinHandle<()>)>>,
+    directory: PathBuf,
+    listeners: Mutex<BTreeMap<NodeId, JoinHandle<()>>>,
     /// Every change closes all connections.
     cut: watch::Sender<u64>,
 }
 
 impl Drop for Tunnels {
     fn drop(&mut self) {
-        for (_, task) in self.ports.get_mut().values() {
+        for task in self.listeners.get_mut().values() {
             task.abort();
         }
     }
 }
 
 impl Tunnels {
-    pub fn new(mesh: Mesh) -> Self {
-        Self { mesh, ports: Mutex::default(), cut: watch::Sender::new(0) }
+    pub fn new(mesh: Mesh, directory: PathBuf) -> Self {
+        Self { mesh, directory, listeners: Mutex::default(), cut: watch::Sender::new(0) }
     }
 
-    /// The port that leads to a node. Opens it if necessary.
-    pub async fn port(&self, node: NodeId) -> std::io::Result<u16> {
-        let mut ports = self.ports.lock().await;
-        if let Some((port, _)) = ports.get(&node) {
-            return Ok(*port);
+    /// The name of the socket that leads to a node. Opens it if necessary.
+    pub async fn open(&self, node: NodeId) -> std::io::Result<String> {
+        let name = tunnel_to(node);
+        if let Entry::Vacant(place) = self.listeners.lock().await.entry(node) {
+            let listener = Socket::new(&self.directory, &name).listen()?;
+            place.insert(tokio::spawn(accept(
+                listener,
+                self.mesh.clone(),
+                node,
+                self.cut.subscribe(),
+            )));
         }
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let port = listener.local_addr()?.port();
-        let task = tokio::spawn(accept(listener, self.mesh.clone(), node, self.cut.subscribe()));
-        ports.insert(node, (port, task));
-        Ok(port)
+        Ok(name)
     }
 
     /// Closes all connections from this node to others.
@@ -78,7 +83,7 @@ impl Tunnels {
     }
 }
 
-async fn accept(listener: TcpListener, mesh: Mesh, node: NodeId, cut: watch::Receiver<u64>) {
+async fn accept(listener: UnixListener, mesh: Mesh, node: NodeId, cut: watch::Receiver<u64>) {
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -108,8 +113,8 @@ async fn accept(listener: TcpListener, mesh: Mesh, node: NodeId, cut: watch::Rec
 }
 
 /// Connects another node's LiteFS to the one on this node.
-async fn connect_incoming(connection: Connection, litefs: SocketAddr) {
-    match TcpStream::connect(litefs).await {
+async fn connect_incoming(connection: Connection, litefs: &Socket) {
+    match litefs.connect().await {
         Ok(stream) => carry(stream, connection, None).await,
         Err(error) => tracing::debug!(%error, "LiteFS does not listen here"),
     }
@@ -117,11 +122,8 @@ async fn connect_incoming(connection: Connection, litefs: SocketAddr) {
 
 /// Copies bytes in both directions until one side ends or is silent. `cut` is set on the node that
 /// opened the connection.
-async fn carry(stream: TcpStream, connection: Connection, cut: Option<watch::Receiver<u64>>) {
+async fn carry(stream: UnixStream, connection: Connection, cut: Option<watch::Receiver<u64>>) {
     let is_client = cut.is_some();
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "cannot set TCP_NODELAY; small messages may be delayed");
-    }
     let (from_litefs, to_litefs) = stream.into_split();
     let cutting = async {
         match cut {
@@ -137,7 +139,7 @@ async fn carry(stream: TcpStream, connection: Connection, cut: Option<watch::Rec
     tracing::debug!(why, "a connection of LiteFS ended");
 }
 
-async fn send(mut from: tokio::net::tcp::OwnedReadHalf, mut sender: FrameSender) -> String {
+async fn send(mut from: OwnedReadHalf, mut sender: FrameSender) -> String {
     let mut ping = interval(PING_INTERVAL);
     let mut buffer = vec![0; READ_BUFFER];
     loop {
@@ -158,11 +160,7 @@ async fn send(mut from: tokio::net::tcp::OwnedReadHalf, mut sender: FrameSender)
     "LiteFS ended it".to_owned()
 }
 
-async fn receive(
-    mut receiver: FrameReceiver,
-    mut to: tokio::net::tcp::OwnedWriteHalf,
-    is_client: bool,
-) -> String {
+async fn receive(mut receiver: FrameReceiver, mut to: OwnedWriteHalf, is_client: bool) -> String {
     receiver.expect_within(NODE_SILENCE_MAX);
     let mut last_data: Option<Instant> = None;
     loop {
@@ -188,16 +186,16 @@ async fn receive(
 
 /// Accepts tunnels of other nodes, for [`litefs_py_mesh::Handlers`].
 struct IncomingTunnels {
-    litefs: SocketAddr,
+    litefs: Socket,
 }
 
 impl StreamHandler for IncomingTunnels {
     fn accept(&self, _from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
-        Box::pin(connect_incoming(connection, self.litefs))
+        Box::pin(connect_incoming(connection, &self.litefs))
     }
 }
 
 /// The mesh's handler for tunnels to this node's LiteFS.
-pub fn incoming_tunnels(litefs: SocketAddr) -> Arc<dyn StreamHandler> {
+pub fn incoming_tunnels(litefs: Socket) -> Arc<dyn StreamHandler> {
     Arc::new(IncomingTunnels { litefs })
 }

@@ -25,6 +25,11 @@ pub enum NodeError {
     Account(#[from] UnknownAccount),
     #[error(transparent)]
     Litefs(#[from] litefs_py_litefs::LitefsError),
+    #[error(
+        "mount.owner, group and mode do not let this node's user write to LiteFS's mount; make that user the owner, or \
+         a member of the group"
+    )]
+    LockedOut,
     #[error(transparent)]
     OtherEngine(#[from] OtherEngine),
     #[error(
@@ -40,7 +45,7 @@ pub enum NodeError {
     Io { what: &'static str, source: std::io::Error },
     #[error("another program has ended the mount {0}; the node stops")]
     MountEnded(String),
-    #[error("the application (litefs.exec) has ended with exit code {code}")]
+    #[error("the application (litefs.exec or before_exec) has ended with exit code {code}")]
     Application { code: i32 },
     #[error("{0}")]
     Stopped(String),
@@ -80,12 +85,14 @@ impl NodeError {
             }
             NodeError::Mount(MountError::NoDevice { .. } | MountError::Mount { .. })
             | NodeError::Mesh(MeshError::PortInUse { .. } | MeshError::Listen { .. })
+            | NodeError::Litefs(litefs_py_litefs::LitefsError::Port { .. })
             | NodeError::Api(_) => Blame::Unavailable,
             NodeError::Files(_)
             | NodeError::DataDirectory(
                 DataDirectoryError::Removed { .. } | DataDirectoryError::Converting(_),
             )
             | NodeError::Account(_)
+            | NodeError::LockedOut
             | NodeError::OtherEngine(_)
             | NodeError::Lost { .. }
             | NodeError::Raft(litefs_py_raft::RaftError::Halted(_))

@@ -200,7 +200,7 @@ async fn start(
     let raft =
         Arc::new(RaftNode::start(raft_config, mesh.clone(), recorder.clone(), staged).await?);
     group.follow(Arc::clone(&raft), &tasks);
-    let litefs = litefs::build(config, &directory, &mesh, &raft);
+    let litefs = litefs::build(config, &directory, &mesh, &raft)?;
 
     // The other nodes can connect from here on.
     let leaders = Leaders::new(

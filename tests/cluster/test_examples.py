@@ -87,12 +87,13 @@ ELSEWHERE = {
 }
 # The preparation for a line with this prefix.
 FILE = "/etc/litefs-py/config.yml"
+LITEFS_DATA = f"cp -r {ROOT}/tests/fixtures/litefs-data/dbs /var/lib/litefs/"
 BEFORE = {
     "litefs-py import /var/lib/app/app.db": "rm -f /litefs/app.db\nsqlite3 /var/lib/app/app.db 'create table t(x)'",
-    "systemctl stop litefs": f"cp -r {ROOT}/tests/fixtures/litefs-data/dbs /var/lib/litefs/",
+    "systemctl stop litefs": LITEFS_DATA,
     "litefs-py diverged list": "mkdir -p /var/lib/litefs-py/aside/app.db-1-1764300000\n"
     "cp $(ls -d /var/lib/litefs-py/dbs/*/ | head -n 1)* /var/lib/litefs-py/aside/app.db-1-1764300000/",
-    "litefs-py convert --to embedded": f"echo 'data_dir: /backup/embedded' >>{FILE}",
+    "litefs-py convert --to embedded": f"{LITEFS_DATA}\necho 'data_dir: /backup/embedded' >>{FILE}",
     "litefs-py convert --to litefs": "sed -i 's|^data_dir:.*|data_dir: /backup/litefs\\nengine: litefs|' "
     + FILE,
 }
@@ -167,7 +168,7 @@ def follow(places, page):
     for place in places.values():
         place.renew()
     n1 = places["n1"]
-    for block in [one for one in BLOCKS if one.page == page and is_typed(one)]:
+    for block in [one for one in TYPED if one.page == page and one not in CONVERSIONS]:
         if "litefs-py join TOKEN" not in block.text:
             said = run_block(places[block.machine or "n1"], block)
             continue
@@ -201,6 +202,8 @@ BACKUP = [block for block in TYPED if block.page == "docs/operate/backup.md"]
 RESTORE = [
     block for block in TYPED if block.page == "docs/operate/restore.md" and "restore" in block.text
 ]
+# They begin with a cluster of the default engine, whatever the rest of their page sets up.
+CONVERSIONS = [block for block in TYPED if block.text.startswith("litefs-py convert")]
 FOUNDING = sorted(
     {block.page for block in TYPED if "litefs-py init" in block.text and block not in RESTORE}
 )
@@ -212,6 +215,12 @@ def test_a_page_sets_up_three_nodes_from_scratch(places, page):
     for place in places.values():
         assert place.is_ready()
     assert page != "docs/install/cluster.md" or said.endswith("\nhello\n")
+    if page == "docs/reference/litefs.md":
+        assert said.endswith("\nhello\n")
+        assert places["n2"].sh("cat /litefs/.primary").stdout.strip() == "n1"
+        # The fixture `cluster` then sets up the default engine again.
+        for place in places.values():
+            place.stop()
 
 
 def test_the_pages_on_backup_and_restore_run(cluster):
@@ -266,7 +275,8 @@ def test_a_rolling_restart_fails_no_statement(cluster):
 
 @pytest.mark.parametrize(
     "block",
-    [b for b in TYPED if b.page not in [*FOUNDING, FAILOVER] and b not in BACKUP + RESTORE],
+    [b for b in TYPED if b.page not in [*FOUNDING, FAILOVER] and b not in BACKUP + RESTORE]
+    + CONVERSIONS,
     ids=str,
 )
 def test_a_block_of_commands_runs(cluster, block):

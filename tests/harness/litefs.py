@@ -1,10 +1,12 @@
-"""Nodes with `engine: litefs`. Each daemon runs an unmodified LiteFS."""
+"""Nodes with `engine: litefs`. Each daemon runs a real LiteFS."""
 
 import http.client
 import json
 import os
+import re
 import signal
 
+from harness.api import UnixConnection, try_request
 from harness.node import Node
 from harness.processes import stat_of
 
@@ -50,12 +52,24 @@ class LitefsNode(Node):
     def litefs(self, path, method="GET", headers=None, timeout=5.0, body=None):
         return litefs_request(self.port, path, method, headers, body, timeout)
 
+    def ask_litefs(self, path):
+        """Returns LiteFS's JSON, or {}. Its own socket also answers while the daemon, which has the port, is paused."""
+        # A conversion changes the data directory.
+        data = re.search(r"^data_dir: (.*)", self.config.read_text(), re.MULTILINE)[1]
+        socket = self.directory / data.strip("\"'") / "litefs-daemon/litefs.sock"
+        if not socket.exists():  # 0.4.0 has none.
+            return litefs_json(self.port, path)
+        code, body = try_request(UnixConnection(socket, 5.0), path, "GET")
+        if code != 200:
+            return {}
+        return body if isinstance(body, dict) else json.loads(body)
+
     def info(self):
-        return litefs_json(self.port, "/info")
+        return self.ask_litefs("/info?own")
 
     def position(self, name):
         """Returns the current position from LiteFS itself. The daemon polls that only four times a second."""
-        told = litefs_json(self.port, "/debug/vars").get("store", {}).get("dbs", {}).get(name)
+        told = self.ask_litefs("/debug/vars").get("store", {}).get("dbs", {}).get(name)
         return told and f"{told['txid']}/{told['checksum']}"
 
     def litefs_pid(self):

@@ -14,7 +14,7 @@ from harness.isolation import MS_BIND, enter_own_root, mount
 from harness.machine import Machine
 from harness.network import Network
 from harness.processes import die_with_parent, run, spawn
-from harness.programs import PROGRAM
+from harness.programs import PROGRAM, find_litefs
 
 # The manual's paths. Each machine has its own directory there.
 OWN = [
@@ -44,6 +44,8 @@ class Place(Machine):
         for name in ("bin", "root"):
             (self.directory / name).mkdir()
         (self.directory / "bin" / "litefs-py").symlink_to(PROGRAM.resolve())
+        if litefs := find_litefs()[0]:
+            (self.directory / "bin" / "litefs").symlink_to(litefs)
         binds = {own: f"{self.directory}{own}" for own in OWN}
         binds |= {SHARE: directory / "share", "/usr/local/sbin": self.directory / "bin"}
 

@@ -1,6 +1,6 @@
 """The log has LiteFS's cluster id, but LiteFS does not. A slow disk or a crash at the first election leaves that state."""
 
-from harness import wait_for
+from harness import LONG, wait_for
 from harness.processes import pause_process
 
 
@@ -16,7 +16,7 @@ def test_the_most_advanced_node_gets_the_id_when_no_member_has_it(cluster, db):
     wait_for(tenure.exists, 10, "the first tenure")
     if not ahead.is_primary():
         earlier = tenure.read_text()
-        assert ahead.litefs("/promote", "POST")[0] == 200
+        assert ahead.litefs("/promote", "POST", timeout=LONG)[0] == 200
         wait_for(lambda: tenure.read_text() != earlier, 10, "the new primary's tenure")
     wait_for(lambda: cluster.primaries() == [ahead], 10, "the last node to be the only primary")
     cluster_id = id_file(ahead).read_text()

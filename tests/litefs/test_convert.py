@@ -323,19 +323,26 @@ def test_an_interrupted_conversion_blocks_the_start_and_can_be_repeated(one, tmp
 
 
 def test_a_litefs_yml_becomes_a_configuration(tmp_path):
-    """The output is a valid configuration of a node. Settings without a counterpart are reported separately."""
+    """The output is a valid configuration of a node. Notes are printed separately."""
     file, made = tmp_path / "litefs.yml", tmp_path / "config.yml"
     file.write_text(
-        "fuse: {dir: /data}\nexec: 'app --port 80'\nproxy: {addr: ':8080'}\n"
+        "fuse: {dir: /data}\nexec: 'app --port 80'\n"
         "lease: {type: consul, hostname: ${WHO}, candidate: ${WHO == 'a'}, consul: {ttl: 5s}}\n"
     )
     done = run("env", "WHO=b", PROGRAM, "config", "import-litefs", file, "--cluster", "c")
     made.write_text(done.stdout)
     run(PROGRAM, "config", "check", made)
     shown = run(PROGRAM, "config", "show", made).stdout
-    for line in ("engine: litefs", "  path: /data", "  ttl: 5s", "  name: b", "cluster: c"):
+    for line in (
+        "engine: litefs",
+        "  path: /data",
+        "  ttl: 5s",
+        "  name: b",
+        "  candidate: false",
+        "cluster: c",
+    ):
         assert line in shown.splitlines(), shown
-    for word in ("proxy: ", "lease.candidate: ", "members: "):
+    for word in ("lease.consul.ttl: ", "members: "):
         assert f"litefs-py: {word}" in done.stderr
     file.write_text("fuse: {dirr: /data}\n")
     done = run(PROGRAM, "config", "import-litefs", file, check=False)

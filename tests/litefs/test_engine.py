@@ -8,13 +8,14 @@ import sqlite3
 import statistics
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from itertools import chain
 from pathlib import Path
 
 import pytest
 from rover import Rover
 
-from harness import LOG_SCHEMA, is_alive, run, wait_for
+from harness import LOG_SCHEMA, LONG, is_alive, run, wait_for
 from harness.backups import refusal
 from harness.processes import TIMEOUT_FACTOR
 from harness.tiers import slow
@@ -73,37 +74,24 @@ def test_an_export_from_a_replica_has_the_latest_commit(cluster, db, tmp_path):
         assert exported.execute("SELECT k FROM log").fetchall() == [(1,)]
 
 
-def test_only_loopback_ports_are_open(cluster):
-    """authenticated-access: LiteFS knows no authentication, so nobody else may reach it."""
-    ports = {node.port for node in cluster.nodes}
-    found = set()
-    for table in ("tcp", "tcp6"):
-        for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]:
-            fields = line.split()
-            address, port = fields[1].split(":")
-            if fields[3] == "0A" and int(port, 16) in ports:
-                assert address == "0100007F", (table, line)
-                found.add(int(port, 16))
-    assert found == ports
+def test_litefs_has_only_private_sockets(cluster):
+    """authenticated-access: LiteFS knows no authentication, so it uses no TCP. The daemon has its port, on loopback."""
+    tables = [Path(f"/proc/net/{name}").read_text().splitlines()[1:] for name in ("tcp", "tcp6")]
+    sockets = {f"socket:[{fields[9]}]": fields for fields in map(str.split, chain(*tables))}
 
+    def tcp_of(pid):
+        found = []
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                found.append(sockets.get(os.readlink(descriptor)))
+        return filter(None, found)
 
-def test_the_facade_lets_nobody_in_without_its_token(cluster):
-    """authenticated-access: the token also appears in no log."""
-    text = (cluster.nodes[0].directory / "data/litefs-daemon/litefs.yml").read_text()
-    token = text.split("http://litefs:")[1].split("@")[0]
-    url = "http://" + text.split("@")[1].split('"')[0]
-    mode = (cluster.nodes[0].directory / "data/litefs-daemon/litefs.yml").stat().st_mode & 0o777
-    assert mode == 0o600
     for node in cluster.nodes:
-        assert token not in node.log()
-    for given, code in ((None, "403"), ("x", "403"), (token, "200")):
-        header = ["-H", f"X-Consul-Token: {given}"] if given else []
-        asked = subprocess.run(
-            ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", *header,
-             f"{url}/v1/kv/litefs/primary/clusterid"],
-            capture_output=True, text=True, timeout=10, check=False,
-        )  # fmt: skip
-        assert asked.stdout == code, (given, asked)
+        assert not list(tcp_of(node.litefs_pid()))
+        listening = {fields[1] for fields in tcp_of(node.pid) if fields[3] == "0A"}
+        # The others are the mesh and the API.
+        assert len(listening) == 3 and f"0100007F:{node.port:04X}" in listening
+        assert (node.data / "litefs-daemon").stat().st_mode & 0o777 == 0o700
 
 
 def switched_over(leader, refused=None):
@@ -332,10 +320,10 @@ def test_a_stopping_primary_hands_over_first(cluster, db, tmp_path, measured):
     measured(f"stop in order of the primary's node: pause {pause * 1000:.0f} ms")
 
 
-def test_litefs_own_handoff_still_works(cluster, db):
+def test_litefs_own_promotion_still_works(cluster, db):
     """Existing scripts use it."""
     leader, target = cluster.leader(), cluster.followers()[0]
-    assert target.litefs("/promote", "POST")[0] == 200
+    assert target.litefs("/promote", "POST", timeout=LONG)[0] == 200
     wait_for(target.is_primary, 10, "the promoted node to be primary")
     wait_for(lambda: not leader.is_primary(), 5, "the end of the primary before")
     target.sql(db, "INSERT INTO log VALUES ('b', 1)")

@@ -29,7 +29,7 @@ WITNESS_SEED = 1_000_000
 CARGO = ("Cargo.toml", "Cargo.lock", ".cargo", "rust-toolchain.toml")
 PROGRAM = (*CARGO, "src")
 NODES = (*PROGRAM, "tests/harness", "tests/fixtures", "tests/pytest.ini", "tests/requirements.txt")
-PACKAGES = (*NODES, "images", "python/litefs-py/build_litefs.py")
+PACKAGES = (*NODES, "images", "python/litefs-py/build_litefs.py", "python/litefs-py/litefs.patch")
 MACHINES = (*PACKAGES, "vm-tests", "README.md", "docs")
 
 

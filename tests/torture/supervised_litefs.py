@@ -1,4 +1,4 @@
-"""Supervised nodes with `engine: litefs`. Each daemon runs an unmodified LiteFS."""
+"""Supervised nodes with `engine: litefs`. Each daemon runs a real LiteFS."""
 
 import os
 import re

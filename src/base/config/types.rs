@@ -339,8 +339,8 @@ pub struct LitefsSettings {
     /// Commands that run one after the other before `exec`, such as a migration.
     #[serde(deserialize_with = "section")]
     pub before_exec: Vec<StartCommand>,
-    /// Whether the node exits when a command of `before_exec` fails, or a program cannot be started. Otherwise it goes on
-    /// without `exec`, and is not ready.
+    /// Whether the node exits when a command of `before_exec` fails. Otherwise it goes on without `exec`, and is not
+    /// ready.
     pub exit_on_error: bool,
     /// Whether you back the databases up yourself. The node cannot check that, so its safety is `unknown` until you set this.
     pub external_backup: bool,

@@ -49,8 +49,6 @@ pub enum Reply {
     Renewed,
     /// LiteFS stops being primary at once.
     SessionEnded,
-    /// The token is wrong.
-    Forbidden,
     /// The request is unknown.
     NotFound,
     /// The request cannot be served now. LiteFS retries, and stops being primary by itself when its
@@ -129,7 +127,6 @@ impl Reply {
             Reply::Session(id) => (StatusCode::OK, json!({"ID": id}).to_string()),
             Reply::Renewed => (StatusCode::OK, "[{}]".into()),
             Reply::SessionEnded => (StatusCode::NOT_FOUND, "the session has ended".into()),
-            Reply::Forbidden => (StatusCode::FORBIDDEN, "the token is not this node's".into()),
             Reply::NotFound => {
                 (StatusCode::NOT_FOUND, "litefs-py answers only what LiteFS asks of Consul".into())
             }
@@ -144,9 +141,9 @@ impl IntoResponse for Reply {
     }
 }
 
-/// The value that tells LiteFS who is primary: its name, and the local port that leads to it.
-pub fn primary(hostname: &str, port: u16) -> String {
-    let url = format!("http://127.0.0.1:{port}");
+/// The value that tells LiteFS who is primary: its name, and the socket that leads to it.
+pub fn primary(hostname: &str, socket: &str) -> String {
+    let url = format!("http://{socket}");
     json!({"hostname": hostname, "advertise-url": url}).to_string()
 }
 
@@ -183,8 +180,8 @@ mod tests {
 
     #[test]
     fn answers_are_written_as_consul_writes_them() {
-        let value = primary("n1", 7);
-        assert_eq!(value, r#"{"advertise-url":"http://127.0.0.1:7","hostname":"n1"}"#);
+        let value = primary("n1", "node-1.sock");
+        assert_eq!(value, r#"{"advertise-url":"http://node-1.sock","hostname":"n1"}"#);
         let kept = Reply::Value(Some("LFSC".into()));
         assert_eq!(kept.write(), (StatusCode::OK, r#"[{"Value":"TEZTQw=="}]"#.into()));
         assert_eq!(Reply::Session("x".into()).write(), (StatusCode::OK, r#"{"ID":"x"}"#.into()));

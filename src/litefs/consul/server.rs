@@ -1,5 +1,5 @@
-//! The server that stands in for Consul. It listens on 127.0.0.1, for the LiteFS of this node
-//! only.
+//! The server that stands in for Consul. It listens on a private socket, for the LiteFS of this
+//! node only.
 //!
 //! LiteFS's requests have no time limit of their own. A request that hangs would leave a primary
 //! writable for ever. So every request is answered within [`timing::answer`], whatever the Raft
@@ -7,21 +7,18 @@
 //! lease is granted only if that is certain, and a session that was not confirmed for too long has
 //! ended.
 //!
-//! The server generates a new token at each start, which only LiteFS's configuration file has
-//! (authenticated-access).
+//! Our patch makes LiteFS also ask here whether its node is a candidate, and to promote it.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request as HttpRequest, State};
+use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use axum::routing::{get, post};
+use tokio::net::UnixListener;
+use tokio::time::{Instant, timeout};
 
 use super::protocol::{Reply, Request, primary, routes};
 use crate::node::Litefs;
@@ -30,71 +27,39 @@ use litefs_py_base::clock::unix_ms;
 use litefs_py_base::hex;
 use litefs_py_logic::cluster::{End, Holder, LeaseChange};
 
-/// How long the head of a request may take to arrive.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most connections that may be open at a time.
-const CONNECTIONS_MAX: usize = 64;
-/// The delay after a connection could not be accepted.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long `litefs run -promote` waits for the promotion.
+const PROMOTION_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The open port and its token.
-pub struct ConsulServer {
-    listener: TcpListener,
-    token: String,
-}
+type Refusal = (StatusCode, &'static str);
 
-impl ConsulServer {
-    /// Opens a free port on 127.0.0.1.
-    pub async fn open() -> std::io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        Ok(Self { listener, token: hex(&rand::random::<[u8; 16]>()) })
-    }
-
-    /// The URL for LiteFS's configuration, with the token.
-    pub fn url(&self) -> std::io::Result<String> {
-        let port = self.listener.local_addr()?.port();
-        Ok(format!("http://litefs:{}@127.0.0.1:{port}", self.token))
-    }
-
-    /// Answers requests until the future is dropped.
-    pub async fn serve(self, litefs: Arc<Litefs>) {
-        let router = routes().layer(from_fn_with_state((litefs, self.token), respond));
-        // `axum::serve` would limit neither the connections nor their time, and any local user can open some.
-        let mut connections = JoinSet::new();
-        loop {
-            while connections.try_join_next().is_some() {}
-            let stream = match self.listener.accept().await {
-                Ok((stream, _)) if connections.len() < CONNECTIONS_MAX => stream,
-                Ok(_) => continue,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection from LiteFS");
-                    sleep(RETRY_DELAY).await;
-                    continue;
-                }
-            };
-            let service = TowerToHyperService::new(router.clone());
-            connections.spawn(async move {
-                let served = hyper::server::conn::http1::Builder::new()
-                    .timer(TokioTimer::new())
-                    .header_read_timeout(HEAD_TIMEOUT)
-                    .serve_connection(TokioIo::new(stream), service)
-                    .await;
-                if let Err(error) = served {
-                    tracing::debug!(%error, "a connection from LiteFS ended");
-                }
-            });
-        }
+/// Answers requests until the future is dropped.
+pub async fn serve(listener: UnixListener, litefs: Arc<Litefs>) {
+    let router = routes()
+        .layer(from_fn_with_state(Arc::clone(&litefs), respond))
+        .route(
+            "/candidate",
+            get(async |State(litefs): State<Arc<Litefs>>| check_candidate(&litefs))
+                .with_state(Arc::clone(&litefs)),
+        )
+        .route("/promote", post(promote).with_state(litefs));
+    if let Err(error) = axum::serve(listener, router).await {
+        tracing::error!(%error, "cannot answer LiteFS");
     }
 }
 
-async fn respond(
-    State((litefs, token)): State<(Arc<Litefs>, String)>,
-    request: HttpRequest,
-    parse: Next,
-) -> Response {
-    if request.headers().get("X-Consul-Token").is_none_or(|given| *given != token) {
-        return Reply::Forbidden.into_response();
-    }
+fn check_candidate(litefs: &Litefs) -> Result<(), Refusal> {
+    let why = "this node is a learner, or has litefs.candidate: false";
+    if litefs.is_candidate() { Ok(()) } else { Err((StatusCode::CONFLICT, why)) }
+}
+
+async fn promote(State(litefs): State<Arc<Litefs>>) -> Result<(), Refusal> {
+    check_candidate(&litefs)?;
+    let why = "this node has not become the primary in time; its log says why";
+    let promoted = timeout(PROMOTION_TIMEOUT, litefs.promote("LiteFS's /promote")).await;
+    promoted.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, why))
+}
+
+async fn respond(State(litefs): State<Arc<Litefs>>, request: HttpRequest, parse: Next) -> Response {
     let within = timing::answer(litefs.settings.ttl);
     let answered = async {
         let mut parsed = parse.run(request).await;
@@ -146,8 +111,8 @@ impl Litefs {
         let Some(holder) = holder.filter(|holder| allowed == Some(holder.tenure)) else {
             return Reply::Value(None);
         };
-        match self.tunnels.port(holder.node).await {
-            Ok(port) => Reply::Value(Some(primary(&self.name_of(holder.node), port))),
+        match self.tunnels.open(holder.node).await {
+            Ok(socket) => Reply::Value(Some(primary(&self.name_of(holder.node), &socket))),
             Err(error) => Reply::Unavailable(error.to_string()),
         }
     }
@@ -159,7 +124,7 @@ impl Litefs {
         let holds = |holder: &Holder| holder.node == self.me && holder.session == session;
         let ended =
             self.lease.confirmation.lock().has_ended(&session) && lease.holder().is_some_and(holds);
-        let may_write = self.has_engine() && !self.is_retiring();
+        let may_write = self.has_engine() && self.is_eligible() && !self.is_retiring();
         if ended || !may_write || !lease.is_free_for(self.me, &session) {
             return Reply::Refused;
         }

@@ -79,6 +79,12 @@ impl Litefs {
         if !self.has_engine() {
             return Err(Refused::OtherEngine.into());
         }
+        // Rule 185: a node that was just demoted may not know that yet.
+        if let LeaseChange::Acquire { node, .. } = &change
+            && !self.raft.membership().borrow().voters.contains(node)
+        {
+            return Ok(Err(Refused::NotChosen));
+        }
         Ok(self.raft.change_registry(Change::Lease(change)).await?)
     }
 

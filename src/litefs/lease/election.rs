@@ -43,7 +43,10 @@ pub fn choose(asked: &Election<'_>, preferred: Option<NodeId>) -> Choice {
     }
     let fits = |id: &&NodeId| {
         asked.voters.contains(id)
-            && asked.answers.get(id).is_some_and(|seen| seen.running && has_cluster_id(asked, seen))
+            && asked
+                .answers
+                .get(id)
+                .is_some_and(|seen| seen.running && !seen.declines && has_cluster_id(asked, seen))
     };
     let able: Vec<&NodeId> = asked.answers.keys().filter(fits).collect();
     let of = |id: &NodeId| asked.answers.get(id);
@@ -126,13 +129,15 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_foreign_or_empty_node_is_not_chosen() {
+    fn a_stopped_declining_foreign_or_empty_node_is_not_chosen() {
         let mut stopped = seen(&[("a", 5)]);
         stopped.running = false;
         let behind = seen(&[("a", 4)]);
         let asked = [(1, stopped.clone()), (2, behind.clone())];
         assert_eq!(ask(&asked, AT_ONCE, None), Choice::Nobody, "it may come back");
         assert_eq!(ask(&asked, AFTER_WAITING, None), Choice::Node(NodeId(2)));
+        let declining = LitefsStatus { declines: true, ..behind.clone() };
+        assert_eq!(ask(&[(1, declining), (2, behind)], AT_ONCE, Some(1)), Choice::Node(NodeId(2)));
         let mut foreign = seen(&[("a", 9)]);
         foreign.cluster_id = "other".into();
         let mut empty = seen(&[]);

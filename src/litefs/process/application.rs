@@ -1,5 +1,5 @@
-//! Runs the application (`litefs.exec`). It starts when the node is ready, and stops before LiteFS
-//! does.
+//! Runs the application (`litefs.exec`), after the node's promotion and the commands of `litefs.before_exec`. It starts
+//! when the node has the primary's data, and stops before LiteFS does.
 //!
 //! LiteFS could start it, too. But LiteFS joins the words of the command and splits them again, and
 //! removes the mount while the application stops.
@@ -13,13 +13,35 @@ use tokio::time::{sleep, timeout};
 
 use super::exit::code_of;
 use crate::node::Litefs;
+use crate::positions::holds_all_of;
+use crate::settings::Settings;
 
 /// The interval between checks whether the node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the application may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The application's process, if one is configured.
+/// How long the primary may take to report its positions.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the start of the application means for the rest of the node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Start {
+    /// Rule 186: commands that write are yet to end. Once this node is the primary, it stays that until then.
+    NeedsPrimary,
+    NeedsNothing,
+    /// A command has failed, and the node goes on without the application.
+    Failed(String),
+}
+
+impl Start {
+    pub fn of(settings: &Settings) -> Self {
+        let writes = settings.promote && !settings.before_exec.is_empty();
+        if writes { Self::NeedsPrimary } else { Self::NeedsNothing }
+    }
+}
+
+/// The application's process, or that of a command before it.
 pub struct Application {
     litefs: Arc<Litefs>,
     child: Option<Child>,
@@ -31,26 +53,49 @@ impl Application {
         Self { litefs: Arc::clone(litefs), child: None }
     }
 
-    /// Starts the application once the node is ready, waits until it ends by itself, and returns
-    /// its exit code. If none is configured, this never returns. The future can be dropped, and the
-    /// method called again.
+    /// Runs the commands once the node is ready, and returns the exit code with which the node has to end. If there is
+    /// none, this never returns.
     ///
     /// # Errors
-    /// The application cannot be started.
+    /// No process can be started.
     pub async fn run(&mut self) -> std::io::Result<i32> {
-        let command = self.litefs.settings().exec.clone();
-        if command.is_empty() {
+        let litefs = Arc::clone(&self.litefs);
+        let Settings { promote, before_exec, exec, exit_on_error, .. } = litefs.settings();
+        if !promote && before_exec.is_empty() && exec.is_empty() {
             return std::future::pending().await;
         }
-        if self.child.is_none() {
-            while !self.litefs.is_ready() {
-                sleep(POLL_INTERVAL).await;
-            }
-            tracing::info!(command = command.join(" "), "starting the application");
-            self.child = Some(spawn(&command)?);
+        until_current(&litefs).await;
+        let is_candidate = litefs.is_candidate();
+        if *promote && is_candidate {
+            litefs.promote("litefs.promote").await;
         }
-        let Some(child) = &mut self.child else { return std::future::pending().await };
-        let status = child.wait().await?;
+        for step in before_exec.iter().filter(|step| is_candidate || !step.if_candidate) {
+            let code = self.run_command(&step.command).await?;
+            if code == 0 {
+                continue;
+            }
+            tracing::error!(
+                command = step.command.join(" "),
+                code,
+                "a command of litefs.before_exec has failed"
+            );
+            if *exit_on_error {
+                return Ok(code);
+            }
+            let why = format!("a command of litefs.before_exec has ended with exit code {code}");
+            *litefs.process.start.lock() = Start::Failed(why);
+            return std::future::pending().await;
+        }
+        *litefs.process.start.lock() = Start::NeedsNothing;
+        if exec.is_empty() {
+            return std::future::pending().await;
+        }
+        self.run_command(exec).await
+    }
+
+    async fn run_command(&mut self, command: &[String]) -> std::io::Result<i32> {
+        tracing::info!(command = command.join(" "), "starting a command of the application");
+        let status = self.child.insert(spawn(command)?).wait().await?;
         self.child = None;
         Ok(code_of(status))
     }
@@ -75,6 +120,29 @@ impl Application {
                 }
             }
         }
+    }
+}
+
+/// Waits until this node knows its role, and has what the primary had at some moment since the start. LiteFS does the same
+/// before its `exec` (`ReadyCh`, `cmd/litefs/mount_linux.go`).
+async fn until_current(litefs: &Litefs) {
+    litefs.raft.catch_up().await;
+    let mut wanted = None;
+    loop {
+        if let Some(holder) = litefs.lease().holder().filter(|_| litefs.is_ready()) {
+            match &wanted {
+                Some((tenure, positions)) if *tenure == holder.tenure => {
+                    if holds_all_of(&litefs.seen().positions, positions) {
+                        return;
+                    }
+                }
+                _ => {
+                    let positions = litefs.positions_of(holder.node, STATUS_TIMEOUT).await;
+                    wanted = positions.ok().map(|positions| (holder.tenure, positions));
+                }
+            }
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -15,7 +15,7 @@ const LINE_BYTES_MAX: usize = 8 << 10;
 /// LiteFS cannot open.
 pub async fn log_output(output: impl AsyncRead + Unpin, litefs: Option<Arc<Litefs>>) {
     let log = |line: &[u8]| {
-        let line = hide_token(&String::from_utf8_lossy(line));
+        let line = String::from_utf8_lossy(line);
         if let Some(litefs) = &litefs
             && let Some(database) = cannot_open(&line)
         {
@@ -85,16 +85,6 @@ fn log_line(line: &str) {
     }
 }
 
-/// Hides the token in the URL of the Consul server, which LiteFS prints (authenticated-access).
-fn hide_token(line: &str) -> String {
-    if let Some((before, rest)) = line.split_once("http://litefs:")
-        && let Some((_, after)) = rest.split_once('@')
-    {
-        return format!("{before}http://…@{after}");
-    }
-    line.to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,13 +95,6 @@ mod tests {
                     database checksum 8 on TXID 6 does not match LTX post-apply checksum 9";
         assert_eq!(cannot_open(said).as_deref(), Some("a b.db"));
         assert_eq!(cannot_open("ERROR: cannot open store: else"), None);
-    }
-
-    #[test]
-    fn the_token_is_not_logged() {
-        let line = "initializing consul: url=http://litefs:secret@127.0.0.1:1 hostname=n1";
-        assert_eq!(hide_token(line), "initializing consul: url=http://…@127.0.0.1:1 hostname=n1");
-        assert_eq!(hide_token("else"), "else");
     }
 
     #[test]

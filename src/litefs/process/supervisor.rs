@@ -19,12 +19,12 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use super::exit::{code_of, explain};
 use super::guard::{ALIVE, BEAT, KILL, TERMINATE, end_leftover};
 use super::output::log_output;
-use super::program::{ProgramError, find, version};
+use super::program::{ProgramError, find};
 use crate::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
 use crate::error::SetAsideError;
 use crate::node::{Litefs, PreparedMountPoint};
 use crate::positions::LitefsStatus;
-use crate::timing;
+use crate::{sockets, timing};
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::{Backoff, DatabaseName, Position, durable, procfs};
 use litefs_py_logic::cluster::End;
@@ -69,7 +69,7 @@ enum RunError {
     #[error("it was killed but has not ended yet; its lease will expire")]
     StillRunning,
     #[error("{}: {source}", path.display())]
-    Config { path: PathBuf, source: io::Error },
+    File { path: PathBuf, source: io::Error },
     #[error("cannot unmount: {0}")]
     Unmount(io::Error),
     #[error("cannot prepare the mount point: {0}")]
@@ -92,13 +92,13 @@ pub struct Launcher {
 }
 
 /// Keeps LiteFS running until the node stops.
-pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher, consul_url: &str) {
+pub async fn supervise(litefs: &Arc<Litefs>, launcher: &Launcher) {
     let stopping = &litefs.tasks.stopping;
     let mut backoff = Backoff::new(RESTART_DELAY.0, RESTART_DELAY.1);
     let mut is_first = true;
     while !stopping.is_cancelled() {
         let started = Instant::now();
-        let outcome = litefs.run_once(launcher, consul_url, is_first).await;
+        let outcome = litefs.run_once(launcher, is_first).await;
         is_first = false;
         let why = match outcome {
             Ok(code) if stopping.is_cancelled() => {
@@ -141,10 +141,9 @@ impl Litefs {
     async fn run_once(
         self: &Arc<Self>,
         launcher: &Launcher,
-        consul_url: &str,
         is_first: bool,
     ) -> Result<i32, RunError> {
-        let (program, mount_point) = self.prepare(consul_url, is_first).await?;
+        let (program, mount_point) = self.prepare(is_first).await?;
         let mut guarded = self.start_process(launcher, &program).map_err(RunError::Process)?;
         let end = self.watch_process(&mut guarded, mount_point).await;
         // Closing the guard's input makes it kill LiteFS, if it still runs.
@@ -175,24 +174,25 @@ impl Litefs {
     /// Returns the program's path, and the mount point.
     async fn prepare(
         self: &Arc<Self>,
-        consul_url: &str,
         is_first: bool,
     ) -> Result<(PathBuf, PreparedMountPoint), RunError> {
         let settings = self.settings.clone();
-        let config = settings.render(consul_url);
+        let config = settings.render();
         let unmount = Arc::clone(&self.unmount);
         let prepare_mount_point = Arc::clone(&self.prepare_mount_point);
         let prepared = tokio::task::spawn_blocking(move || {
             end_leftover(&settings.own.join("pid"), KILL_TIMEOUT).map_err(RunError::Process)?;
-            let program = find(settings.binary.as_deref())?;
+            let (program, version) = find(settings.binary.as_deref())?;
             if is_first {
-                let version = version(&program)?;
                 tracing::info!(program = %program.display(), version, "found LiteFS");
             }
             let file = settings.own.join("litefs.yml");
-            // The file has the token of the Consul server.
-            write_private(&file, &config)
-                .map_err(|source| RunError::Config { path: file.clone(), source })?;
+            durable::write(&file, config.as_bytes())
+                .map_err(|source| RunError::File { path: file.clone(), source })?;
+            let socket = settings.socket(sockets::LITEFS);
+            socket
+                .remove()
+                .map_err(|source| RunError::File { path: socket.path().to_owned(), source })?;
             if is_mounted(&settings.mount) {
                 tracing::warn!(path = %settings.mount.display(), "removing a mount that LiteFS left behind");
                 unmount(&settings.mount).map_err(RunError::Unmount)?;
@@ -283,6 +283,7 @@ impl Litefs {
             .arg(program)
             .args(["mount", "-no-expand-env", "-config"])
             .arg(own.join("litefs.yml"))
+            .current_dir(own)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -415,15 +416,6 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
             () = sleep(pause) => {}
         }
     }
-}
-
-/// Writes a file that only its owner can read.
-fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    durable::write_with(path, |file| {
-        file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
-        io::Write::write_all(file, text.as_bytes())
-    })
 }
 
 /// Whether a FUSE file system is mounted there, by the kernel's table.

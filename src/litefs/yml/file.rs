@@ -68,11 +68,11 @@ pub struct Http {
     pub snapshot_timeout: Option<GoDuration>,
 }
 
-/// These settings have no counterpart. The conversion only reports that they are used.
+/// These settings have no counterpart, so a file that uses the proxy is refused.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Proxy {
-    pub addr: Option<String>,
+    pub addr: Option<serde_json::Value>,
     pub target: Option<serde_json::Value>,
     pub db: Option<serde_json::Value>,
     pub max_lag: Option<serde_json::Value>,
@@ -100,6 +100,16 @@ pub struct Lease {
     pub demote_delay: Option<GoDuration>,
     pub databases: Option<Vec<String>>,
     pub consul: Option<Consul>,
+}
+
+impl Lease {
+    pub fn is_static(&self) -> bool {
+        self.kind.as_deref() == Some("static")
+    }
+
+    pub fn is_candidate(&self) -> bool {
+        self.candidate.unwrap_or(true)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

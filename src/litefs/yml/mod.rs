@@ -1,18 +1,18 @@
 //! Converts a `litefs.yml` into a configuration of litefs-py with `engine: litefs` (`litefs-py
 //! config import-litefs`).
 //!
-//! A setting without a counterpart is reported with the reason. A setting that the file leaves out
-//! gets the default of litefs-py, not that of LiteFS.
+//! A setting keeps its meaning, or the file is refused with the reason. Only what concerns timing or LiteFS's own log is
+//! dropped with a note. A timeout that the file leaves out gets the default of litefs-py, not that of LiteFS.
 
 mod file;
 mod text;
 
 use std::time::Duration;
 
-use self::file::{Exec, File, GoDuration};
+use self::file::{Command, Exec, File, GoDuration};
 use litefs_py_base::config::{
     Config, ConfigError, EngineKind, LITEFS_TTL_MAX, LITEFS_TTL_MIN, LogFormat, LogLevel, Member,
-    Problem, parse_yaml,
+    Problem, StartCommand, parse_yaml,
 };
 
 /// The port for node-to-node traffic. The host comes from `lease.advertise-url`.
@@ -23,8 +23,10 @@ const MESH_PORT: u16 = 4321;
 pub struct ImportOptions {
     pub cluster: String,
     pub id: u64,
-    /// The machine's name, for a file without `lease.hostname`.
+    /// The machine's name, for a file that does not name this node.
     pub hostname: String,
+    /// Whether root converts the file, and so probably runs the node.
+    pub is_root: bool,
     /// Whether to replace environment variables. LiteFS does, unless it is started with
     /// `-no-expand-env`.
     pub expand_env: bool,
@@ -34,36 +36,46 @@ pub struct ImportOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedConfig {
     pub config: Config,
-    /// Settings that have no counterpart, or that the user should check, with the reason.
+    /// Settings that the user should check, with the reason.
     pub notes: Vec<(String, String)>,
 }
 
 /// Converts the text of a `litefs.yml`. `env` reads an environment variable.
 ///
 /// # Errors
-/// The file is not for LiteFS 0.5, or has a value that litefs-py does not allow.
+/// The file is not for LiteFS 0.5, or has a setting whose meaning cannot be kept.
 pub fn import_config(
     text: &str,
     options: &ImportOptions,
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ImportedConfig, ConfigError> {
-    let mut unset = Vec::new();
-    let text =
-        if options.expand_env { text::expand(text, env, &mut unset) } else { text.to_owned() };
-    let file: File = parse_yaml(&text)?;
+    // LiteFS sets this one itself (`runMount`, cmd/litefs/main.go).
+    let variable = |name: &str| match env(name) {
+        set if name == "HOSTNAME" => {
+            set.filter(|it| !it.is_empty()).or(Some(options.hostname.clone()))
+        }
+        set => set,
+    };
     let mut conversion = Conversion { notes: Vec::new(), problems: Vec::new() };
-    for name in unset {
-        conversion.note(
-            &format!("${name}"),
-            "this environment variable is not set, and counts as empty: set it, and try again",
-        );
+    let mut text = text.to_owned();
+    if options.expand_env {
+        for name in text::unset(&text, &variable) {
+            let why = "this environment variable is not set; give it the value that LiteFS has, which may be empty";
+            conversion.wrong(&format!("${name}"), why);
+        }
+        text = text::expand(&text, &variable, &mut Vec::new());
     }
+    if !conversion.problems.is_empty() {
+        return Err(ConfigError(conversion.problems));
+    }
+    let file: File = parse_yaml(&text)?;
     let mut config = conversion.node(&file, options);
     conversion.data(&file, &mut config);
-    conversion.mount_and_port(&file, &mut config);
+    conversion.mount(&file, options, &mut config);
+    conversion.port(&file, &mut config);
     conversion.lease(&file, &mut config);
     conversion.exec(&file, &mut config);
-    conversion.not_supported(&file);
+    conversion.not_supported(&file, env);
     conversion.logging(&file, &mut config);
     if !conversion.problems.is_empty() {
         return Err(ConfigError(conversion.problems));
@@ -93,6 +105,12 @@ impl Conversion {
         self.problems.push(Problem { at: None, message: format!("{key}: {why}") });
     }
 
+    fn wrong_if(&mut self, is: bool, key: &str, why: &str) {
+        if is {
+            self.wrong(key, why);
+        }
+    }
+
     fn duration(&mut self, key: &str, said: Option<&GoDuration>) -> Option<Duration> {
         let read = match said? {
             GoDuration::Nanoseconds(number) => Some(Duration::from_nanos(*number)),
@@ -106,7 +124,8 @@ impl Conversion {
 
     /// The node's name and address. The list of members has only this node.
     fn node(&mut self, file: &File, options: &ImportOptions) -> Config {
-        let lease = file.lease.as_ref();
+        // With a static lease, both keys name the primary (`NewStaticLeaser`, lease.go).
+        let lease = file.lease.as_ref().filter(|lease| !lease.is_static() || lease.is_candidate());
         let said = lease.and_then(|lease| lease.hostname.clone()).filter(|name| !name.is_empty());
         let hostname = said.unwrap_or_else(|| options.hostname.clone());
         let name = label(&hostname);
@@ -119,11 +138,11 @@ impl Conversion {
         );
         let url = lease.and_then(|lease| lease.advertise_url.as_deref()).unwrap_or_default();
         let host = host_of(url);
-        let address = format!("{}:{MESH_PORT}", host.clone().unwrap_or_else(|| name.clone()));
+        let address = format!("{}:{MESH_PORT}", host.clone().unwrap_or(hostname));
         self.note(
             "members",
-            "the list has only this node; add the others, use the same list on every node, and create the \
-             certificates with litefs-py init and join",
+            "save this as the node's configuration; then run litefs-py init --replace on the machine that was the \
+             primary, and litefs-py join --replace on the others",
         );
         self.note_if(
             host.is_some(),
@@ -161,14 +180,28 @@ impl Conversion {
         }
     }
 
-    /// The mount point, and the port of LiteFS's HTTP API.
-    fn mount_and_port(&mut self, file: &File, config: &mut Config) {
+    fn mount(&mut self, file: &File, options: &ImportOptions, config: &mut Config) {
         let fuse = file.fuse.as_ref();
         let dir = fuse.and_then(|fuse| fuse.dir.clone()).filter(|dir| !dir.is_empty());
         config.mount.path = dir.unwrap_or_else(|| "/litefs".to_owned()).into();
-        config.mount.allow_other = fuse.and_then(|fuse| fuse.allow_other).unwrap_or_default();
+        if fuse.and_then(|fuse| fuse.allow_other).unwrap_or_default() {
+            config.mount.mode.0 = 0o666;
+            self.note(
+                "fuse.allow-other",
+                "every local user may read and change the databases, as before; to admit only your application, \
+                 remove mount.mode, and set mount.owner or mount.group",
+            );
+        } else {
+            // Without `allow_other`, the kernel also compares the groups, and the service's differs from root's.
+            config.mount.allow_other = options.is_root;
+            config.mount.mode.0 = 0o600;
+        }
         let debug = fuse.and_then(|fuse| fuse.debug).unwrap_or_default();
         self.note_if(debug, "fuse.debug", "LiteFS's log of FUSE calls is not available");
+    }
+
+    /// The port of LiteFS's HTTP API.
+    fn port(&mut self, file: &File, config: &mut Config) {
         let Some(http) = &file.http else { return };
         if let Some(time) = self.duration("http.snapshot-timeout", http.snapshot_timeout.as_ref()) {
             config.litefs.snapshot_timeout = time;
@@ -197,26 +230,17 @@ impl Conversion {
             }
             "static" => self.note(
                 "lease.type",
-                "the daemons elect the primary; it is not fixed, and is replaced when it fails",
+                "only the machine with candidate: true becomes primary; let the others join with litefs-py token \
+                 create --learner, or it writes only while most machines run",
             ),
             other => self.wrong("lease.type", &format!("{other:?} is neither consul nor static")),
         }
-        let is_static = lease.kind.as_deref() == Some("static");
-        self.note_if(
-            lease.candidate == Some(false) && !is_static,
-            "lease.candidate",
-            "every voter may become primary; to make this node a learner that only replicates, run litefs-py \
-             member demote after it has joined",
-        );
-        self.note_if(
-            lease.promote == Some(true),
-            "lease.promote",
-            "no node promotes itself; litefs-py switchover --to moves the primary without losing writes",
-        );
-        self.note_if(
+        config.litefs.candidate = lease.is_candidate();
+        config.litefs.promote = lease.promote.unwrap_or_default();
+        self.wrong_if(
             lease.databases.as_ref().is_some_and(|databases| !databases.is_empty()),
             "lease.databases",
-            "every node replicates all databases of its cluster",
+            "every node gets all databases of its cluster; remove the filter, or make several clusters",
         );
         if let Some(time) = self.duration("lease.reconnect-delay", lease.reconnect_delay.as_ref()) {
             config.litefs.reconnect_delay = time;
@@ -252,61 +276,54 @@ impl Conversion {
         );
     }
 
-    /// The application's command. litefs-py starts a single one, so a shell runs a list of
-    /// commands.
+    /// The last command is the application, and the others run before it (`execCmds`, `cmd/litefs/mount_linux.go`).
     fn exec(&mut self, file: &File, config: &mut Config) {
-        let commands: Vec<&str> = match &file.exec {
+        let litefs = &mut config.litefs;
+        litefs.exit_on_error = file.exit_on_error.unwrap_or(true);
+        litefs.before_exec = match &file.exec {
             None => return,
-            Some(Exec::One(command)) => vec![command],
-            Some(Exec::Many(commands)) => {
-                self.note_if(
-                    commands.iter().any(|command| command.if_candidate),
-                    "exec.if-candidate",
-                    "every node runs the command; one that is only for the primary must check GET /primary first",
-                );
-                commands.iter().map(|command| command.cmd.as_str()).collect()
+            Some(Exec::One(cmd)) => {
+                vec![self.command(&Command { cmd: cmd.clone(), if_candidate: false })]
             }
+            Some(Exec::Many(commands)) => commands.iter().map(|it| self.command(it)).collect(),
         };
-        config.litefs.exec = match commands[..] {
-            [] => Vec::new(),
-            [command] => match text::words(command) {
-                Some(words) => words,
-                None => by_shell(&[command]),
-            },
-            _ => {
-                self.note(
-                    "exec",
-                    "the commands run in one /bin/sh script, which stops at the first failure",
-                );
-                by_shell(&commands)
-            }
-        };
+        let last = litefs.before_exec.pop().filter(|last| litefs.candidate || !last.if_candidate);
+        litefs.exec = last.map(|last| last.command).unwrap_or_default();
+    }
+
+    fn command(&mut self, Command { cmd, if_candidate }: &Command) -> StartCommand {
+        let words = text::words(cmd);
+        self.wrong_if(
+            words.is_none(),
+            "exec",
+            &format!(
+                "LiteFS runs no shell, so it refuses {cmd:?} or ignores a part of it; write sh -c and the command in quotes"
+            ),
+        );
+        StartCommand { command: words.unwrap_or_default(), if_candidate: *if_candidate }
     }
 
     /// Settings that litefs-py deliberately has no counterpart for.
-    fn not_supported(&mut self, file: &File) {
-        self.note_if(
+    fn not_supported(&mut self, file: &File, env: &dyn Fn(&str) -> Option<String>) {
+        self.wrong_if(
             file.skip_sync == Some(true),
             "skip-sync",
-            "litefs.exec is started when the node is ready, never before",
+            "litefs.exec starts when the node has the primary's data, never before; remove the setting, or start \
+             the application as a service of its own",
         );
-        self.note_if(
-            file.exit_on_error == Some(false),
-            "exit-on-error",
-            "LiteFS is restarted whenever it exits; a database that it cannot open is set aside if the primary has it",
-        );
-        let proxied = file.proxy.as_ref().is_some_and(|proxy| proxy.addr.is_some());
-        self.note_if(
-            proxied || file.proxy.as_ref().is_some_and(|proxy| proxy.target.is_some()),
+        let target = file.proxy.as_ref().and_then(|proxy| proxy.target.as_ref());
+        self.wrong_if(
+            target.is_some_and(|target| *target != ""),
             "proxy",
-            "LiteFS's proxy needs Fly.io's edge to repeat a write at the primary; GET /primary of each node \
-             tells a load balancer where to send it",
+            "there is no such proxy, because it needs Fly.io's edge; remove the section, and send writes to the node \
+             whose GET /primary answers 200, or let the Python packages forward them",
         );
-        self.note_if(
-            file.backup.as_ref().is_some_and(|backup| backup.kind.is_some()),
-            "backup",
-            "LiteFS's backup client can make a primary overwrite itself; litefs-py export writes a backup",
-        );
+        let backup = "LiteFS's backup client is not used, because it can make a primary overwrite itself; remove \
+                      this, and make backups with litefs-py export";
+        let kind = file.backup.as_ref().and_then(|backup| backup.kind.as_deref());
+        self.wrong_if(kind.is_some_and(|kind| !kind.is_empty()), "backup", backup);
+        let token = env("LITEFS_CLOUD_TOKEN").filter(|token| !token.trim().is_empty());
+        self.wrong_if(token.is_some(), "$LITEFS_CLOUD_TOKEN", backup);
     }
 
     fn logging(&mut self, file: &File, config: &mut Config) {
@@ -339,21 +356,6 @@ impl Conversion {
             "the size, number and compression of the trace files use LiteFS's defaults",
         );
     }
-}
-
-/// Runs all commands one after the other in a shell. The last one replaces the shell, so the node
-/// stops when it ends.
-fn by_shell(commands: &[&str]) -> Vec<String> {
-    let Some((last, first)) = commands.split_last() else { return Vec::new() };
-    let mut script = first.join(" && ");
-    if !script.is_empty() {
-        script.push_str(" && ");
-    }
-    // `exec` works only with a plain command.
-    let simple = text::words(last).is_some();
-    script.push_str(if simple { "exec " } else { "" });
-    script.push_str(last);
-    vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
 }
 
 /// A valid node name: the first part of the host name, with a hyphen for every character that is

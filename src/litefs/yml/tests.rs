@@ -4,7 +4,7 @@ use litefs_py_base::config::{parse, show_changed};
 fn options() -> ImportOptions {
     let cluster = "app".to_owned();
     let hostname = "Host_1.example".to_owned();
-    ImportOptions { cluster, id: 1, hostname, expand_env: true }
+    ImportOptions { cluster, id: 1, hostname, is_root: false, expand_env: true }
 }
 
 fn read(text: &str) -> ImportedConfig {
@@ -25,10 +25,8 @@ fuse: {dir: /data, allow-other: true, debug: true}
 data: {dir: /var/lib/l, compress: false, retention: 1h30m, retention-monitor-interval: 30s}
 exec: "myapp -addr ':80 81'"
 exit-on-error: false
-skip-sync: true
 strict-verify: true
 http: {addr: ":20303", snapshot-timeout: 90s}
-proxy: {addr: ":8080", target: "localhost:8081", db: my.db, passthrough: ["*.png"]}
 lease:
   type: "consul"
   advertise-url: "http://${REGION}.example:20303"
@@ -38,7 +36,6 @@ lease:
   reconnect-delay: 250ms
   demote-delay: 5s
   consul: {url: "http://c:8500", key: k/primary, ttl: 10s, lock-delay: 1s}
-backup: {type: file, path: /backup}
 log: {format: json, debug: true}
 tracing: {path: /var/log/trace.log, max-size: 1}
 "#;
@@ -49,10 +46,11 @@ fn every_setting_is_converted_or_reported() {
     let config = &made.config;
     assert_eq!(config.engine, EngineKind::Litefs);
     assert_eq!(config.mount.path.to_str(), Some("/data"));
-    assert!(config.mount.allow_other);
+    assert_eq!((config.mount.allow_other, config.mount.mode.0), (true, 0o666));
     let litefs = &config.litefs;
     assert_eq!(litefs.data_dir.as_deref().and_then(|dir| dir.to_str()), Some("/var/lib/l"));
     assert_eq!((litefs.compress, litefs.strict_verify, litefs.port), (false, true, 20303));
+    assert_eq!((litefs.candidate, litefs.promote, litefs.exit_on_error), (false, true, false));
     assert_eq!(litefs.retention, Duration::from_mins(90));
     assert_eq!(litefs.retention_monitor_interval, Duration::from_secs(30));
     assert_eq!(litefs.snapshot_timeout, Duration::from_secs(90));
@@ -67,19 +65,14 @@ fn every_setting_is_converted_or_reported() {
     );
     for key in [
         "fuse.debug",
-        "exit-on-error",
-        "skip-sync",
+        "fuse.allow-other",
         "http.addr",
-        "proxy",
         "lease.type",
         "lease.advertise-url",
-        "lease.candidate",
-        "lease.promote",
         "lease.demote-delay",
         "lease.consul",
         "lease.consul.ttl",
         "lease.consul.lock-delay",
-        "backup",
         "tracing",
         "members",
     ] {
@@ -102,13 +95,15 @@ fn an_empty_file_gets_the_paths_of_litefs_and_our_timeouts() {
 }
 
 #[test]
-fn commands_that_need_a_shell_get_one() {
-    let exec = |text: &str| read(text).config.litefs.exec;
-    assert_eq!(exec("exec: a && b"), ["/bin/sh", "-c", "a && b"]);
+fn the_last_command_is_the_application() {
     let many = "exec:\n- {cmd: migrate, if-candidate: true}\n- cmd: serve -p 80";
-    assert_eq!(exec(many), ["/bin/sh", "-c", "migrate && exec serve -p 80"]);
-    let made = read(many);
-    assert!(keys(&made).contains(&"exec.if-candidate"));
+    let litefs = read(many).config.litefs;
+    let migrate = StartCommand { command: vec!["migrate".to_owned()], if_candidate: true };
+    assert_eq!(litefs.before_exec, [migrate]);
+    assert_eq!(litefs.exec, ["serve", "-p", "80"]);
+    let skipped =
+        "exec: [{cmd: serve, if-candidate: true}]\nlease: {type: consul, candidate: false}";
+    assert!(read(skipped).config.litefs.exec.is_empty());
 }
 
 #[test]
@@ -121,6 +116,11 @@ fn unknown_keys_and_invalid_values_are_refused() {
         ("http: {addr: localhost}", "http.addr"),
         ("fuse: {dir: relative}", "mount.path"),
         ("log: {format: xml}", "log.format"),
+        ("exec: a && b", "runs no shell"),
+        ("skip-sync: true", "skip-sync"),
+        ("proxy: {addr: ':8080', target: 'localhost:8081'}", "proxy"),
+        ("backup: {type: file, path: /backup}", "backup"),
+        ("lease: {type: consul, candidate: false, databases: [a.db]}", "lease.databases"),
         ("- a list", ""),
     ] {
         assert!(refused(text).contains(word), "{text}: {}", refused(text));
@@ -128,10 +128,10 @@ fn unknown_keys_and_invalid_values_are_refused() {
 }
 
 #[test]
-fn unset_environment_variables_are_reported() {
-    let made = read("lease: {type: static, hostname: a$NOWHERE}");
-    assert_eq!(made.config.node.name, "a");
-    assert!(keys(&made).contains(&"$NOWHERE"));
+fn unset_environment_variables_are_refused() {
+    assert!(refused("data: {dir: /data/$NOWHERE}").contains("$NOWHERE"));
+    let made = read("# $NOWHERE\nlease: {type: consul, hostname: a$HOSTNAME} # $NOWHERE");
+    assert_eq!(made.config.node.name, "ahost-1");
     let plain = ImportOptions { expand_env: false, ..options() };
     let made = import_config("lease: {type: static, hostname: $X}", &plain, &|_| None).unwrap();
     assert_eq!(made.config.node.name, "x");

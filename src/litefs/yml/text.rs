@@ -34,6 +34,15 @@ pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<
     expanded + rest
 }
 
+/// The variables that are not set, apart from those in comments.
+pub fn unset(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
+    let mut unset = Vec::new();
+    for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        expand(line.split(" #").next().unwrap_or(line), env, &mut unset);
+    }
+    unset
+}
+
 /// The variable name at the beginning of the text, and its length in bytes with braces (Go:
 /// `getShellName`).
 fn shell_name(text: &str) -> (Option<&str>, usize) {

@@ -47,7 +47,8 @@ let
     litefs-py = package;
     litefs = package // {
       name = "litefs";
-      outPath = "/nix/store/litefs";
+      outPath = "/nix/store/unpatched-litefs";
+      overrideAttrs = change: package // change { } // { outPath = "/nix/store/litefs"; };
     };
     fuse3 = package // {
       name = "fuse3";

@@ -45,6 +45,7 @@ def test_the_sdist_has_the_rust_sources(unpacked):
     for name in (
         "hatch_build.py",
         "build_litefs.py",
+        "litefs.patch",
         "src/litefs_py/__init__.py",
         "rust/rust-toolchain.toml",
     ):

@@ -62,7 +62,7 @@ def build(tmp_path, monkeypatch):
     package = tmp_path / "python/litefs-py"
     (package / "src/litefs_py").mkdir(parents=True)
     scripts = ("hatch_build.py", "build_litefs.py", "crate_licenses.py")
-    for name in ("pyproject.toml", "README.md", "LICENSE", *scripts):
+    for name in ("pyproject.toml", "README.md", "LICENSE", "litefs.patch", *scripts):
         (package / name).write_bytes((Path(__file__).parents[2] / name).read_bytes())
     (tmp_path / "program").write_bytes(elf(183, [1]))
     monkeypatch.setenv("LITEFS_PY_BINARY", str(tmp_path / "program"))

@@ -170,9 +170,9 @@ impl Engine for LitefsEngine {
         Ok(self.litefs.seen().positions.into_iter().filter_map(one).collect())
     }
 
-    /// LiteFS shows its databases to every user.
-    fn rights(&self, _: &LocalUser, _: &str) -> Rights {
-        Rights::Reader
+    /// The directory and all its files have the same permissions.
+    fn rights(&self, user: &LocalUser, _: &str) -> Rights {
+        self.litefs.settings().access.rights(user)
     }
 
     fn history(&self) -> Vec<LeaderChange> {

@@ -21,7 +21,7 @@ use litefs_py_api as api;
 use litefs_py_base::NodeId;
 use litefs_py_base::config::{Config, EngineKind, Immutable, LogLevel};
 use litefs_py_commit::before_stopping;
-use litefs_py_litefs::{Application, Litefs, Parts as LitefsParts, Settings};
+use litefs_py_litefs::{Access, Application, Litefs, Parts as LitefsParts, Settings};
 use litefs_py_mesh::Mesh;
 use litefs_py_mount::{BareDirectory, IfForeign, end_by_force};
 use litefs_py_raft::RaftNode;
@@ -38,28 +38,46 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const OWN_DIRECTORY: &str = "litefs-daemon";
 
 /// The supervisor of a LiteFS, if that is the configured engine.
+///
+/// # Errors
+/// The mount's owner or group is unknown, or they keep this node out.
 pub fn build(
     config: &Config,
     directory: &DataDirectory,
     mesh: &Mesh,
     raft: &Arc<RaftNode>,
-) -> Option<Arc<Litefs>> {
+) -> Result<Option<Arc<Litefs>>, NodeError> {
     if config.engine != EngineKind::Litefs {
-        return None;
+        return Ok(None);
+    }
+    let access = Access {
+        uid: accounts::user(&config.mount.owner)?,
+        gid: accounts::group(Some(&config.mount.group))?.unwrap_or(0),
+        mode: u32::from(config.mount.mode.0 & 0o666),
+        allow_other: config.mount.allow_other,
+    };
+    let access = access.for_this_process();
+    if !access.admits_this_process() {
+        return Err(NodeError::LockedOut);
     }
     let data = directory.path().to_owned();
     let protects = config.mount.immutable == Immutable::Auto;
-    Some(Litefs::new(LitefsParts {
+    Ok(Some(Litefs::new(LitefsParts {
         me: NodeId(config.node.id),
         mesh: mesh.clone(),
         raft: Arc::clone(raft),
-        settings: Settings::new(config, directory.part(OWN_DIRECTORY), directory.part("aside")),
+        settings: Settings::new(
+            config,
+            access,
+            directory.part(OWN_DIRECTORY),
+            directory.part("aside"),
+        ),
         unmount: Arc::new(end_by_force),
         prepare_mount_point: Arc::new(move |path| {
             let bare = BareDirectory::prepare(path, &data, protects, IfForeign::Hide);
             Ok(Box::new(bare.map_err(std::io::Error::other)?))
         }),
-    }))
+    })))
 }
 
 /// Serves until a signal, the end of the application, the removal of the node, or a failure.

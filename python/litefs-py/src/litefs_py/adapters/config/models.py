@@ -98,7 +98,7 @@ class Backup(Section):
     )
 
 
-class LitefsBefore_exec(Section):
+class LitefsBeforeExec(Section):
     """A command that runs before the application."""
 
     command: list[str] = Field(description="A program and its arguments.")
@@ -110,7 +110,7 @@ class LitefsBefore_exec(Section):
 class Litefs(Section):
     """The settings for `engine: litefs`."""
 
-    before_exec: list[LitefsBefore_exec] = Field(
+    before_exec: list[LitefsBeforeExec] = Field(
         default_factory=list,
         description="Commands that run one after the other before `exec`, such as a migration.",
     )
@@ -134,7 +134,7 @@ class Litefs(Section):
     )
     exit_on_error: bool = Field(
         default=True,
-        description="Whether the node exits when a command of `before_exec` fails, or a program cannot be started. Otherwise it goes on without `exec`, and is not ready.",
+        description="Whether the node exits when a command of `before_exec` fails. Otherwise it goes on without `exec`, and is not ready.",
     )
     external_backup: bool = Field(
         default=False,

@@ -1,0 +1,52 @@
+//! The Unix sockets over which LiteFS and the daemon talk (authenticated-access).
+//!
+//! They are in a directory that only the node's user can enter, and which is LiteFS's working directory. To LiteFS with our
+//! patch, a host whose name ends in `.sock` is such a socket.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use tokio::net::{UnixListener, UnixStream};
+
+use litefs_py_base::{NodeId, ShortPath};
+
+/// LiteFS's HTTP API.
+pub const LITEFS: &str = "litefs.sock";
+/// The daemon's answers to LiteFS.
+pub const DAEMON: &str = "daemon.sock";
+
+/// The tunnel to the LiteFS of another node.
+pub fn tunnel_to(node: NodeId) -> String {
+    format!("node-{}.sock", node.0)
+}
+
+#[derive(Debug, Clone)]
+pub struct Socket(PathBuf);
+
+impl Socket {
+    pub fn new(directory: &Path, name: &str) -> Self {
+        Self(directory.join(name))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Removes the file that an earlier process has left, because nobody can listen there while it exists.
+    pub fn remove(&self) -> io::Result<()> {
+        match std::fs::remove_file(&self.0) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn listen(&self) -> io::Result<UnixListener> {
+        self.remove()?;
+        UnixListener::bind(ShortPath::of(&self.0)?.as_path())
+    }
+
+    pub async fn connect(&self) -> io::Result<UnixStream> {
+        let short = ShortPath::of(&self.0)?;
+        UnixStream::connect(short.as_path()).await
+    }
+}
