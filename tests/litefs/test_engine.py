@@ -392,9 +392,9 @@ def test_an_application_is_run(make_cluster, tmp_path):
     )
     one.kill(node, signal.SIGTERM)
     text = config.read_text()
-    assert "exec: []" in text
+    assert " exec: []" in text
     command = ["sh", "-c", script, "a  b", 'c "d"']
-    config.write_text(text.replace("exec: []", f"exec: {json.dumps(command)}"))
+    config.write_text(text.replace(" exec: []", f" exec: {json.dumps(command)}"))
     path = {
         **os.environ,
         "PATH": f"{one.litefs.parent}:{one.directory.parent / 'bin'}:{os.environ['PATH']}",
@@ -406,7 +406,7 @@ def test_an_application_is_run(make_cluster, tmp_path):
         assert daemon.wait(30 * TIMEOUT_FACTOR) == 0
         assert log.read_text() == 'a  b c "d"\nstopped\n'
         # When the application exits by itself, the node exits with the same code.
-        config.write_text(text.replace("exec: []", 'exec: [sh, -c, "exit 5"]'))
+        config.write_text(text.replace(" exec: []", ' exec: [sh, -c, "exit 5"]'))
         ended = run(one.program, "node", "--config", config, deadline=60, check=False, env=path)
         assert ended.returncode == 5, ended
     finally:

@@ -260,7 +260,8 @@ def test_the_choices_of_the_module_are_those_of_the_program():
         return re.findall(r"`(\w+)`", settings()[setting][1])
 
     assert list_after("eventType =", "nixos/modules/settings.nix") == named("webhooks.types")
-    assert list_after("engine = mkOption", "nixos/modules/node.nix") == named("engine")
+    engines = re.findall(r"<br>`(\w+)`:", settings()["engine"][1])
+    assert list_after("engine = mkOption", "nixos/modules/node.nix") == engines
 
 
 def test_the_module_keeps_each_secret_of_the_program_out_of_the_store():
