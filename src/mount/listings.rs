@@ -295,6 +295,9 @@ impl Listing {
                 Section::Tree => after = record.entry.name.into_vec(),
             }
         }
+        if end < stored_bytes {
+            File::options().write(true).open(&self.records.path)?.set_len(end)?;
+        }
         self.records.stored_bytes = end;
         self.progress =
             if end == 0 { Progress::Unread } else { Progress::Reading { head, after, last } };
