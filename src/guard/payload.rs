@@ -23,7 +23,7 @@ use super::observation::Observed;
 use super::owners;
 use super::paths::guard_directory;
 use super::places::{Place, outermost};
-use super::processes::{descendants, kill_descendants};
+use super::processes::{kill_descendants, sample_descendants};
 use super::settings::{Settings, Workload};
 use super::systemd::software::Software;
 use super::systemd::{Units, create_tmpfiles, derive_places};
@@ -405,7 +405,7 @@ impl Payload {
     /// Blocks.
     pub fn processes(&self) -> Vec<u32> {
         match &self.kind {
-            Kind::Command(_) => descendants(),
+            Kind::Command(_) => sample_descendants(),
             Kind::Units(units) => units.processes(),
             Kind::Compose(project) => project.processes(),
         }

@@ -1,9 +1,11 @@
 //! Finds and kills the processes of an instance. All calls block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
+use procfs::process::Process;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, waitpid};
 
 use litefs_py_base::Backoff;
@@ -56,9 +58,26 @@ pub fn kill_descendants() {
     kill_all(|| with_descendants(&parents(), vec![me]).split_off(1));
 }
 
-pub fn descendants() -> Vec<u32> {
+fn descendants() -> Vec<u32> {
     let me = getpid().as_raw_nonzero().get();
     with_descendants(&parents(), vec![me]).into_iter().skip(1).map(i32::cast_unsigned).collect()
+}
+
+/// The descendants, for a look that is repeated. It reads only their own part of `/proc`, so many guards on a machine do not
+/// cost their number squared. It can miss a process while a sibling of that ends (`proc_tid_children(5)`).
+pub fn sample_descendants() -> Vec<u32> {
+    // The kernel has this file only with `CONFIG_PROC_CHILDREN`.
+    if !Path::new("/proc/thread-self/children").exists() {
+        return descendants();
+    }
+    let mut found = BTreeSet::new();
+    let mut unread = vec![std::process::id()];
+    while let Some(pid) = unread.pop() {
+        let threads = Process::new(pid.cast_signed()).and_then(|process| process.tasks());
+        let children = threads.into_iter().flatten().flatten().flat_map(|it| it.children());
+        unread.extend(children.flatten().filter(|child| found.insert(*child)));
+    }
+    found.into_iter().collect()
 }
 
 /// Each of these processes with its descendants.
@@ -106,4 +125,26 @@ pub fn kill_marked(marker: &str) {
 pub fn signal_marked(variable: &str, marker: &str, signal: Signal) -> bool {
     let found = marked(variable, marker).into_iter().filter_map(Pid::from_raw);
     found.filter(|pid| kill_process(*pid, signal).is_ok()).count() > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_sample_has_the_children_of_all_threads_and_their_children() {
+        // Both processes end with their input.
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "sh -c 'echo $$; read line'; true"]);
+        let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let line = BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let family = [child.id(), line.parse().unwrap()];
+        let sample = std::thread::spawn(sample_descendants).join().unwrap();
+        child.wait().unwrap();
+        assert!(family.iter().all(|pid| sample.contains(pid)), "{family:?} {sample:?}");
+        assert!(!sample.contains(&std::process::id()));
+    }
 }
