@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates docs/reference/python-settings.md from `AppSettings`. A test checks that it is up to date.
+"""Generates docs/reference/python-settings.md from `ServingSettings`. A test checks that it is up to date.
 
 uv run tools/settings_docs.py
 """
@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from litefs_py.adapters.config.app import AppSettings
+from litefs_py.adapters.config.serving import ServingSettings
 from pydantic.fields import FieldInfo
 
 TARGET = Path(__file__).resolve().parents[2] / "docs/reference/python-settings.md"
 HEAD = """# Settings of applications
 
-<!-- Made by python/tools/settings_docs.py of litefs_py/adapters/config/app.py. Do not edit. -->
+<!-- Made by python/tools/settings_docs.py of litefs_py/adapters/config/app.py and serving.py. Do not edit. -->
 
 | where | how |
 |---|---|
@@ -26,6 +27,14 @@ HEAD = """# Settings of applications
 | variables, for `Litefs.from_environment()` | `LITEFS_MOUNT=/litefs`; commas between several values |
 
 The daemon has [its own settings](configuration.md).
+
+| setting | type | default | meaning |
+|---|---|---|---|
+"""
+SERVING = """
+## Starting the node from Django
+
+`manage.py litefs_serve` takes these from `LITEFS` too, and [forms the cluster](../applications/django-in-compose.md).
 
 | setting | type | default | meaning |
 |---|---|---|---|
@@ -66,7 +75,9 @@ def row(name: str, field: FieldInfo) -> str:
 
 def document() -> str:
     """The whole page."""
-    return HEAD + "".join(row(name, field) for name, field in AppSettings.model_fields.items())
+    rows = {name: row(name, field) for name, field in ServingSettings.model_fields.items()}
+    common = "".join(rows.pop(name) for name in AppSettings.model_fields)
+    return HEAD + common + SERVING + "".join(rows.values())
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ use clap::Command;
 /// Every command that is not hidden is in one group.
 pub const GROUPS: [(&str, &[&str]); 6] = [
     ("Everyday commands", &["status", "app", "backup", "restore", "top", "login", "doctor", "dev"]),
-    ("Set up a cluster", &["init", "token", "join", "seed", "node", "witness", "config"]),
+    ("Set up a cluster", &["init", "token", "join", "seed", "serve", "node", "witness", "config"]),
     ("Work with databases", &["databases", "export", "import", "check", "barrier"]),
     ("Maintain a cluster", &["member", "upgrade", "switchover", "history", "notify", "ca"]),
     ("Repair and convert", &["recover", "diverged", "unmount", "unpack", "convert", "files"]),

@@ -47,6 +47,7 @@ mod run;
 mod runtime;
 mod screen;
 mod seed;
+mod serve;
 mod status;
 mod supervision;
 mod switchover;
@@ -93,6 +94,8 @@ enum Command {
     Join(join::JoinArgs),
     /// Make a seed, from which blank machines form a cluster.
     Seed(seed::Args),
+    /// Form a cluster with peers, and run a node and an application.
+    Serve(serve::Args),
     /// Set up this machine from a seed, and let the other machines in. This is what litefs-py-seed.service does.
     #[command(hide = true)]
     ApplySeed(seed::ApplyArgs),
@@ -202,6 +205,7 @@ impl Cli {
             Command::Init(args) => join::init(&args),
             Command::Join(args) => join::join(&args),
             Command::Seed(args) => seed::run(&args),
+            Command::Serve(args) => serve::run(&args),
             Command::ApplySeed(args) => seed::apply(&args),
             Command::Upgrade(args) => upgrade::run(&args),
             Command::Token(args) => token::run(&args),

@@ -1,4 +1,4 @@
-//! Mutual TLS between machines that are no nodes yet, and that all have the same certificate.
+//! Mutual TLS between machines that are no nodes yet, and that all have the same certificate, or the same secret.
 
 use std::io;
 use std::time::Duration;
@@ -17,6 +17,15 @@ use crate::{MeshError, Purpose};
 /// The name of the CA and of the certificate.
 const NAME: &str = "seed";
 const FRAME_BYTES_MAX: usize = 64 << 10;
+/// A certificate that is made from a secret is made anew at each start, and has to outlast the process.
+const OF_SECRET_VALIDITY: Duration = Duration::from_hours(3650 * 24);
+
+#[derive(Debug, Clone, Copy, Default)]
+enum Origin {
+    #[default]
+    Seed,
+    Secret,
+}
 
 /// A certificate with its key, in PEM. The key of its CA is not kept, so nobody can renew it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -24,20 +33,31 @@ pub struct SharedIdentity {
     ca: String,
     certificate: String,
     key: String,
+    #[serde(skip)]
+    origin: Origin,
 }
 
 impl SharedIdentity {
     pub fn create(validity: Duration) -> Result<Self, CaError> {
-        let ca = Ca::create(NAME)?;
+        Self::signed_by(&Ca::create(NAME)?, validity, Origin::Seed)
+    }
+
+    /// An identity that all machines accept which have derived the same key from their secret.
+    pub fn of_secret(key: &[u8; 32]) -> Result<Self, CaError> {
+        Self::signed_by(&Ca::of_private_key(NAME, key)?, OF_SECRET_VALIDITY, Origin::Secret)
+    }
+
+    fn signed_by(ca: &Ca, validity: Duration, origin: Origin) -> Result<Self, CaError> {
         let (key, request) = request_certificate()?;
         let (certificate, _) = ca.sign(NAME, &request, validity)?;
-        Ok(Self { ca: ca.certificate_pem().to_owned(), certificate, key })
+        Ok(Self { ca: ca.certificate_pem().to_owned(), certificate, key, origin })
     }
 
     pub fn tls(&self) -> Result<SharedTls, MeshError> {
         let name = names::node(NAME, NAME)?;
         let identity = Identity { chain_pem: self.certificate.clone(), key_pem: self.key.clone() };
-        Ok(SharedTls { tls: Tls::new(&identity, &self.ca, &name)?, name: tls::server_name(name)? })
+        let tls = Tls::new(&identity, &self.ca, &name)?;
+        Ok(SharedTls { tls, name: tls::server_name(name)?, origin: self.origin })
     }
 }
 
@@ -46,13 +66,15 @@ impl SharedIdentity {
 pub struct SharedTls {
     tls: Tls,
     name: ServerName<'static>,
+    origin: Origin,
 }
 
 impl SharedTls {
     pub async fn connect(&self, address: &str) -> io::Result<Connection> {
         let connector = TlsConnector::from(self.tls.client(Purpose::Rpc));
         let stream = connector.connect(self.name.clone(), TcpStream::connect(address).await?).await;
-        Ok(Connection::new(TlsStream::Client(stream.map_err(explained)?), FRAME_BYTES_MAX))
+        let stream = stream.map_err(|error| explained(error, self.origin))?;
+        Ok(Connection::new(TlsStream::Client(stream), FRAME_BYTES_MAX))
     }
 
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Connection> {
@@ -61,13 +83,14 @@ impl SharedTls {
     }
 }
 
-fn explained(error: io::Error) -> io::Error {
+fn explained(error: io::Error, origin: Origin) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match (tls::wrong_clock(&error), inner) {
         (Some(why), _) => io::Error::other(why),
-        (None, Some(rustls::Error::InvalidCertificate(_))) => {
-            io::Error::other("it has another seed")
-        }
+        (None, Some(rustls::Error::InvalidCertificate(_))) => io::Error::other(match origin {
+            Origin::Seed => "it has another seed",
+            Origin::Secret => "it has another secret, cluster name or list of peers",
+        }),
         _ => error,
     }
 }

@@ -16,8 +16,8 @@ use litefs_py_mesh::{Connection, SharedTls};
 
 /// The limit for the handshake, and for a question that needs nothing but the machine's own files.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// An invitation may have to wait for the cluster.
-const INVITATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// An invitation or a handover may have to wait for the cluster.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 256;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -27,6 +27,8 @@ enum Question {
     State(String),
     /// From the blank machine of this name.
     Invite(String),
+    /// From the member of this name, which wants to become LiteFS's primary.
+    HandOver(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,9 @@ pub trait Host {
 
     /// Returns a join token for this machine.
     fn invite(&self, name: &str) -> impl Future<Output = Result<String, String>>;
+
+    /// Makes that member LiteFS's primary, if this one is the primary and can spare the role.
+    fn hand_over(&self, name: &str) -> impl Future<Output = Result<(), String>>;
 }
 
 async fn send(connection: &mut Connection, message: &impl Serialize) -> io::Result<()> {
@@ -63,7 +68,7 @@ pub async fn serve(listener: TcpListener, tls: &SharedTls, host: &impl Host) {
     loop {
         tokio::select! {
             accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => open.push(timeout(INVITATION_TIMEOUT, answer(stream, tls, host))),
+                Ok((stream, _)) => open.push(timeout(CLUSTER_TIMEOUT, answer(stream, tls, host))),
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
             // The machine that has asked reports a failure, and asks again.
@@ -81,6 +86,7 @@ async fn answer(stream: TcpStream, tls: &SharedTls, host: &impl Host) -> io::Res
             send(&mut connection, &if name == host.name() { host.state() } else { other() }).await
         }
         Question::Invite(name) => send(&mut connection, &host.invite(&name).await).await,
+        Question::HandOver(name) => send(&mut connection, &host.hand_over(&name).await).await,
     }?;
     connection.sender.close().await.map_err(io::Error::other)
 }
@@ -112,7 +118,16 @@ pub async fn ask_for_invitation(
     member: &Machine,
     own_name: &str,
 ) -> Result<String, String> {
-    ask(tls, member, Question::Invite(own_name.to_owned()), INVITATION_TIMEOUT).await
+    ask(tls, member, Question::Invite(own_name.to_owned()), CLUSTER_TIMEOUT).await
+}
+
+/// Asks LiteFS's primary for its role.
+pub async fn ask_for_handover(
+    tls: &SharedTls,
+    primary: &Machine,
+    own_name: &str,
+) -> Result<(), String> {
+    ask(tls, primary, Question::HandOver(own_name.to_owned()), CLUSTER_TIMEOUT).await
 }
 
 pub type States<'a> = Vec<(&'a Machine, Result<State, String>)>;

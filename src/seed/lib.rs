@@ -4,10 +4,13 @@
 //! [`media`] carry it to the machines. There, each one finds and sets up its own [`machine`], and learns through the
 //! [`exchange`] whether to found the cluster or to join it. An [`application`] is added after the [`unpacking`] of its project.
 //!
+//! Containers need no file: each makes the same seed from the list of their [`peers`] and a shared [`secret`].
+//!
 //! What it promises:
 //! - **one-history**: a machine founds the cluster only if all the others have just said that they are blank, so there
 //!   is never a second one (Rule 83).
-//! - **authenticated-access**: only machines with the same seed take part, and only until it expires.
+//! - **authenticated-access**: only machines with the same seed take part, and only until it expires. A seed that is made
+//!   from a secret does not expire.
 #![forbid(unsafe_code)]
 
 mod application;
@@ -20,7 +23,9 @@ mod format;
 mod iso;
 pub mod machine;
 pub mod media;
+mod peers;
 mod project;
+mod secret;
 mod seed;
 #[cfg(test)]
 mod tests;
@@ -29,5 +34,6 @@ mod warnings;
 
 pub use application::Application;
 pub use error::SeedError;
+pub use secret::Secret;
 pub use seed::{Machine, Seed};
 pub use warnings::warnings;

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use crate::exchange::{self, Host, State, Step};
 use crate::files::SEED_BYTES_MAX;
 use crate::{Machine, Seed, SeedError, description, machine, warnings};
+use litefs_py_base::config::EngineKind;
 use litefs_py_mesh::SharedIdentity;
 
 const KEY: &str =
@@ -106,6 +107,9 @@ fn each_mistake_has_its_line_and_its_cause() {
             "a has the port 80",
         ),
         ("applications: {a: {command: [x]}}\nsettings: {engine: litefs}", 6, "the embedded engine"),
+        ("applications: {a: {command: [x]}}\nengine: litefs", 6, "the embedded engine"),
+        ("engine: lightfs", 6, "litefs"),
+        ("engine: litefs\nsettings: {engine: embedded}", 7, "another engine"),
     ] {
         let Err(why) = with(more) else { panic!("accepted: {more}") };
         let is_right = why.starts_with(&format!("line {line},")) && why.contains(cause);
@@ -386,6 +390,10 @@ impl Host for Member {
     async fn invite(&self, name: &str) -> Result<String, String> {
         Ok(format!("the token of {name}"))
     }
+
+    async fn hand_over(&self, _: &str) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 /// authenticated-access.
@@ -424,6 +432,19 @@ async fn only_a_machine_with_the_same_valid_seed_gets_an_answer() {
     // A certificate is still valid during its last second.
     let expiry = async { while ask(&expired, &expired, "n1").await.1.is_ok() {} };
     tokio::time::timeout(Duration::from_secs(30), expiry).await.unwrap();
+}
+
+#[test]
+fn a_seed_names_the_engine() {
+    for (more, engine) in [
+        ("", EngineKind::Embedded),
+        ("engine: litefs", EngineKind::Litefs),
+        ("engine: litefs\nsettings: {litefs: {ttl: 5s}}", EngineKind::Litefs),
+        ("settings: {engine: litefs}", EngineKind::Litefs),
+    ] {
+        let seed = Seed::decode(&with(more).unwrap().encode().unwrap()).unwrap();
+        assert_eq!(seed.settings().unwrap().engine, engine, "{more}");
+    }
 }
 
 #[test]

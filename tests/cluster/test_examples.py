@@ -35,6 +35,7 @@ OTHERS = {
     "docs/install/appliance.md",
     "docs/applications/python.md",
     "docs/applications/django.md",
+    "docs/applications/django-in-compose.md",
     "docs/applications/fastapi.md",
     "docs/applications/sqlalchemy.md",
     "docs/install/nixos.md",

@@ -224,6 +224,9 @@ def parts(seed: int, scale: int = 1) -> dict[str, Part]:
         "seeded": machines(35, "seeded", before=(image,)),
         "old-kernel": machines(20, "old_kernel", before=([*image, "--debian=12"],)),
         "site": with_site(10, "12"),
+        "example": replace(
+            machines(10, "example_deploys", "example_hosts"), inputs=(*MACHINES, "python")
+        ),
     }
     for number in range(1, 5):
         step = django_step("--part", f"{number}/4")

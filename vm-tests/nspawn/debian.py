@@ -28,6 +28,9 @@ FOR_SERVERS = [
 # Debian 13 for the guests of qemu/direct.py. NixOS has systemd-coredump too.
 GUESTS = "guests"
 FOR_GUESTS = ["kmod", "systemd-coredump"]
+# Debian 13 in place of the public images that the example in python/examples/compose is based on.
+IMAGE = "image"
+FOR_IMAGE = ["python3", "python3-pip", "python-is-python3", "fuse3", "haproxy"]
 # A scenario enables those that it needs.
 DISABLED = [
     "postgresql", "nginx", "mariadb", "prometheus", "mosquitto", "radicale", "pdns", "mumble-server", "ntfy",
@@ -69,6 +72,8 @@ def contents(release):
         return SUITES["13"], INCLUDED + FOR_DOCKER + FOR_SERVERS
     if release == GUESTS:
         return SUITES["13"], INCLUDED + FOR_GUESTS
+    if release == IMAGE:
+        return SUITES["13"], FOR_IMAGE
     return SUITES[release], INCLUDED + DEBIAN_ONLY
 
 

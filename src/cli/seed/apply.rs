@@ -5,24 +5,19 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use sd_notify::NotifyState;
-
+use super::entry::{Entry, enter, has_joined};
 use super::host::OwnMachine;
+use super::progress::Progress;
 use crate::app::seeded;
-use crate::backup::new_cluster::RestoreArgs;
 use crate::config_file::load_config;
-use crate::join::{self, NodeSetup};
-use crate::output::tell;
-use crate::target::Target;
 use crate::{CONFIG_PATH, Exit, Failure, block_on, file_failure};
-use litefs_py_base::engine::{MemberRole, Status};
+use litefs_py_base::engine::Status;
 use litefs_py_base::members::Told;
 use litefs_py_base::not_added::{self, NotAdded};
 use litefs_py_guard::{systemctl, tool};
-use litefs_py_seed::exchange::{self, Host, State, Step};
+use litefs_py_seed::exchange::{self, Host, State};
 use litefs_py_seed::media::SEED_PATH;
 use litefs_py_seed::{Machine, Seed, SeedError, machine};
 
@@ -44,22 +39,6 @@ pub struct Args {
     /// The configuration file to write.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     config: PathBuf,
-}
-
-/// The last status that was reported.
-#[derive(Default)]
-struct Progress(String);
-
-impl Progress {
-    fn report(&mut self, status: &str) {
-        let status = status.replace('\n', "; ");
-        if status != self.0 {
-            tell(&status);
-            // Without systemd, the line above is enough.
-            let _ = sd_notify::notify(&[NotifyState::Status(&status)]);
-            self.0 = status;
-        }
-    }
 }
 
 /// What changes when the file is written or replaced. `None`: it does not exist.
@@ -133,17 +112,7 @@ fn follow(
         );
         return Err(Failure::new(Exit::Data, why));
     }
-    let settings = seed.settings()?;
-    let tls = seed.tls()?;
-    let target = Target::of(&args.config);
-    let own = Arc::new(OwnMachine {
-        seed,
-        settings,
-        tls,
-        machine,
-        target,
-        is_entering: AtomicBool::new(false),
-    });
+    let own = Arc::new(OwnMachine::new(seed, machine, &args.config)?);
     let _listening = own.listen()?;
     let mut is_done = false;
     while is_current() && !own.seed.has_expired() {
@@ -192,14 +161,15 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
 /// Takes the next step. Returns what the machine waits for, or `None` if nothing is left.
 fn advance(own: &OwnMachine, progress: &mut Progress) -> Result<Option<String>, Failure> {
     if own.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
-        return enter(own).map(Some);
+        if let Entry::Waiting(why) = enter(own)? {
+            return Ok(Some(why));
+        }
+        systemctl(&["start", "--no-block", "litefs-py.service"]).map_err(|error| {
+            Failure::new(Exit::OsError, format!("cannot start the node: {error}"))
+        })?;
+        return Ok(Some(format!("{} has entered the cluster {}", own.name(), own.seed.cluster)));
     }
-    let status = block_on(async { own.target.client().await?.get::<Status>("/cluster").await });
-    let has_joined = |status: &Status| {
-        let votes =
-            status.members.iter().any(|it| it.id == status.id && it.role != MemberRole::Learner);
-        status.not_ready.is_empty() && votes
-    };
+    let status = block_on(own.status());
     let Some(status) = status.ok().filter(has_joined) else {
         return Ok(Some("waiting until the node is ready and votes".to_owned()));
     };
@@ -260,59 +230,4 @@ fn add_applications(own: &OwnMachine, progress: &mut Progress) -> Result<Option<
         }
     }
     outcome
-}
-
-/// Founds or joins the cluster if that is possible now. Returns the status.
-fn enter(own: &OwnMachine) -> Result<String, Failure> {
-    let OwnMachine { seed, settings, tls, machine, .. } = own;
-    let others = seed.machines.iter().filter(|other| *other != machine);
-    let states = block_on(async { Ok(exchange::ask_for_states(tls, others).await) })?;
-    let step = exchange::next_step(machine, &seed.machines[0], &states);
-    if let Step::Wait(why) = step {
-        return Ok(why);
-    }
-    seed.write_secrets()?;
-    let setup = NodeSetup::with_settings(
-        machine.name.clone(),
-        machine.mesh_address(),
-        own.target.config.clone(),
-        settings.clone(),
-    );
-    own.is_entering.store(true, Ordering::SeqCst);
-    let entered = if let Step::Join(members) = step {
-        join_through(own, &members, &setup)
-    } else {
-        join::found(&setup, &seed.cluster, &RestoreArgs::default()).map(|_| None)
-    };
-    own.is_entering.store(false, Ordering::SeqCst);
-    if let Some(why) = entered? {
-        return Ok(why);
-    }
-    systemctl(&["start", "--no-block", "litefs-py.service"])
-        .map_err(|error| Failure::new(Exit::OsError, format!("cannot start the node: {error}")))?;
-    Ok(format!("{} has entered the cluster {}", machine.name, seed.cluster))
-}
-
-/// Returns why no member lets this machine in yet, if that is so.
-fn join_through(
-    own: &OwnMachine,
-    members: &[&Machine],
-    setup: &NodeSetup,
-) -> Result<Option<String>, Failure> {
-    let mut refusal = None;
-    for member in members {
-        match block_on(async {
-            Ok(exchange::ask_for_invitation(&own.tls, member, own.name()).await)
-        })? {
-            Ok(token) => {
-                return join::enter(setup, &join::read_token(&token)?, &[member.mesh_address()])
-                    .map(|_| None);
-            }
-            Err(why) => {
-                refusal =
-                    refusal.or(Some(format!("waiting to join through {}: {why}", member.name)));
-            }
-        }
-    }
-    Ok(refusal)
 }

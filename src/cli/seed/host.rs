@@ -1,18 +1,19 @@
 //! Answers the other machines of a seed, on a thread of its own.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use serde_json::json;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 
 use crate::config_file::load_config;
 use crate::output::tell;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on};
-use litefs_py_base::config::Config;
-use litefs_py_base::engine::MemberStatus;
+use litefs_py_base::config::{Config, EngineKind};
+use litefs_py_base::engine::{MemberStatus, Role, Status, Switchover};
 use litefs_py_base::members::{MemberChange, Told};
 use litefs_py_mesh::{SharedTls, listening_address, open_port};
 use litefs_py_node::DataDirectory;
@@ -31,9 +32,41 @@ pub struct OwnMachine {
     /// Rule 83: it is set before a member is asked for a token, so that the first machine does not take this one for blank
     /// and found a second cluster.
     pub is_entering: AtomicBool,
+    /// Rule 190: while it is locked, this machine gives the role of LiteFS's primary to nobody who asks for it.
+    pub primary_role: Mutex<()>,
 }
 
 impl OwnMachine {
+    /// `config` is where its node's configuration is, or will be.
+    pub fn new(seed: Seed, machine: Machine, config: &Path) -> Result<Self, Failure> {
+        Ok(Self {
+            settings: seed.settings()?,
+            tls: seed.tls()?,
+            seed,
+            machine,
+            target: Target::of(config),
+            is_entering: AtomicBool::new(false),
+            primary_role: Mutex::new(()),
+        })
+    }
+
+    pub async fn status(&self) -> Result<Status, Failure> {
+        self.target.client().await?.get("/cluster").await
+    }
+
+    /// Passes the role of LiteFS's primary to this member, or else to any.
+    pub async fn give_up_primary_role(&self, to: Option<&str>) -> Result<(), Failure> {
+        let later = |why: &str| Failure::new(Exit::TryAgain, format!("{} {why}", self.name()));
+        let _role = self.primary_role.try_lock().map_err(|_| later("is migrating"))?;
+        let is_litefs = load_config(&self.target.config)?.engine == EngineKind::Litefs;
+        // A replica would pass the request on, and so take the role from whichever node has it.
+        if !is_litefs || self.status().await?.role != Role::Primary {
+            return Err(later("is not the primary"));
+        }
+        let body = json!({"to": to});
+        self.target.client().await?.post::<Switchover>("/switchover", Some(&body)).await.map(drop)
+    }
+
     async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
         let client = self.target.client().await?;
         let name = &machine.name;
@@ -138,6 +171,10 @@ impl Host for OwnMachine {
             return Err(format!("{} cannot let machines in", self.name()));
         }
         self.token_for(machine).await.map_err(|failure| failure.message)
+    }
+
+    async fn hand_over(&self, name: &str) -> Result<(), String> {
+        self.give_up_primary_role(Some(name)).await.map_err(|failure| failure.message)
     }
 }
 

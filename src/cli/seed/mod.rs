@@ -1,7 +1,9 @@
 //! `litefs-py seed` makes a seed, and `litefs-py apply-seed` sets up a machine from it.
 
 mod apply;
-mod host;
+pub mod entry;
+pub mod host;
+pub mod progress;
 
 use std::path::PathBuf;
 

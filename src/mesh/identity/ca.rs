@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
-    date_time_ymd,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519,
+    PublicKeyData, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
@@ -26,6 +26,10 @@ const CA_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 const NODE_VALIDITY: Duration = Duration::from_hours(730 * 24);
 /// The year 4000, counted from 1970: with a wrong clock, later dates could not be written in X.509.
 const LATEST: Duration = Duration::from_hours(17_794_608);
+
+/// What stands before the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, 7 and 10.3).
+const ED25519_PKCS8_PREFIX: &[u8] =
+    b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 const CA_CERTIFICATE: &str = "ca.crt";
 const CA_KEY: &str = "ca.key";
@@ -66,12 +70,22 @@ impl Ca {
     /// # Errors
     /// The name of the cluster is not a DNS label, or no key can be created.
     pub fn create(cluster: &str) -> Result<Ca, CaError> {
+        Self::with_key(cluster, KeyPair::generate())
+    }
+
+    /// Creates a CA whose key is the same wherever these bytes are given, so that each copy accepts what another has signed.
+    pub(crate) fn of_private_key(cluster: &str, ed25519: &[u8; 32]) -> Result<Ca, CaError> {
+        let pkcs8 = [ED25519_PKCS8_PREFIX, ed25519].concat().into();
+        Self::with_key(cluster, KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &PKCS_ED25519))
+    }
+
+    fn with_key(cluster: &str, key: Result<KeyPair, rcgen::Error>) -> Result<Ca, CaError> {
         let name = names::cluster(cluster)?;
         let make = |source| CaError::Make { name: name.clone(), source };
         let mut params = params(&name, CA_VALIDITY).map_err(make)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().map_err(make)?;
+        let key = key.map_err(make)?;
         let certificate = params.self_signed(&key).map_err(make)?;
         Ok(Ca {
             cluster: cluster.to_ascii_lowercase(),

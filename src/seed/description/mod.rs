@@ -32,8 +32,10 @@ use litefs_py_guard::definition::Claims;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
 use location::{LineAndColumn, location_of};
-use settings::{Settings, placeholder};
-use values::{check_gateway, default_profile, host, mac_address, ssh_key, validity};
+pub use settings::Settings;
+use settings::placeholder;
+pub(crate) use values::host;
+use values::{check_gateway, default_profile, mac_address, ssh_key, validity};
 
 const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
 
@@ -46,6 +48,7 @@ type List<T> = Option<Vec<Spanned<T>>>;
 #[serde(deny_unknown_fields)]
 struct Description {
     cluster: Spanned<String>,
+    engine: Option<EngineKind>,
     expires: Option<Spanned<String>>,
     machines: Spanned<Vec<DescribedMachine>>,
     witness: Option<DescribedWitness>,
@@ -180,7 +183,7 @@ impl Reader {
         let validity =
             described.expires.and_then(|it| self.check(location_of(&it), validity(&it.value)));
         let validity = validity.unwrap_or(VALIDITY_DEFAULT);
-        let mut config = self.settings(described.settings);
+        let mut config = self.settings(described.settings, described.engine);
         let backup = described.backup.map(|backup| self.backup(backup, &mut config));
         let mut secrets = backup.unwrap_or_default();
         if let Some(given) = described.notify {
@@ -253,21 +256,15 @@ impl Reader {
         Witness { address: address.value, token: token.value }
     }
 
-    fn settings(&mut self, given: Option<Spanned<Settings>>) -> Config {
-        if let Some(given) = given {
-            match given.value.0.check() {
-                Ok(()) if given.value.0.mesh.listen.ip().is_unspecified() => return given.value.0,
-                Ok(()) => self.report(
-                    Some(location_of(&given)),
-                    "mesh.listen is for all machines, so its address has to be 0.0.0.0 or [::]",
-                ),
-                Err(ConfigError(all)) => {
-                    let at = Some(location_of(&given));
-                    self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));
-                }
+    fn settings(&mut self, given: Option<Spanned<Settings>>, engine: Option<EngineKind>) -> Config {
+        let at = given.as_ref().map(location_of);
+        match given.map(|it| it.value).unwrap_or_default().with_engine(engine) {
+            Ok(settings) => settings.config,
+            Err(ConfigError(all)) => {
+                self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));
+                placeholder()
             }
         }
-        placeholder()
     }
 
     /// Makes a change of the configuration, unless it is invalid.

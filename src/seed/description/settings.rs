@@ -7,7 +7,7 @@ use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-use litefs_py_base::config::{Config, Member};
+use litefs_py_base::config::{Config, ConfigError, EngineKind, Member, Problem};
 
 /// A configuration with every default, whose identity each machine replaces.
 pub fn placeholder() -> Config {
@@ -15,7 +15,36 @@ pub fn placeholder() -> Config {
 }
 
 /// A configuration without the keys of a node's identity. It is read in place, so that its mistakes have their lines.
-pub struct Settings(pub Config);
+pub struct Settings {
+    pub config: Config,
+    /// The engine, if the user has named one.
+    pub engine: Option<EngineKind>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self { config: placeholder(), engine: None }
+    }
+}
+
+impl Settings {
+    /// Adds the engine that the user may have named beside the settings, and checks the whole.
+    pub fn with_engine(mut self, engine: Option<EngineKind>) -> Result<Self, ConfigError> {
+        let refuse = |why: &str| Err(ConfigError(vec![Problem { at: None, message: why.into() }]));
+        if self.engine.zip(engine).is_some_and(|(inside, beside)| inside != beside) {
+            return refuse("the settings name another engine; remove engine from them");
+        }
+        self.engine = self.engine.or(engine);
+        self.config.engine = self.engine.unwrap_or_default();
+        self.config.check()?;
+        if !self.config.mesh.listen.ip().is_unspecified() {
+            return refuse(
+                "mesh.listen is for all machines, so its address has to be 0.0.0.0 or [::]",
+            );
+        }
+        Ok(self)
+    }
+}
 
 impl<'de> Deserialize<'de> for Settings {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -35,8 +64,9 @@ impl<'de> Visitor<'de> for SettingsVisitor {
     fn visit_map<A: MapAccess<'de>>(self, given: A) -> Result<Settings, A::Error> {
         let Config { cluster, node, members, .. } = placeholder();
         let identity = vec![json!(cluster), json!(node), json!(members), json!(false)];
-        Config::deserialize(MapAccessDeserializer::new(WithIdentity { identity, given }))
-            .map(Settings)
+        let mut keys = WithIdentity { identity, given, has_engine: false };
+        let config = Config::deserialize(MapAccessDeserializer::new(&mut keys))?;
+        Ok(Settings { engine: keys.has_engine.then_some(config.engine), config })
     }
 }
 
@@ -46,6 +76,7 @@ const IDENTITY_KEYS: [&str; 4] = ["cluster", "node", "members", "bootstrap"];
 struct WithIdentity<A> {
     identity: Vec<Value>,
     given: A,
+    has_engine: bool,
 }
 
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithIdentity<A> {
@@ -66,6 +97,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithIdentity<A> {
             let key = de::Unexpected::Other(&format!("{name} is set for each machine, and stands"));
             return Err(de::Error::invalid_value(key, &"a setting for all nodes"));
         }
+        self.has_engine |= name.as_deref() == Some("engine");
         name.map(|name| key.deserialize(name.into_deserializer())).transpose()
     }
 

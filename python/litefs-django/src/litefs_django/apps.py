@@ -30,6 +30,7 @@ class LitefsConfig(AppConfig):
 
         register(checks.check_settings, "litefs")
         register(checks.check_databases, "litefs")
+        register(checks.check_engine, "litefs")
         register(checks.check_middleware, "litefs")
         register(checks.check_migrate, "litefs")
         register(checks.check_replication, "litefs", deploy=True)

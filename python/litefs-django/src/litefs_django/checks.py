@@ -5,6 +5,8 @@
 | litefs.E001 | a wrong setting |
 | litefs.E002 | a database that is not on the mount |
 | litefs.E003 | options that contradict the engine |
+| litefs.E004 | a database in a directory, with LiteFS as the engine |
+| litefs.E005 | uploads on the mount, with LiteFS as the engine |
 | litefs.W001 | a busy timeout that is shorter than a failover |
 | litefs.W002 | the middleware is missing, or not the first |
 | litefs.W003 | transactions that begin DEFERRED |
@@ -33,10 +35,12 @@ from django.core.files.storage import FileSystemStorage, default_storage
 from django.core.management import get_commands, load_command_class
 from django.db.models import FileField
 from litefs_py import LitefsError
+from litefs_py.framework import LITEFS_HOLDS_ONLY
 
 from litefs_django import conf, engines
 
 MIDDLEWARE = "litefs_django.middleware.LitefsMiddleware"
+OTHER_STORAGE = f"Use a storage that all nodes share, such as a bucket. {LITEFS_HOLDS_ONLY}."
 # A failover takes up to a second, and other writers may be queued first.
 LEAST_BUSY_TIMEOUT = 2.0
 
@@ -95,6 +99,29 @@ def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
     return found
 
 
+def check_engine(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
+    """Checks that the project keeps nothing on the mount that LiteFS cannot hold, if that is the engine."""
+    if check_settings() or not conf.is_engine_litefs():
+        return []
+    found: list[CheckMessage] = []
+    for alias, database in settings.DATABASES.items():
+        name = _name_on_mount(database)
+        if name is not None and "/" in name:
+            message = f"DATABASES[{alias!r}]: {name} is in a directory of the mount"
+            hint = f"Name it {Path(name).name!r}. {LITEFS_HOLDS_ONLY}."
+            found.append(Error(message, hint=hint, id="litefs.E004"))
+    for directory in sorted(filter(conf.is_on_mount, _upload_directories())):
+        message = f"uploads cannot be stored in {directory}"
+        found.append(Error(message, hint=OTHER_STORAGE, id="litefs.E005"))
+    return found
+
+
+def _name_on_mount(database: dict[str, Any]) -> str | None:
+    name = str(database.get("NAME", ""))
+    relative = conf.relative_name(name) if database.get("ENGINE") == engines.OURS else None
+    return relative or conf.name_within(conf.litefs().mount, Path(name))
+
+
 def check_middleware(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
     """Checks that the middleware is installed first."""
     if check_settings() or not conf.litefs().enabled:
@@ -146,7 +173,9 @@ def check_replication(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
                 f"uploads in {directory} are not on the mount {mount}, so no other node has them"
             )
             hint = (
-                "Set MEDIA_ROOT to a directory on the mount, or use a storage that all nodes share."
+                OTHER_STORAGE
+                if conf.is_engine_litefs()
+                else "Set MEDIA_ROOT to a directory on the mount, or use a storage that all nodes share."
             )
             found.append(Error(message, hint=hint, id="litefs.W007"))
     return found

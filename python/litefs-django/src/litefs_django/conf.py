@@ -12,7 +12,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from litefs_py import Mount, SettingsError
-from litefs_py.framework import AppSettings
+from litefs_py.framework import ServingSettings
 
 _SOCKET = "/run/litefs-py/api.sock"
 
@@ -20,7 +20,7 @@ _lock = threading.Lock()
 
 
 @lru_cache(maxsize=1)
-def litefs() -> AppSettings:
+def litefs() -> ServingSettings:
     """Returns the settings, or raises `ImproperlyConfigured`."""
     given = dict(getattr(settings, "LITEFS", {}))
     base = getattr(settings, "BASE_DIR", None)
@@ -28,7 +28,7 @@ def litefs() -> AppSettings:
         # The path is relative to the project, not to the working directory.
         given["FOLDER"] = Path(base) / given.get("FOLDER", ".litefs")
     try:
-        return AppSettings.parse(given, str.upper)
+        return ServingSettings.parse(given, str.upper)
     except SettingsError as error:
         raise ImproperlyConfigured(f"LITEFS: {error}") from error
 
@@ -42,6 +42,19 @@ def mount() -> Mount:
 @lru_cache(maxsize=1)
 def _mount() -> Mount:
     return litefs().open_mount()
+
+
+def is_engine_litefs() -> bool:
+    """Returns whether the engine is LiteFS, by the settings or by what is mounted. It starts no node."""
+    given = litefs()
+    if given.dev:
+        return given.dev_engine == "litefs"
+    return given.enabled and (given.engine == "litefs" or mount().has_one_writer())
+
+
+def is_on_mount(path: str | os.PathLike[str]) -> bool:
+    """Returns whether a path is the mount, or lies in it."""
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(litefs().mount))
 
 
 def admin_mount() -> Mount:

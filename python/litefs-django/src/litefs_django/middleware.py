@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import got_request_exception
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
@@ -26,7 +27,7 @@ from litefs_py import (
     Token,
     WaitTimeout,
 )
-from litefs_py.framework import SAFE_TO_REPEAT, cookie, writes
+from litefs_py.framework import LITEFS_HOLDS_ONLY, SAFE_TO_REPEAT, cookie, writes
 from litefs_py.framework.forwarding import Answer, Forward
 
 from litefs_django import conf, errors, forwarding
@@ -101,10 +102,18 @@ class LitefsMiddleware:
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Answers without an error page or a logged traceback if another node can serve the request."""
+        _explain_refused_file(error)
         if not _may_be_repeated(request, error):
             return None
         attempt_of(request).error = error
         return forwarding.respond(forwarding.rules().failed(error))
+
+
+def _explain_refused_file(error: Exception) -> None:
+    """A server runs no system checks, and LiteFS says only "Operation not permitted" of an upload."""
+    path = error.filename if isinstance(error, PermissionError) else None
+    if isinstance(path, str) and conf.is_on_mount(path) and conf.is_engine_litefs():
+        raise ImproperlyConfigured(f"cannot store {path}. {LITEFS_HOLDS_ONLY}.") from error
 
 
 def _modes(request: HttpRequest) -> tuple[str | None, ...]:

@@ -10,6 +10,22 @@ from harness.processes import TIMEOUT_FACTOR, wait_for
 
 ASGI = "gunicorn", "-k", "uvicorn_worker.UvicornWorker", "--bind", "{}", "asgi"
 TIMEOUT = 30 * TIMEOUT_FACTOR
+UPLOADS = """
+MEDIA_ROOT = LITEFS["MOUNT"] + "/media"
+ROOT_URLCONF = "upload_urls"
+LOGGING = {
+    "version": 1,
+    "handlers": {"console": {"class": "logging.StreamHandler"}},
+    "loggers": {"django.request": {"handlers": ["console"]}},
+}
+"""
+UPLOAD_URLS = """
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from urls import path, urlpatterns
+
+urlpatterns.append(path("upload", lambda _: default_storage.save("a.txt", ContentFile("a"))))
+"""
 
 
 @contextlib.contextmanager
@@ -79,3 +95,25 @@ def test_migrations_run_on_the_primary(one_writer):
     assert code != 0
     assert f"on the primary, {leader.name}" in said
     one_writer.manage(leader, "migrate", "--verbosity", "0")
+
+
+def test_errors_say_what_litefs_cannot_hold(one_writer):
+    leader, replica = one_writer.cluster.leader(), one_writer.cluster.followers()[0]
+    one_writer.more_settings(UPLOADS)
+    (one_writer.folder / "upload_urls.py").write_text(UPLOAD_URLS)
+    with one_writer.served(leader) as url:
+        assert httpx.get(f"{url}/upload", timeout=TIMEOUT).status_code == 500
+    (log,) = one_writer.folder.glob("server-*.log")
+    assert "ImproperlyConfigured: cannot store" in log.read_text()
+    assert "The default engine" in log.read_text()
+
+    one_writer.database = "mysite/db.sqlite3"
+    code, said = one_writer.manage(leader, "check", check=False)
+    assert code != 0
+    assert "litefs.E004" in said
+    assert "litefs.E005" in said
+    connect = "from django.db import connection; connection.cursor()"
+    for node in (leader, replica):
+        _, said = one_writer.manage(node, "shell", "-c", connect, check=False)
+        assert "so name it 'db.sqlite3'" in said
+        assert "The default engine" in said

@@ -168,3 +168,38 @@ def test_another_application_has_a_migrate_command(
     finally:
         for name in [name for name in sys.modules if name.split(".")[0] == "other" or name == ours]:
             del sys.modules[name]
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+@pytest.mark.parametrize("known_by", ["setting", "mount"])
+@pytest.mark.parametrize(
+    ("engine", "name", "media", "expected"),
+    [
+        (ENGINE, "app.db", "", []),
+        (ENGINE, "site/app.db", "{}/site/media", ["litefs.E004", "litefs.E005"]),
+        (ENGINE, "{}/app.db", "{}", ["litefs.E005"]),
+        ("django.db.backends.sqlite3", "{}/site/app.db", "/elsewhere", ["litefs.E004"]),
+        ("django.db.backends.sqlite3", "site/app.db", "", []),
+    ],
+)
+def test_litefs_holds_neither_directories_nor_uploads(
+    litefs, tmp_path, known_by, engine, name, media, expected
+):
+    databases = {"default": {"ENGINE": engine, "NAME": name.format(tmp_path)}}
+    with override_settings(DATABASES=databases, MEDIA_ROOT=media.format(tmp_path)):
+        litefs(MOUNT=tmp_path)
+        assert ids() == []
+        if known_by == "mount":
+            (tmp_path / ".lag").write_text("+000000000\n")
+        litefs(MOUNT=tmp_path, ENGINE="litefs" if known_by == "setting" else None)
+        assert ids() == expected
+        assert all("default engine" in found.hint for found in run_checks(tags=["litefs"]))
+
+
+def test_with_litefs_no_hint_puts_uploads_on_the_mount(litefs, tmp_path):
+    litefs(MOUNT=tmp_path, ENGINE="litefs")
+    with override_settings(MEDIA_ROOT="/elsewhere"):
+        found = run_checks(tags=["litefs"], include_deployment_checks=True)
+    (hint,) = [message.hint for message in found if message.id == "litefs.W007"]
+    assert "MEDIA_ROOT" not in hint
+    assert "default engine" in hint

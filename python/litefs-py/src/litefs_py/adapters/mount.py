@@ -20,6 +20,7 @@ from litefs_py.adapters.http.client import DEFAULT_ENDPOINT, Client
 from litefs_py.adapters.native import use_native_library
 from litefs_py.adapters.permissions import missing_permission
 from litefs_py.domain.errors import (
+    LITEFS_HOLDS_ONLY,
     AccessDenied,
     ApiError,
     LitefsError,
@@ -148,6 +149,8 @@ class Mount:
             if not os.path.isdir(directory):
                 directory.mkdir(parents=True, exist_ok=True)
         except PermissionError as error:
+            if self.has_one_writer():
+                raise _in_a_directory(name) from error
             raise AccessDenied(
                 f"cannot create {directory}: {error.strerror}. Create it as root, and give it to this user"
             ) from error
@@ -197,6 +200,8 @@ class Mount:
         LiteFS would let the replica create an empty database, which is not replicated and conflicts with the real one.
         """
         if self.is_replica() and not os.path.exists(self.file(name)):
+            if "/" in name:
+                raise _in_a_directory(name)
             primary = self.primary()
             message = f"{name} is not there: only the primary, {primary}, can create databases"
             raise NotPrimaryError(message, primary)
@@ -349,6 +354,12 @@ class Mount:
             if found and (found.writer or found.write_lock):
                 writer = found.writer or f"the write lock is on {found.write_lock}"
                 error.args = (f"{error}: {writer}",)
+
+
+def _in_a_directory(name: str) -> SettingsError:
+    return SettingsError(
+        f"{name} is in a directory, so name it {Path(name).name!r}. {LITEFS_HOLDS_ONLY}"
+    )
 
 
 def _unusable(path: Path, error: OSError) -> LitefsError:

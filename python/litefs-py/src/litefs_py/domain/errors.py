@@ -7,6 +7,11 @@ from __future__ import annotations
 
 import sqlite3
 
+LITEFS_HOLDS_ONLY = (
+    "The LiteFS engine holds only databases, directly in the mount. "
+    "The default engine, embedded, also holds directories and uploads"
+)
+
 
 class LitefsError(Exception):
     """The base class of all exceptions of this package."""

@@ -1,7 +1,8 @@
 """The public interface for authors of framework adapters, such as `litefs-django` and `litefs-fastapi`.
 
-Applications need none of it. This module has the settings (`AppSettings`), the exceptions of a transaction that was not
-committed (`SAFE_TO_REPEAT`), and a few helpers. The submodules have the rest:
+Applications need none of it. This module has the settings (`AppSettings`, and `ServingSettings` for a framework that
+starts the node), the exceptions of a transaction that was not committed (`SAFE_TO_REPEAT`), and a few helpers.
+The submodules have the rest:
 
 - `sql` prepares and reopens connections, and classifies statements.
 - `writes` tracks what a request wrote. The request may be retried only if it has committed nothing.
@@ -19,9 +20,18 @@ A database backend handles its connections in five steps:
 """
 
 from litefs_py.adapters.config.app import AppSettings
+from litefs_py.adapters.config.serving import ServingSettings
 from litefs_py.adapters.folder import make_folder
 from litefs_py.adapters.http.calls import HEALTH_CHECKS
 from litefs_py.adapters.upload import import_file
-from litefs_py.domain.errors import SAFE_TO_REPEAT
+from litefs_py.domain.errors import LITEFS_HOLDS_ONLY, SAFE_TO_REPEAT
 
-__all__ = ["AppSettings", "HEALTH_CHECKS", "SAFE_TO_REPEAT", "import_file", "make_folder"]
+__all__ = [
+    "AppSettings",
+    "HEALTH_CHECKS",
+    "LITEFS_HOLDS_ONLY",
+    "SAFE_TO_REPEAT",
+    "ServingSettings",
+    "import_file",
+    "make_folder",
+]

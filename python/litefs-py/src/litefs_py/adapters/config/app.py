@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 from urllib.parse import urlsplit
 
 from pydantic import (
@@ -31,6 +31,7 @@ from litefs_py.domain.spelling import unknown
 from litefs_py.usecases.forwarding import Rules
 
 Seconds = Annotated[float, Field(gt=0, le=3600)]
+Settings = TypeVar("Settings", bound="AppSettings")
 
 
 class AppSettings(BaseModel):
@@ -169,7 +170,9 @@ class AppSettings(BaseModel):
         return self
 
     @classmethod
-    def parse(cls, given: Mapping[str, Any], spell: Callable[[str], str] = str) -> AppSettings:
+    def parse(
+        cls: type[Settings], given: Mapping[str, Any], spell: Callable[[str], str] = str
+    ) -> Settings:
         """Validates settings, or raises `SettingsError`. `spell` maps a field name to its spelling in `given`."""
         names = {spell(name): name for name in cls.model_fields}
         unknown_names = [name for name in given if name not in names]

@@ -13,7 +13,8 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.sqlite3 import base
 from django.db.utils import DatabaseError, DatabaseErrorWrapper
 from django.utils.functional import cached_property
-from litefs_py import AccessDenied, LitefsError
+from litefs_py import AccessDenied, LitefsError, SettingsError
 from litefs_py.framework import make_folder
 from litefs_py.framework.sql import catch_up, prepare, reason_to_reopen, retain_if_inherited
 
@@ -70,9 +71,14 @@ class DatabaseWrapper(base.DatabaseWrapper):
         name = self.litefs_name or conf.relative_name(str(self.settings_dict["NAME"]))
         if name is None or "/" not in name:
             return
-        try:
+        with self._as_wrong_setting():
             conf.mount().make_directory(name)
-        except AccessDenied as error:
+
+    @contextmanager
+    def _as_wrong_setting(self) -> Iterator[None]:
+        try:
+            yield
+        except (AccessDenied, SettingsError) as error:
             raise ImproperlyConfigured(f"DATABASES[{self.alias!r}]: {error}.") from error
 
     # Opening and closing
@@ -101,7 +107,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self._require_place()
         device = 0 if name is None else conf.mount().before_connecting()
         if name is not None:
-            conf.mount().require_database(name)
+            with self._as_wrong_setting():
+                conf.mount().require_database(name)
         if name is None and not conf.litefs().enabled:
             make_folder(conf.litefs().folder)
         self.make_directory()
