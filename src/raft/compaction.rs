@@ -80,6 +80,7 @@ impl Compactor {
 
     /// Purges the entries up to the goal that no node needs, and removes their staged files.
     async fn purge(&self) -> Result<(), RaftError> {
+        let named_before = self.log.staged();
         if let Some(goal) = self.purge_goal() {
             // The entry that exceeds the limit stays too, so that one large transaction costs a slow node no snapshot.
             let excess = self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
@@ -102,6 +103,7 @@ impl Compactor {
         self.purge_goal
             .lock()
             .take_if(|goal| self.log.purged().is_some_and(|id| id.index >= *goal));
+        self.staged.note_purged(&(&named_before - &self.log.staged()));
         let staged = Arc::clone(&self.staged);
         let log = self.log.clone();
         // Rule 19: a file that an entry still names stays, or a node that catches up would lack its pages.

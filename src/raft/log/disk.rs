@@ -79,8 +79,8 @@ impl Disk for Directory {
         // The first write to space that is only allocated changes metadata, and every sync would
         // have to wait for that.
         // The size of these writes decides that of the folios in the page cache. A sync goes through all blocks of a
-        // dirty folio (`mpage_process_page_bufs`, fs/ext4/inode.c), so they are small.
-        let zeros = vec![0; 16 << 10];
+        // dirty folio (`mpage_process_page_bufs`, fs/ext4/inode.c), and all of it counts as written, so each is one page.
+        let zeros = vec![0; 4 << 10];
         let mut offset = 0;
         while offset < len {
             let part = usize::try_from(len - offset).unwrap_or(usize::MAX).min(zeros.len());

@@ -33,8 +33,9 @@ impl Spare {
 
 /// The end of the name of a file that is still being prepared.
 pub const UNFINISHED: &str = ".new";
-/// Further retired segments are removed instead of kept as spares.
-const SPARES_MAX: usize = 2;
+/// Further retired segments are removed instead of kept as spares. A purge with the default settings retires this many,
+/// and each one that is made anew has to be filled with zeros.
+const SPARES_MAX: usize = 4;
 
 pub fn file_name(number: u64) -> String {
     format!("{number:020}.log")

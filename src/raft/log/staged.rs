@@ -37,6 +37,8 @@ pub trait StagedFiles: Send + Sync + 'static {
     /// # Errors
     /// A file cannot be removed.
     fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()>;
+    /// The entries that named these files are purged, so no other one is likely to be on its way.
+    fn note_purged(&self, _named: &HashSet<[u8; 32]>) {}
     /// Whether a file that [`Self::remove_unreferenced`] had to leave has been kept for long enough.
     fn is_removal_due(&self) -> bool {
         false
@@ -56,13 +58,17 @@ pub trait StagedWriter: Write + Send {
 /// verdict keeps asking.
 const RETENTION: Duration = Duration::from_mins(10);
 
+/// A file whose entry was purged stays for this share of that time, because a retried commit can be in the log twice.
+const PURGED_SHARE: u32 = 20;
+
 /// Staged files in a directory.
 pub struct StagedDirectory {
     path: PathBuf,
     retention: Duration,
-    last_asked: Mutex<HashMap<[u8; 32], Instant>>,
-    /// The earliest time in `last_asked` of the files that were kept for that reason alone.
-    oldest_retained: Mutex<Option<Instant>>,
+    /// When each file was last asked for, and which share of `retention` it stays from then on.
+    last_asked: Mutex<HashMap<[u8; 32], (Instant, u32)>>,
+    /// The first to go among the files that were kept for that reason alone.
+    oldest_retained: Mutex<Option<(Instant, u32)>>,
     /// Files whose directory entry is known to be durable.
     durable: Mutex<HashSet<[u8; 32]>>,
     /// Numbers the temporary files.
@@ -81,7 +87,7 @@ impl StagedDirectory {
             let entry = entry?;
             match unhex(&entry.file_name().to_string_lossy()) {
                 Some(sha256) => {
-                    last_asked.insert(sha256, Instant::now());
+                    last_asked.insert(sha256, (Instant::now(), 1));
                 }
                 None => std::fs::remove_file(entry.path())?,
             }
@@ -108,7 +114,11 @@ impl StagedDirectory {
     }
 
     fn note_asked(&self, sha256: [u8; 32]) {
-        self.last_asked.lock().insert(sha256, Instant::now());
+        self.last_asked.lock().insert(sha256, (Instant::now(), 1));
+    }
+
+    fn kept_until(&self, (asked, share): (Instant, u32)) -> Instant {
+        asked + self.retention / share
     }
 
     /// Makes the directory entry of a file durable, unless it is known to be. The file may just
@@ -154,7 +164,7 @@ impl StagedFiles for StagedDirectory {
 
     fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()> {
         let mut last_asked = self.last_asked.lock();
-        last_asked.retain(|_, when| when.elapsed() < self.retention);
+        last_asked.retain(|_, when| Instant::now() < self.kept_until(*when));
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
             let Some(sha256) = unhex(&entry.file_name().to_string_lossy()) else { continue };
@@ -164,12 +174,20 @@ impl StagedFiles for StagedDirectory {
             }
         }
         let retained = last_asked.iter().filter(|(sha256, _)| !named.contains(*sha256));
-        *self.oldest_retained.lock() = retained.map(|(_, when)| *when).min();
+        *self.oldest_retained.lock() =
+            retained.map(|(_, when)| *when).min_by_key(|when| self.kept_until(*when));
         Ok(())
     }
 
+    fn note_purged(&self, named: &HashSet<[u8; 32]>) {
+        let mut last_asked = self.last_asked.lock();
+        for (_, (_, share)) in last_asked.iter_mut().filter(|(sha256, _)| named.contains(*sha256)) {
+            *share = PURGED_SHARE;
+        }
+    }
+
     fn is_removal_due(&self) -> bool {
-        self.oldest_retained.lock().is_some_and(|when| when.elapsed() >= self.retention)
+        self.oldest_retained.lock().is_some_and(|when| Instant::now() >= self.kept_until(when))
     }
 }
 
@@ -307,6 +325,24 @@ mod tests {
         files.remove_unreferenced(&log).unwrap();
         assert!(files.has(named.sha256, 5));
         assert!(!files.has(new.sha256, 3));
+    }
+
+    #[test]
+    fn a_file_whose_entry_is_purged_goes_sooner_unless_it_is_asked_for_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = StagedDirectory::open(directory.path()).unwrap();
+        let sha256 = [7; 32];
+        let time = || {
+            let when = files.last_asked.lock()[&sha256];
+            files.kept_until(when) - when.0
+        };
+        files.note_asked(sha256);
+        files.note_purged(&HashSet::from([[8; 32]]));
+        assert_eq!(time(), RETENTION);
+        files.note_purged(&HashSet::from([sha256]));
+        assert_eq!(time(), Duration::from_secs(30));
+        files.note_asked(sha256);
+        assert_eq!(time(), RETENTION);
     }
 
     #[test]
