@@ -20,6 +20,12 @@ use litefs_py_store::PageSet;
 /// The interval between the files of each level. Those of level 0 are created whenever there is something new.
 const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
 
+/// Before the hour is over, a file of a higher level has to be worth its space: for each file of level 0 that it spares a
+/// restore, it may have this many bytes and this share of that file. Otherwise it waits, but for no more than so many files.
+const SPARED_FILE_BYTES: u64 = 64 << 10;
+const SPARED_SHARE: u64 = 16;
+const SPARED_FILES_MAX: [u64; LEVELS as usize] = [0, 900, u64::MAX, 0];
+
 /// What goes into the next file of a level.
 #[derive(Clone)]
 struct Level {
@@ -28,11 +34,29 @@ struct Level {
     changed: PageSet,
     /// When its last file was made.
     made_ms: i64,
+    /// The files of level 0 since then, and the size of their pages.
+    spared_files: u64,
+    spared_bytes: u64,
 }
 
 impl Level {
     fn new(after: Txid, made_ms: i64) -> Self {
-        Self { after, changed: PageSet::default(), made_ms }
+        Self { after, changed: PageSet::default(), made_ms, spared_files: 0, spared_bytes: 0 }
+    }
+
+    fn bytes(&self, page_size: u32) -> u64 {
+        self.changed.iter().count() as u64 * u64::from(page_size)
+    }
+
+    /// Whether the period of this level has ended since its last file.
+    fn is_due(&self, period_ms: i64, now_ms: i64) -> bool {
+        self.made_ms / period_ms != now_ms / period_ms
+    }
+
+    fn is_worth_a_file(&self, number: u8, page_size: u32) -> bool {
+        let bytes_max = self.spared_files * SPARED_FILE_BYTES + self.spared_bytes / SPARED_SHARE;
+        self.spared_files >= SPARED_FILES_MAX[usize::from(number)]
+            || self.bytes(page_size) <= bytes_max
     }
 }
 
@@ -128,7 +152,7 @@ impl Line {
         }
         // The higher levels continue from the whole copy.
         let changed = base.map(|(changed, _)| changed).unwrap_or_default();
-        let mut levels = vec![Level { after: whole, changed, made_ms: time_ms }; PERIODS_MS.len()];
+        let mut levels = vec![Level { changed, ..Level::new(whole, time_ms) }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
         let database = database.clone();
         let blocks_sent = list.map(|list| list.last_number);
@@ -189,9 +213,19 @@ impl Line {
         self.time_ms = route.cluster.now_ms().max(self.time_ms + 1);
         let mut files = Vec::new();
         let mut below = txid;
+        let new_bytes = self.levels[0].bytes(now.page_size);
+        for level in self.levels.iter_mut().filter(|_| now.position != self.stored.position) {
+            level.spared_files += 1;
+            level.spared_bytes += new_bytes;
+        }
+        let top = PERIODS_MS.len() - 1;
+        let is_hour_over = self.levels[top].is_due(PERIODS_MS[top], self.time_ms);
         for ((number, level), period_ms) in (0..).zip(&self.levels).zip(PERIODS_MS) {
             // A file would be empty, or the same as that of the level below.
-            if level.after == below || level.made_ms / period_ms == self.time_ms / period_ms {
+            if level.after == below || !level.is_due(period_ms, self.time_ms) {
+                break;
+            }
+            if !is_hour_over && !level.is_worth_a_file(number, now.page_size) {
                 break;
             }
             below = level.after;
@@ -223,5 +257,22 @@ impl Line {
             self.stored = now;
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_file_of_a_higher_level_waits_until_it_spares_a_restore_enough() {
+        let is_worth = |mib: u32, spared_files, spared_mib: u64| {
+            let spared_bytes = spared_mib << 20;
+            let mut level = Level { spared_files, spared_bytes, ..Level::new(Txid(1), 0) };
+            (1..=mib * 256).for_each(|pgno| level.changed.insert(pgno));
+            [1, 2].map(|number| level.is_worth_a_file(number, 4096))
+        };
+        assert_eq!([is_worth(1, 30, 1), is_worth(20, 30, 320)], [[true; 2]; 2]);
+        assert_eq!([is_worth(20, 30, 20), is_worth(900, 900, 900)], [[false; 2], [true, false]]);
     }
 }
