@@ -42,6 +42,7 @@ from peers import peers
 from real import real
 from resources import amplification, resources
 from small import bulk, fifty, lag, native, parallel, reads, spread, writes
+from soak import soak
 from table import markdown
 from wear import wear
 from witness import witness
@@ -59,7 +60,7 @@ PARTS = {
         resources, writes, reads, native, bulk, parallel, spread, fifty, lag, events, counts,
         switchover, failover, restarts, real, guarded, scattered, pgbench, adding, deploys, wear, applications, half_faults,
         elections, peers, distance, amplification, backup, files, starts, five, witness, large, joining, twenty, litefs,
-        growth,
+        growth, soak,
     )
 }  # fmt: skip
 
@@ -73,6 +74,7 @@ def read_options():
     parser.add_argument(
         "--case", dest="cases", action="append", choices=CASES, help="of the part growth (all)"
     )
+    parser.add_argument("--minutes", type=int, help="of the part soak (5)")
     parser.add_argument("--size", type=int, help="the smaller size of those cases (their own)")
     parser.add_argument(
         "--program", type=Path, default=SHIPPED, help="default: that of `make static`"
@@ -84,6 +86,7 @@ def read_options():
             parser.error(f"there is no part {part!r}; the parts are: {', '.join(PARTS)}")
     options.rounds = options.rounds or (3 if options.quick else 20)
     options.runs = options.runs or (3 if options.quick else 5)
+    options.minutes = options.minutes or (1 if options.quick else 5)
     options.seconds = 1 if options.quick else 3
     if not options.program.exists():
         parser.error(f"there is no {options.program}; build it with `make static`")
